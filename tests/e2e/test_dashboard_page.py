@@ -94,8 +94,9 @@ def test_tasks_are_drawn_and_names_stay_text(page: Page, cluster: zcluster.Local
         with pytest.raises(ValueError, match="on purpose"):
             client.submit(fail).result()
         running = client.submit(time.sleep, 3600)
-        page.wait(lambda: "sleep" in page.text("#functions"), "a running task")
-        victim = page.ask("Object.keys(tasks.running)[0]")
+        runs_it = "Object.keys(tasks.running).find(worker => tasks.running[worker].function.endsWith('sleep'))"
+        victim = page.wait(lambda: page.ask(runs_it), "a running task")
+        assert "sleep" in page.text("#functions")
         cluster.kill(victim)  # it runs again elsewhere
         page.wait(lambda: page.ask("Object.values(tasks.running).some(run => run.attempt > 1)"), "its second run")
         running.cancel(running=True)

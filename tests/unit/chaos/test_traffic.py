@@ -184,8 +184,10 @@ class CountsTwice(MemoryStore):
 
 @pytest.mark.parametrize("wrong", [Stale, Twice, AppliesHalf, RevisionsFall, CountsTwice, LosesTheLast])
 def test_a_wrong_store_is_noticed(wrong: type[MemoryStore]) -> None:
-    with traffic(wrong()) as running:
-        running.wait_progress(100)
+    """With one caller the seed alone decides what happens: among several, a lost write may always be overwritten
+    before anybody reads it."""
+    with traffic(wrong(), clients=1, callers=1, keys=6) as running:
+        running.wait_progress(600)
     assert running.verdict().result == "not_linearizable"
 
 
