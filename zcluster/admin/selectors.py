@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from zcluster import config
 from zcluster import engine_words as words
 from zcluster.config import ClusterSpec
-from zcluster.errors import InvalidInput, NotRunning
+from zcluster.errors import InvalidInput, NotRunning, WrongType
 
 LEADERS = ("leader", "proposer")
 FOLLOWERS = ("followers", "acceptors")
@@ -41,8 +41,10 @@ def resolve(
         answering: nodes that are neither down nor paused.
         runs: whether a node's replica lives.
         choose: for `random`.
-    Raises: InvalidInput, NoQuorum (nobody leads), NotRunning (`random` or `followers`, none runs).
+    Raises: InvalidInput, WrongType, NoQuorum (nobody leads), NotRunning (`random` or `followers`, none runs).
     """
+    if not isinstance(selector, str):
+        raise WrongType(f'name processes with a str, such as "n1", "leader" or "n1,n2"; not with {selector!r}')
     nodes = [node.name for node in spec.nodes]
 
     def named(part: str) -> Sequence[str]:

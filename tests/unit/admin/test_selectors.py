@@ -8,7 +8,7 @@ import pytest
 
 from zcluster.admin import selectors
 from zcluster.config import FORMAT, ClusterSpec, NodeSpec, make_settings
-from zcluster.errors import InvalidInput, NoQuorum, NotRunning
+from zcluster.errors import InvalidInput, NoQuorum, NotRunning, WrongType
 
 NODES = ("n1", "n2", "n3")
 
@@ -103,3 +103,9 @@ def test_names_need_no_leader() -> None:
         choose=unasked,
     )
     assert found == ["n1", "n2", "n3", "router"]
+
+
+@pytest.mark.parametrize("selector", [None, 1, ["n1"]])
+def test_selector_must_be_text(selector: str) -> None:
+    with pytest.raises(WrongType):
+        resolve(selector)
