@@ -6,6 +6,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -26,18 +27,20 @@ def free_ports(count: int) -> list[int]:
 class EtcdNodes:
     """Use it with `with`. Nodes are known by number, from 0."""
 
-    def __init__(self, directory: Path, count: int = 3, *options: str) -> None:
+    def __init__(self, directory: Path, count: int = 3, *options: str, tls: str = "") -> None:
+        """`tls`: the files of clients, as an address names them; those of the nodes are `options`."""
+        scheme, files = ("https", f"?{tls}") if tls else ("http", "")
         ports = free_ports(2 * count)
         self.ports, peers = ports[:count], ports[count:]
-        self.address = "etcd://" + ",".join(f"127.0.0.1:{port}" for port in self.ports)
+        self.address = "etcd://" + ",".join(f"127.0.0.1:{port}" for port in self.ports) + files
         initial = ",".join(f"e{number}=http://127.0.0.1:{port}" for number, port in enumerate(peers))
         self._directory = directory
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self._commands = [
             [
                 str(ETCD), "--name", f"e{number}", "--data-dir", str(directory / f"e{number}"),
-                "--listen-client-urls", f"http://127.0.0.1:{self.ports[number]}",
-                "--advertise-client-urls", f"http://127.0.0.1:{self.ports[number]}",
+                "--listen-client-urls", f"{scheme}://127.0.0.1:{self.ports[number]}",
+                "--advertise-client-urls", f"{scheme}://127.0.0.1:{self.ports[number]}",
                 "--listen-peer-urls", f"http://127.0.0.1:{peers[number]}",
                 "--initial-advertise-peer-urls", f"http://127.0.0.1:{peers[number]}",
                 "--initial-cluster", initial, "--logger", "zap", *options,
@@ -90,6 +93,7 @@ class EtcdNodes:
         for _ in range(READY_TRIES):
             with suppress(zcluster.NotRunning):
                 return zcluster.connect(address)
+            time.sleep(0.05)  # a closed port is told at once
         raise RuntimeError(f"etcd did not start; see {self._directory}")
 
     def close(self) -> None:

@@ -45,6 +45,7 @@ PAUSE_S: Final = 0.05
 PAUSE_S_MAX: Final = 0.4
 
 CLOSED: Final = "this client is closed; make a new one with zcluster.connect()"
+NO_LOGIN: Final = "etcd did not answer the login in time; nothing was changed. Look at it: etcdctl endpoint status"
 UNREACHABLE: Final = "failed to connect to all addresses"
 """gRPC's own words (pick_first) for a call that was never sent, because no connection could be made."""
 _NOT_BEGUN: Final = (
@@ -78,6 +79,7 @@ _REFUSALS: Final[tuple[tuple[str, type[Error], str], ...]] = (
     ("larger than max", TooLarge, "more bytes than etcd takes in a request (1.5 MiB, --max-request-bytes)"),
     ("database space exceeded", LimitReached, _SPACE),
     ("invalid auth token", StaleToken, ""),
+    ("revision of auth store is old", StaleToken, ""),
     ("authentication failed", InvalidInput, "etcd does not know this name and password"),
     ("user name is empty", InvalidInput, "etcd asks for a user: connect to etcd://NAME:PASSWORD@HOST:PORT"),
     ("authentication is not enabled", InvalidInput, "this etcd has no users: connect without name and password"),

@@ -112,7 +112,12 @@ def get_meta(key: str, serializable: bool = False) -> Calls[list[Any]]:
 
 def revision(serializable: bool = False) -> Calls[int]:
     message = m.RangeRequest(key=b"\0", count_only=True, serializable=serializable)
-    answer = yield _range(message)
+    try:
+        answer = yield _range(message)
+    except InvalidInput:
+        # This user may not read that key. A node catches up before it looks at rights (etcdserver/v3_server.go, Range),
+        # and an empty transaction, which it answers by itself, needs none.
+        answer = yield Request(m.TXN, m.TxnRequest(), LOCAL)
     return int(answer.header.revision)
 
 

@@ -22,7 +22,7 @@ from zcluster.client.watch import Change
 from zcluster.engines.etcd import calls
 from zcluster.engines.etcd import messages as m
 from zcluster.engines.etcd.address import CHANNEL_OPTIONS, EtcdAddress
-from zcluster.engines.etcd.attempts import CLOSED, LOCAL, READ, UNREACHABLE, Attempts, StaleToken, refusal
+from zcluster.engines.etcd.attempts import CLOSED, LOCAL, NO_LOGIN, READ, UNREACHABLE, Attempts, StaleToken, refusal
 from zcluster.engines.etcd.store import BUILDER, changes_of, check_fork, is_serializable, watch_request
 from zcluster.engines.etcd.threads import AGAIN_S, LEADER, REACH_S, SOON_NS
 from zcluster.errors import Closed, Compacted, Error, Timeout, Unknown
@@ -49,6 +49,7 @@ class LoopConnection:
         self._reached = [False] * len(self._channels)
         self._current = 0
         self._metadata: tuple[tuple[str, str], ...] | None = None if address.name else (LEADER,)
+        self._logging_in = asyncio.Lock()
         self._leases: WeakSet[HeldLease] = WeakSet()
         self._keeper: asyncio.Task[None] | None = None
         self._granted = asyncio.Event()
@@ -70,10 +71,11 @@ class LoopConnection:
 
     async def _ask(self, request: calls.Request, give_up: float) -> Any:
         attempts = Attempts(request.kind, give_up, self.address.shown)
+        is_login = request.method is m.AUTHENTICATE
         while True:
             index, code, detail = self._current, "UNAVAILABLE", UNREACHABLE
             try:
-                metadata = self._metadata or await self._log_in(give_up)
+                metadata = (LEADER,) if is_login else self._metadata or await self._log_in(give_up)
                 if request.kind == LOCAL:
                     metadata = metadata[1:]
                 span = attempts.span(time.monotonic())
@@ -94,15 +96,19 @@ class LoopConnection:
                 await asyncio.sleep(pause)
 
     async def _log_in(self, give_up: float) -> tuple[tuple[str, str], ...]:
-        message = m.AuthenticateRequest(name=self.address.name, password=self.address.password)
-        self._metadata = (LEADER,)
         try:
-            answer = await self._ask(calls.Request(m.AUTHENTICATE, message, READ), give_up)
-        except BaseException:
-            self._metadata = None
-            raise
-        self._metadata = (LEADER, ("token", answer.token))
-        return self._metadata
+            async with asyncio.timeout(give_up - time.monotonic()):
+                await self._logging_in.acquire()
+        except TimeoutError:
+            raise Timeout(NO_LOGIN) from None
+        try:
+            if (metadata := self._metadata) is None:
+                message = m.AuthenticateRequest(name=self.address.name, password=self.address.password)
+                answer = await self._ask(calls.Request(m.AUTHENTICATE, message, READ), give_up)
+                metadata = self._metadata = (LEADER, ("token", answer.token))
+            return metadata
+        finally:
+            self._logging_in.release()
 
     def stub(self, index: int, method: m.Method) -> Any:
         stub = self._stubs.get((index, method.path))

@@ -19,7 +19,7 @@ from zcluster.client.watch import Change
 from zcluster.engines.etcd import calls
 from zcluster.engines.etcd import messages as m
 from zcluster.engines.etcd.address import CHANNEL_OPTIONS, EtcdAddress
-from zcluster.engines.etcd.attempts import CLOSED, LOCAL, READ, UNREACHABLE, Attempts, StaleToken, refusal
+from zcluster.engines.etcd.attempts import CLOSED, LOCAL, NO_LOGIN, READ, UNREACHABLE, Attempts, StaleToken, refusal
 from zcluster.engines.etcd.store import BUILDER, changes_of, check_fork, is_serializable, watch_request
 from zcluster.errors import Closed, Compacted, Error, NotRunning, Timeout, Unknown
 from zcluster.transport import liveness
@@ -56,6 +56,7 @@ class Connection:
         self._reached = [False] * len(self._channels)
         self._current = 0
         self._metadata: tuple[tuple[str, str], ...] | None = None if address.name else (LEADER,)
+        self._logging_in = threading.Lock()
 
     def run(self, steps: calls.Calls[T], timeout: float) -> T:
         """Carry out a call. Raises: what it raises."""
@@ -75,10 +76,11 @@ class Connection:
 
     def _ask(self, request: calls.Request, give_up: float) -> Any:
         attempts = Attempts(request.kind, give_up, self.address.shown)
+        is_login = request.method is m.AUTHENTICATE
         while True:
             index, code, detail = self._current, "UNAVAILABLE", UNREACHABLE
             try:
-                metadata = self._metadata or self._log_in(give_up)
+                metadata = (LEADER,) if is_login else self._metadata or self._log_in(give_up)
                 if request.kind == LOCAL:
                     metadata = metadata[1:]
                 span = attempts.span(time.monotonic())
@@ -98,15 +100,17 @@ class Connection:
                 time.sleep(pause)
 
     def _log_in(self, give_up: float) -> tuple[tuple[str, str], ...]:
-        message = m.AuthenticateRequest(name=self.address.name, password=self.address.password)
-        self._metadata = (LEADER,)
+        """One caller asks, the others wait for its token: etcd takes a tenth of a second to check a password."""
+        if not self._logging_in.acquire(timeout=max(0.0, give_up - time.monotonic())):
+            raise Timeout(NO_LOGIN)
         try:
-            answer = self._ask(calls.Request(m.AUTHENTICATE, message, READ), give_up)
-        except BaseException:
-            self._metadata = None
-            raise
-        self._metadata = (LEADER, ("token", answer.token))
-        return self._metadata
+            if (metadata := self._metadata) is None:
+                message = m.AuthenticateRequest(name=self.address.name, password=self.address.password)
+                answer = self._ask(calls.Request(m.AUTHENTICATE, message, READ), give_up)
+                metadata = self._metadata = (LEADER, ("token", answer.token))
+            return metadata
+        finally:
+            self._logging_in.release()
 
     def _stub(self, index: int, method: m.Method) -> Any:
         stub = self._stubs.get((index, method.path))
@@ -362,7 +366,10 @@ class EtcdKV:
                 self._connection._current = index
                 return
         where = self._connection.address.shown
-        raise NotRunning(f"no etcd takes connections at {where}: start it, or correct the address")
+        raise NotRunning(
+            f"no etcd takes connections at {where}: start it, or correct the address. If it uses TLS, it must "
+            "accept the files of ?ca=FILE&cert=FILE&key=FILE"
+        )
 
     def put(
         self, key: str, value: bytes, *, ttl: float | None = None, lease: HeldLease | None = None, timeout: float = 10
