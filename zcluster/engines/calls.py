@@ -15,8 +15,9 @@ from weakref import WeakKeyDictionary
 from zcluster.errors import NotSupported, Unpicklable
 from zcluster.tasks import payload
 
-Packed = tuple[bytes, bytes, payload.Segments, list[Any]]
-"""The function and its arguments as pickles, large buffers of these, and what the engine keeps for them already."""
+Packed = tuple[bytes, list[Any]]
+"""A call, and what the engine keeps for it already. Calls and their outcomes are plain bytes, which engines carry as
+they are: anything else they search for futures and pickle once more, at a cost above that of all our own work."""
 
 _here = threading.local()
 """`references`: while a call is pickled, those in it. `values`: while one is unpickled, what they stand for."""
@@ -80,7 +81,7 @@ def _load_function(data: bytes) -> Any:
     return pickle.loads(data)
 
 
-def pack(function: Any, arguments: Any, keywords: dict[str, Any] | None) -> Packed:
+def pack(engine: str, function: Any, arguments: Any, keywords: dict[str, Any] | None) -> Packed:
     """`keywords` None: `arguments` are those of many calls. Raises: Unpicklable."""
     references: list[Any] = []
     _here.references = references
@@ -95,17 +96,22 @@ def pack(function: Any, arguments: Any, keywords: dict[str, Any] | None) -> Pack
         raise Unpicklable(f"{culprit} of {name}() cannot be pickled: {error}") from error
     finally:
         del _here.references
-    return called, data, segments, references
+    return pickle.dumps((engine, called, data, segments), 5), references
 
 
-def run_call(
-    engine: str, called: bytes, data: bytes, segments: payload.Segments, *values: Any
+def run_call(call: bytes, *values: Any) -> bytes:
+    """Run what was packed; `values`: of its references. Returns: what `unpack` understands. Never raises."""
+    return pickle.dumps(_run(values, *pickle.loads(call)), 5)
+
+
+def unpack(outcome: bytes) -> tuple[Any, BaseException | None]:
+    """(result, exception) of a call."""
+    return payload.outcome(*pickle.loads(outcome))
+
+
+def _run(
+    values: tuple[Any, ...], engine: str, called: bytes, data: bytes, segments: payload.Segments
 ) -> tuple[int, bytes, payload.Segments]:
-    """Run what was packed. Returns: what `payload.outcome` understands. Never raises.
-
-    Args:
-        values: of the references.
-    """
     _here.values = values
     try:
         function = _load_function(called)

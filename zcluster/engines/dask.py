@@ -3,6 +3,7 @@
 What Dask does, and what is made of it (distributed/client.py, scheduler.py):
 
 * Keys: a task with the key of another one is taken for the same and runs once. Each call gets a key of its own.
+* Each `submit` is a graph, which costs the scheduler more than a short task. Calls of one moment go as one graph.
 * A task whose worker dies is run again elsewhere; after `distributed.scheduler.allowed-failures` (3) further deaths it
   fails with KilledWorker: our WorkerDied.
 * The scheduler knows of a task that it was sent to a worker, not whether it has begun. So only what was not sent is
@@ -15,9 +16,12 @@ from __future__ import annotations
 import threading
 import time
 import uuid
+from collections import deque
 from collections.abc import Callable
+from concurrent.futures import CancelledError
+from itertools import compress, count, groupby
 from queue import SimpleQueue
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeVar
 
 from distributed import Client, KilledWorker, LocalCluster, get_worker
 from distributed.client import FutureCancelledError
@@ -25,10 +29,27 @@ from distributed.client import FutureCancelledError
 from zcluster.engines.calls import run_call
 from zcluster.engines.tasks import Call, Engine, Outcome
 from zcluster.errors import Closed, Error, NotRunning, NotSupported, WorkerDied
+from zcluster.tasks.protocol import INLINE_BYTES_MAX
 
 CONNECT_S: Final = 10
 GATHER_S: Final = 0.02
-"""While results come one after the other, they are fetched so often."""
+"""While several calls are under way, calls are submitted and results fetched so often."""
+
+T = TypeVar("T")
+
+
+class Unsent(NamedTuple):
+    """A call that Dask does not know of yet."""
+
+    key: str
+    priority: int
+    arguments: tuple[Any, ...]
+    done: Callable[[Outcome], None]
+
+
+def _take_all(waiting: deque[T]) -> list[T]:
+    """Other threads may add more meanwhile."""
+    return [waiting.popleft() for _ in range(len(waiting))]
 
 
 def take_back(keys: list[str], client: str, dask_scheduler: Any) -> list[bool]:
@@ -66,43 +87,56 @@ class DaskEngine(Engine):
             raise NotRunning(f"no Dask scheduler answers at {where}: start it, or correct the address") from error
         self.address = f"dask://{self._client.scheduler.address}"
         self._done: SimpleQueue[tuple[Callable[[Outcome], None], Outcome] | None] = SimpleQueue()
-        self._ended: SimpleQueue[Any] = SimpleQueue()
-        self._calls: dict[Any, Callable[[Outcome], None]] = {}
-        for work in (self._collect, self._deliver):
+        self._unsent: deque[Unsent] = deque()
+        self._ended: deque[Any] = deque()
+        self._calls: dict[str, tuple[Any, Callable[[Outcome], None]]] = {}  # by key: Dask's future, whom to tell
+        self._numbers = count(uuid.uuid4().int >> 1)
+        self._sending = threading.Lock()
+        self._news = threading.Event()
+        self._closed = False
+        for work in (self._exchange, self._deliver):
             threading.Thread(target=work, name="zcluster-dask", daemon=True).start()
 
     def start(self, call: Call, done: Callable[[Outcome], None]) -> Any:
-        function, data, segments, references = call.packed
-        large: Any = segments
-        if segments is not None:
-            large = self._client.scatter([segments], hash=False)[0]
-        future = self._client.submit(
-            run_call,
-            self.name,
-            function,
-            data,
-            large,
-            *references,
-            key=f"{call.name}-{uuid.uuid4().hex}",
-            priority=call.options.priority,
-            pure=False,
-        )
-        self._calls[future] = done
-        future.add_done_callback(self._ended.put)
-        return future
+        """Returns: its key."""
+        packed, references = call.packed
+        arguments = (packed if len(packed) < INLINE_BYTES_MAX else self.scatter(packed), *references)
+        key = f"{call.name}-{next(self._numbers):032x}"
+        self._unsent.append(Unsent(key, call.options.priority, arguments, done))
+        self._news.set()
+        return key
 
-    def _collect(self) -> None:
-        """Fetch what has ended, in a thread of its own. Many results at a time cost little more than one."""
-        last = 0.0
-        while (first := self._ended.get()) is not None:
-            if time.monotonic() - last < GATHER_S:
+    def _note_end(self, future: Any) -> None:
+        self._ended.append(future)
+        self._news.set()
+
+    def _exchange(self) -> None:
+        """Submit what waits and fetch what has ended, in a thread of its own: many cost little more than one."""
+        while self._news.wait():
+            self._news.clear()
+            if self._closed:
+                return
+            busy = len(self._calls) > 1
+            self._send()
+            if self._ended:
+                self._client.loop.add_callback(self._fetch, _take_all(self._ended))
+            if busy:
                 time.sleep(GATHER_S)
-            batch = [first]
-            while not self._ended.empty() and (more := self._ended.get()) is not None:
-                batch.append(more)
-            last = time.monotonic()
-            self._client.loop.add_callback(self._fetch, batch)
-            del batch, first
+
+    def _send(self) -> None:
+        with self._sending:
+            for (priority, _), alike in groupby(_take_all(self._unsent), lambda c: (c.priority, len(c.arguments))):
+                keys, _, arguments, dones = zip(*alike, strict=True)
+                columns = zip(*arguments, strict=True)
+                try:
+                    futures = self._client.map(run_call, *columns, key=list(keys), priority=priority, pure=False)
+                except Exception as error:
+                    for done in dones:
+                        self._done.put((done, Closed(f"Dask did not take the task; connect anew: {error}")))
+                    continue
+                for future, done in zip(futures, dones, strict=True):
+                    self._calls[future.key] = future, done
+                    future.add_done_callback(self._note_end)
 
     async def _fetch(self, batch: list[Any]) -> None:
         """In the client's loop: a result that was lost with its worker holds up no later ones."""
@@ -115,8 +149,14 @@ class DaskEngine(Engine):
         outcomes = list(zip(finished, results, strict=True))
         outcomes += [(future, await self._outcome(future)) for future in others]
         for future, outcome in outcomes:
+            self._end(future.key, outcome)
+
+    def _end(self, key: str, outcome: Outcome) -> None:
+        """The first outcome of a call counts."""
+        if (call := self._calls.pop(key, None)) is not None:
+            future, done = call
             future.release()  # or a worker that dies would have it made again
-            self._done.put((self._calls.pop(future), outcome))
+            self._done.put((done, outcome))
 
     async def _outcome(self, future: Any) -> Outcome:
         try:
@@ -137,12 +177,15 @@ class DaskEngine(Engine):
             del done, outcome, ended
 
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
-        keys = [future.key for future in started if future is not None]
+        self._send()
+        keys = [key for key in started if key is not None]
         taken = self._client.run_on_scheduler(take_back, keys, self._client.id) if keys else []
+        for key in compress(keys, taken):
+            self._end(key, CancelledError())
         if running and not all(taken):
             raise NotSupported("Dask cannot end a task that a worker has: wait for it, or close the client")
         found = iter(taken)
-        return [future is None or next(found) for future in started]
+        return [key is None or next(found) for key in started]
 
     def scatter(self, value: Any) -> Any:
         return self._client.scatter([value], hash=False)[0]
@@ -160,7 +203,8 @@ class DaskEngine(Engine):
         )
 
     def close(self) -> None:
-        self._ended.put(None)
+        self._closed = True
+        self._news.set()
         self._done.put(None)
         self._client.close()
         if self._cluster is not None:

@@ -49,7 +49,7 @@ class RayEngine(Engine):
                     ray.init("local", include_dashboard=False, _node_ip_address="127.0.0.1", logging_level="warning")
             except (ConnectionError, TimeoutError) as error:
                 raise NotRunning(f"no Ray answers at {address}: start it, or correct the address") from error
-        self._run = ray.remote(_run)
+        self._run = ray.remote(run_call)
         self._prepared: dict[tuple[str, bool], Any] = {}
 
     def start(self, call: Call, done: Callable[[Outcome], None]) -> Any:
@@ -58,8 +58,8 @@ class RayEngine(Engine):
         if prepared is None:
             options = {"name": call.name} | ({} if call.rerun else {"max_retries": 0})
             prepared = self._prepared[key] = self._run.options(**options)
-        *packed, references = call.packed
-        reference = prepared.remote((self.name, *packed), *references)
+        packed, references = call.packed
+        reference = prepared.remote(packed, *references)
         reference.future().add_done_callback(lambda ended: done(_outcome(ended)))
         return reference
 
@@ -88,11 +88,6 @@ class RayEngine(Engine):
     def close(self) -> None:
         if self._is_ours:
             ray.shutdown()
-
-
-def _run(packed: tuple[Any, ...], *values: Any) -> Outcome:
-    """One argument costs Ray less than four."""
-    return run_call(*packed, *values)
 
 
 def _outcome(ended: Future[Any]) -> Outcome:

@@ -21,7 +21,7 @@ from itertools import islice
 from typing import Any, ClassVar, Final, ParamSpec, TypeVar, cast
 from weakref import WeakSet
 
-from zcluster.engines.calls import Packed, Scattered, pack
+from zcluster.engines.calls import Packed, Scattered, pack, unpack
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
 from zcluster.tasks import payload
 from zcluster.tasks.chunks import check_arguments
@@ -31,7 +31,7 @@ from zcluster.tasks.protocol import DEFAULT, NO_RERUN, Options
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Outcome = tuple[int, bytes, payload.Segments] | BaseException
+Outcome = bytes | BaseException
 
 AHEAD: Final = 16
 """Calls of a `map` that are on the way for each worker."""
@@ -106,7 +106,7 @@ class EngineFuture(Future[T]):
             self._settle(error)
 
     def _ended(self, outcome: Outcome) -> None:
-        result, error = (None, outcome) if isinstance(outcome, BaseException) else payload.outcome(*outcome)
+        result, error = (None, outcome) if isinstance(outcome, BaseException) else unpack(outcome)
         if error is not None and self._runs_left > 0 and not isinstance(error, CancelledError | Closed | Unpicklable):
             self._runs_left -= 1
             pause, self._pause = self._pause, 2 * self._pause
@@ -130,9 +130,7 @@ class EngineFuture(Future[T]):
     def set_running_or_notify_cancel_once(self) -> bool:
         """Whether it still waits for a result."""
         with self._condition:
-            if self._state in ("CANCELLED_AND_NOTIFIED", "FINISHED"):
-                return False
-        return self.set_running_or_notify_cancel()
+            return self._state in ("PENDING", "CANCELLED") and self.set_running_or_notify_cancel()
 
     def cancel(self, running: bool = False) -> bool:
         """Raises: NotSupported."""
@@ -197,7 +195,7 @@ class EnginePool:
             raise Closed("this client is closed; make a new one with zcluster.connect()")
         if not rerun and "rerun" in self.engine.refused:
             raise NotSupported(f"{self.engine.name} has no rerun=False: {self.engine.refused['rerun']}")
-        packed = pack(function, arguments, keywords)
+        packed = pack(self.engine.name, function, arguments, keywords)
         name = self.chosen.name or getattr(function, "__name__", type(function).__name__)
         future: EngineFuture[Any] = EngineFuture(self, Call(packed, self.chosen, rerun, name))
         self._open[future] = None
