@@ -26,7 +26,8 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import chain, islice
-from operator import itemgetter
+from operator import add, itemgetter
+from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from zcluster.machines.api import Figures
@@ -97,6 +98,8 @@ UNKNOWN: Final = 0
 Handlers = dict[int, Callable[[list[Any]], Any]]
 value_of: Final = itemgetter(slice(REVISION_BYTES, None))
 """The value in what is stored of it."""
+_revision_bytes: Final = Struct(">Q").pack
+"""REVISION_BYTES, which sort as the revisions do."""
 
 
 class StateLimits(NamedTuple):
@@ -142,6 +145,10 @@ class View:
             yield chunk
 
 
+class Puts(list[tuple[int, str, bytes]]):
+    """Operations that are all known to be well-formed puts."""
+
+
 class NotNow(Exception):
     """A query would take too long before `maintain` has done more."""
 
@@ -164,6 +171,7 @@ class KvStore:
         self._key_bytes_max = key_bytes_max
         self._short_key = key_bytes_max // 4  # a character has at most four bytes
         self._value_bytes_max = value_bytes_max
+        self._short_number = min(COUNTER_MAX, 10 ** min(value_bytes_max - 1, COUNTER_DIGITS_MAX) - 1)  # with its sign
         self._reply_bytes = 0
         self._queries: Handlers = {OP_GET: self._get, OP_LIST: self._list_soon}
         self._operations: Handlers = {
@@ -224,46 +232,95 @@ class KvStore:
 
     # -- operations ---------------------------------------------------------------------------------------------------
     def apply(self, ops: list[Any]) -> list[Any]:
-        """One result per op, in order. The loop serves the common case, a well-formed put, without a call."""
+        """One result per op, in order. The loop serves the common cases without a call: a well-formed put, and an
+        increment of the key that the operation before has incremented."""
+        if type(ops) is Puts and ops:
+            return self._put_all(ops)
         results: list[Any] = []
-        append = results.append
         target = self._target
         stale = (self._overlay or None) if target is self._base else None
-        short_key, value_bytes_max = self._short_key, self._value_bytes_max
+        short_key, value_bytes_max, short_number = self._short_key, self._value_bytes_max, self._short_number
         owner, changes = self.leases.owner, self.changes.latest
         revision = self.revision
+        counter, number, counted = None, 0, 0
         self._reply_bytes = 0
         self._count += len(ops)
         for op in ops:
             if len(op) == 3:
                 code, key, value = op
-                if (
-                    code == OP_PUT
-                    and type(key) is str
-                    and type(value) is bytes
-                    and len(key) <= short_key
-                    and len(value) <= value_bytes_max
-                    and key not in owner
-                ):
-                    revision += 1
-                    target[key] = stored = revision.to_bytes(REVISION_BYTES) + value
-                    changes += (key, stored)
-                    if stale is not None:
-                        stale.pop(key, None)
-                    append(revision)
-                    continue
+                if code == OP_PUT and type(key) is str and type(value) is bytes:
+                    if len(key) <= short_key and len(value) <= value_bytes_max and key not in owner:
+                        revision += 1
+                        target[key] = stored = _revision_bytes(revision) + value
+                        changes += (key, stored)
+                        if stale is not None:
+                            stale.pop(key, None)
+                        results.append(revision)
+                        counter = None
+                        continue
+                elif code == OP_INCREMENT and counter is not None and key == counter and type(value) is int:
+                    number += value
+                    if abs(number) <= short_number:
+                        revision += 1
+                        target[counter] = stored = _revision_bytes(revision) + b"%d" % number
+                        changes += (counter, stored)
+                        results.append(number)
+                        counted += 1
+                        continue
             self.revision = revision
-            append(_run(op, self._operations, self._applied))
+            result = _run(op, self._operations, self._applied)
+            results.append(result)
+            counter, number = (op[1], result) if type(result) is int and op[0] == OP_INCREMENT else (None, 0)
             revision = self.revision
+        if counted:
+            self._applied[OP_INCREMENT] += counted
         self.revision = revision
         self.changes.settle()
         return results
 
+    def _put_all(self, puts: Puts) -> list[Any]:
+        """What `apply` does, column by column: no step of Python for each put, and half the time."""
+        _, keys, values = zip(*puts, strict=True)
+        fit = max(map(len, keys)) <= self._short_key and max(map(len, values)) <= self._value_bytes_max
+        if not fit or (self.leases.owner and not self.leases.owner.keys().isdisjoint(keys)):
+            return self.apply(list(map(list, puts)))
+        revisions = list(range(self.revision + 1, self.revision + 1 + len(keys)))
+        stored = list(map(add, map(_revision_bytes, revisions), values))
+        self._target.update(zip(keys, stored, strict=True))
+        if self._overlay and self._target is self._base:
+            for key in keys:
+                self._overlay.pop(key, None)
+        changes = stored * 2
+        changes[::2], changes[1::2] = keys, stored
+        self.changes.latest += changes
+        self.changes.settle()
+        self.revision = revisions[-1]
+        self._count += len(keys)
+        return revisions
+
     def query(self, ops: list[Any]) -> list[Any]:
-        """One result per op; operations that write are refused one by one. Raises: NotNow."""
+        """One result per op; operations that write are refused one by one. The loop serves a well-formed get without a
+        call. Raises: NotNow."""
         self._reply_bytes = 0
         self._may_list = False
-        return [_run(op, self._queries, self._queried) for op in ops]
+        results: list[Any] = []
+        look_up = self._stored if self._overlay or self._tombstones else self._base.get
+        gets = 0
+        for op in ops:
+            if type(op) is list and len(op) == 2 and self._reply_bytes < REPLY_BYTES_MAX:
+                code, key = op
+                if type(code) is int and code == OP_GET and type(key) is str:
+                    stored = look_up(key)
+                    if stored is not None:
+                        self._reply_bytes += len(stored)
+                        stored = stored[REVISION_BYTES:]
+                    results.append(stored)
+                    gets += 1
+                    continue
+            results.append(_run(op, self._queries, self._queried))
+        if gets:
+            self._queried[OP_GET] += gets
+        return results
 
     def figures(self) -> Figures:
         """See Machine.figures."""
@@ -704,11 +761,6 @@ def _is_ttl(ttl_ms: int) -> bool:
     return TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX
 
 
-def _revision_bytes(revision: int) -> bytes:
-    """In the order of the revisions."""
-    return revision.to_bytes(REVISION_BYTES)
-
-
 def _read_transaction(op: list[Any]) -> list[list[Any]] | None:
     """[comparisons [key, value | None | revision], operations if all hold, operations if not]; None: it is none."""
     try:
@@ -729,6 +781,14 @@ def is_counter(value: bytes) -> bool:
     (True, False, False)
     """
     return len(value) <= COUNTER_DIGITS_MAX and value.removeprefix(b"-").isdigit()
+
+
+def new_map() -> dict[str, bytes]:
+    """An empty one that is quick to fill. CPython keeps hashes in a dict only once it has held a key that is no str;
+    else each collision and each resize visits keys all over memory."""
+    pairs: dict[Any, bytes] = {None: b""}
+    del pairs[None]
+    return pairs
 
 
 def pairs_of(chunk: list[Any], version: int) -> Iterator[tuple[str, bytes]]:

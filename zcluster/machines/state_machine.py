@@ -31,7 +31,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 
 import msgspec
 
@@ -39,7 +39,17 @@ from zcluster.config import Settings
 from zcluster.errors import FormatTooNew
 from zcluster.machines.api import Figures
 from zcluster.machines.history import BYTES_MAX, BYTES_MIN, History
-from zcluster.machines.kv import DEFAULT_LIMITS, REVISIONS_SINCE, KvStore, NotNow, StateLimits, View, pairs_of
+from zcluster.machines.kv import (
+    DEFAULT_LIMITS,
+    REVISIONS_SINCE,
+    KvStore,
+    NotNow,
+    Puts,
+    StateLimits,
+    View,
+    new_map,
+    pairs_of,
+)
 from zcluster.machines.leases import Leases
 from zcluster.machines.sessions import Session, Sessions, refusal, session_rows
 from zcluster.wire import (
@@ -59,6 +69,9 @@ from zcluster.wire import (
 NEW_IDS: Final = 1 << 24
 """Range of the offset at which the session ids of a restored cluster begin; 200 restores in a row leave room."""
 
+PUTS_BYTES_MIN: Final = 2 << 10
+"""From this size on it pays to try whether a frame holds nothing but puts."""
+
 DIGEST_BYTES: Final = 16
 DIGEST_SLICE: Final = 256
 """Pairs hashed in one go: a quarter of a millisecond."""
@@ -71,16 +84,17 @@ _LEASES: Final = 4
 _CHANGES: Final = 5
 
 _SCALARS: Final = frozenset({str, bytes, int, bool, type(None)})
+_Op = TypeVar("_Op")
 _Natural = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class _Frame(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+class _Frame(msgspec.Struct, Generic[_Op], frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """wire.Frame with every bound checked by the decoder."""
 
     session: Annotated[int, msgspec.Meta(ge=1)]
     id: _Natural
     floor: _Natural
-    ops: Annotated[list[list[Any]], msgspec.Meta(max_length=OPS_MAX)]
+    ops: Annotated[list[_Op], msgspec.Meta(max_length=OPS_MAX)]
 
 
 class _Header(msgspec.Struct, frozen=True, array_like=True):
@@ -93,7 +107,8 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
     registrations: _Natural
 
 
-_decode_frame = msgspec.msgpack.Decoder(_Frame).decode
+_decode_frame = msgspec.msgpack.Decoder(_Frame[list[Any]]).decode
+_decode_puts = msgspec.msgpack.Decoder(_Frame[tuple[Literal[10], str, bytes]]).decode  # 10: OP_PUT
 _MALFORMED: Final = refusal(
     E_BAD_REQUEST,
     f"not a frame [session, id, floor, operations]: at most {OPS_MAX} operations, their arguments text, bytes, whole "
@@ -126,17 +141,21 @@ class SessionMachine:
         apply_frame = self._apply_frame
         return [apply_frame(data) for data in frames]
 
-    def _apply_frame(self, data: bytes) -> bytes:
-        if len(data) > FRAME_BYTES_MAX:
-            return _TOO_LONG
+    def _decode(self, data: bytes) -> _Frame[Any] | None:
+        """None: it is malformed. Which of the two checks finds that depends on the stack's depth."""
         try:
             frame = _decode_frame(data)
         except (ValueError, RecursionError):  # msgspec's errors and UnicodeDecodeError are ValueErrors
+            return None
+        return frame if _SCALARS.issuperset(map(type, chain.from_iterable(frame.ops))) else None
+
+    def _apply_frame(self, data: bytes) -> bytes:
+        if len(data) > FRAME_BYTES_MAX:
+            return _TOO_LONG
+        frame = self._decode(data)
+        if frame is None:
             return _MALFORMED
-        ops = frame.ops
-        if not _SCALARS.issuperset(map(type, chain.from_iterable(ops))):
-            return _MALFORMED  # the same answer: which of the two checks finds it depends on the stack's depth
-        frame_id = frame.id
+        frame_id, ops = frame.id, frame.ops
         if frame_id == 0:
             if ops == [[OP_MARK]]:
                 self._marked = True
@@ -180,6 +199,15 @@ class ClusterMachine(SessionMachine):
     ) -> None:
         self.kv = KvStore(key_bytes_max, value_bytes_max, limits)
         super().__init__(self.kv.apply, sessions_max)
+
+    def _decode(self, data: bytes) -> _Frame[Any] | None:
+        if len(data) < PUTS_BYTES_MIN:
+            return super()._decode(data)
+        try:
+            frame = _decode_puts(data)
+        except (ValueError, RecursionError):  # at the first operation that is something else
+            return super()._decode(data)
+        return _Frame(frame.session, frame.id, frame.floor, Puts(frame.ops))
 
     def figures(self) -> Figures:
         """See Machine.figures."""
@@ -260,7 +288,7 @@ class ClusterMachine(SessionMachine):
         """See Machine.restore. On an error the state is what it was before."""
         stream = _contents(chunks)
         header = _read_header(next(stream, None))
-        pairs: dict[str, bytes] = {}
+        pairs = new_map()
         keys: list[list[str]] = []
         leases, changes = Leases(), self.kv.new_history(header.revision)
         sessions = Sessions(self.sessions.sessions_max)

@@ -465,3 +465,43 @@ def test_version_is_part_of_the_state() -> None:
         assert copy.version == machine.version and copy.state_hash() == machine.state_hash()
         known = copy.apply(3, 3000, [frame(3000, INCREMENT, session=session_id(1))]) == [wire.encode([2])]
         assert known == (machine is new)
+
+
+# -- short ways --------------------------------------------------------------------------------------------------------
+KEYS = st.sampled_from(["a", "b", "ä" * 20, "ä" * 40])
+PUTS = st.tuples(st.just(wire.OP_PUT), KEYS, st.sampled_from([b"", b"98", b"-9", b"too long"]))
+INCREMENTS = st.tuples(st.just(wire.OP_INCREMENT), st.sampled_from(["a", "a", "b"]), st.integers(-600, 600))
+ODD = st.sampled_from(
+    [
+        (wire.OP_PUT, "a", "YQ=="),
+        (wire.OP_PUT, b"a", b""),
+        (wire.OP_PUT, "a", b"", 1),
+        (wire.OP_INCREMENT, "a", True),
+        (wire.OP_INCREMENT, None, 1),
+        (wire.OP_PUT_TTL, "a", b"1", 1000),
+        (wire.OP_DELETE, "a"),
+    ]
+)
+
+
+@given(st.lists(st.lists(PUTS) | st.lists(INCREMENTS) | st.lists(PUTS | INCREMENTS | ODD), max_size=9))
+@settings(derandomize=True)
+def test_operations_do_together_what_they_do_one_by_one(frames: list[list[Any]]) -> None:
+    """Frames of puts alone, and increments in a row, take short ways; also while a checkpoint's overlay drains."""
+    together, single = machines = [ClusterMachine(64, 3, 100) for _ in range(2)]
+    for machine in machines:
+        machine.upgrade(wire.VERSION)
+        machine.apply(1, 0, [register()])
+    view = together.capture()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("zcluster.machines.state_machine.PUTS_BYTES_MIN", 0)
+        patch.setattr("zcluster.machines.kv.MERGE_SLICE", 1)
+        for number, ops in enumerate(frames, 2):
+            (body,) = together.apply(number, 0, [frame(number, *ops)])
+            assert wire.decode(body) == [single.kv.apply([list(op)])[0] for op in ops]
+            assert list(together.kv.items(as_in_checkpoints=True)) == list(single.kv.items(as_in_checkpoints=True))
+            view.close()
+            together.maintain()
+    assert list(together.changes.recent(0)) == list(single.changes.recent(0))
+    assert together.leases.ttls == single.leases.ttls
+    assert together.figures().applied == single.figures().applied
