@@ -1,7 +1,7 @@
 """The replicated key-value store for event loops: the same calls with `async`.
 
     tasks of a loop    await kv.put(...)  ->  session.write, a future; the first one of a turn asks for a flush
-    end of the turn    flush              ->  one frame for all of them  ->  send
+    end of the turn    flush              ->  one frame for all of them, or for each TURN_OPS  ->  send
     sockets readable   receive            ->  session.received           ->  futures
 
 Each running event loop has sockets and a session of its own, closed when the loop ends (asyncio.run and others that
@@ -17,7 +17,7 @@ import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from logging import INFO
-from typing import TYPE_CHECKING, Any, Literal, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, overload
 
 from zcluster import wire
 from zcluster.client.channel import SocketSet, close_at_exit
@@ -50,6 +50,10 @@ if TYPE_CHECKING:
     from zcluster.client.lease import AsyncLease, HeldLease
     from zcluster.client.transaction import AsyncTransaction
     from zcluster.client.watch import AsyncWatch
+
+TURN_OPS: Final = 128
+"""So many operations leave without waiting for the end of the turn: the cluster works on them while the loop's other
+tasks make the next ones. Smaller frames cost the nodes more than that gains."""
 
 _monotonic_ns = time.monotonic_ns
 _running_loop = asyncio.get_running_loop
@@ -135,7 +139,12 @@ class AsyncKV:
 
     async def increment(self, key: str, by: int = 1, *, timeout: float = 10) -> int:
         """See KV.increment."""
-        return int(await self._write_new(*self._builder.increment(key, by), timeout))
+        op, size_bytes = self._builder.increment(key, by)
+        try:
+            result: int = await self._connected().write(op, size_bytes, timeout)
+        except NotSupported:  # perhaps not yet
+            result = await self._write_new(op, size_bytes, timeout)
+        return result
 
     async def list(
         self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10
@@ -258,7 +267,10 @@ class LoopConnection(Connection):
         self.forks = liveness.forks
         self.closed = False
         self._flush_due = False
+        self._queued = 0  # in this turn, and not flushed
         self._receive_due = False
+        self._timeout: float = 10  # of the last call: most have the same, which is checked once
+        self._timeout_ns = timeout_ns(self._timeout)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: Nanoseconds = NEVER
         self.sockets = SocketSet(self, self._lookup.security, probe=True)
@@ -270,11 +282,17 @@ class LoopConnection(Connection):
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def write(self, op: Op, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
+        if timeout is not self._timeout:
+            self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
         future: asyncio.Future[Any] = self.loop.create_future()
-        self.session.write(op, future, _monotonic_ns() + timeout_ns(timeout), size_bytes)
+        self.session.write(op, future, _monotonic_ns() + self._timeout_ns, size_bytes)
+        self._queued += 1
         if not self._flush_due:
             self._flush_due = True
             self.loop.call_soon(self._end_turn)
+        elif self._queued >= TURN_OPS:
+            self._queued = 0
+            self._flush(_monotonic_ns())
         return future
 
     def tell_session(self, order: Callable[[ClientSession, Nanoseconds], None]) -> None:
@@ -284,11 +302,17 @@ class LoopConnection(Connection):
 
     def read(self, op: Op, consistency: Consistency, timeout: float) -> asyncio.Future[Any]:
         code, bound_ms = consistency_code(consistency)
+        if timeout is not self._timeout:
+            self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
         future: asyncio.Future[Any] = self.loop.create_future()
-        self.session.read(op, future, _monotonic_ns() + timeout_ns(timeout), code, bound_ms)
+        self.session.read(op, future, _monotonic_ns() + self._timeout_ns, code, bound_ms)
+        self._queued += 1
         if not self._flush_due:
             self._flush_due = True
             self.loop.call_soon(self._end_turn)
+        elif self._queued >= TURN_OPS:
+            self._queued = 0
+            self._flush(_monotonic_ns())
         return future
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
@@ -316,7 +340,7 @@ class LoopConnection(Connection):
 
     # -- what the loop calls ------------------------------------------------------------------------------------------
     def _end_turn(self) -> None:
-        self._flush_due = False
+        self._flush_due, self._queued = False, 0
         if not self.closed:
             self._flush(_monotonic_ns())
 

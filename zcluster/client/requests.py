@@ -157,9 +157,12 @@ class OperationBuilder:
         plain: bytes = value
         return plain
 
-    # Each returns (operation, its size on the wire in bytes, about).
+    # Each returns (operation, its size on the wire in bytes, about). The most frequent ones spare themselves calls.
     def put(self, key: str, value: bytes) -> tuple[Op, int]:
-        key, value = self.key(key), self.value(value)
+        if type(key) is not str or len(key) > self._short_key or not key.isascii():
+            key = self.key(key)
+        if type(value) is not bytes or len(value) > self._value_bytes_max:
+            value = self.value(value)
         return (wire.OP_PUT, key, value), len(key) + len(value) + OP_BYTES
 
     def put_expiring(
@@ -179,7 +182,8 @@ class OperationBuilder:
         return (wire.OP_PUT_LEASE, key, value, lease.id if lease in asked else held_id(lease)), size_bytes
 
     def get(self, key: str) -> tuple[Op, int]:
-        key = self.key(key)
+        if type(key) is not str or len(key) > self._short_key or not key.isascii():
+            key = self.key(key)
         return (wire.OP_GET, key), len(key) + OP_BYTES
 
     def get_meta(self, key: str) -> tuple[Op, int]:
@@ -201,12 +205,15 @@ class OperationBuilder:
         return (wire.OP_APPEND, key, data), len(key) + len(data) + OP_BYTES
 
     def increment(self, key: str, by: int) -> tuple[Op, int]:
-        key = self.key(key)
-        if isinstance(by, bool) or not isinstance(by, int):
-            raise WrongType(f"by must be a whole number, not {type(by).__name__}")
+        if type(key) is not str or len(key) > self._short_key or not key.isascii():
+            key = self.key(key)
+        if type(by) is not int:
+            if isinstance(by, bool) or not isinstance(by, int):
+                raise WrongType(f"by must be a whole number, not {type(by).__name__}")
+            by = int(by)
         if abs(by) > COUNTER_MAX:
             raise InvalidInput(f"by: {by} is too far from 0; at most {COUNTER_MAX}")
-        return (wire.OP_INCREMENT, key, int(by)), len(key) + OP_BYTES
+        return (wire.OP_INCREMENT, key, by), len(key) + OP_BYTES
 
 
 def held_id(lease: Any) -> int:
@@ -491,7 +498,7 @@ class RequestQueue:
         self._sizes.append(size_bytes)
         self.count += 1
         self.size_bytes += size_bytes
-        if deadline < self.first_deadline:  # noqa: PLR1730  (a call would cost more than the rest)
+        if deadline < self.first_deadline:
             self.first_deadline = deadline
 
     def add_pipeline(self, ops: Ops, token: Any, deadline: Nanoseconds, size_bytes: int) -> None:

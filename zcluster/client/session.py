@@ -312,7 +312,8 @@ class ClientSession:
         """Queue one operation for the log. Its result comes with `token`. Raises: Busy, Closed."""
         self._check_open()
         self._writes.add(op, token, deadline, size_bytes)
-        self._next_deadline = min(self._next_deadline, deadline)
+        if deadline < self._next_deadline:
+            self._next_deadline = deadline
 
     def write_all(self, ops: Ops, token: Any, deadline: Nanoseconds, size_bytes: int) -> None:
         """Queue operations that go as one frame, alone; their result is the list of results, errors in their places."""
@@ -327,7 +328,8 @@ class ClientSession:
         self._check_open()
         queue = self._reads.get((consistency, bound_ms)) or self._queues.for_reads((consistency, bound_ms))
         queue.add(op, token, deadline, 16 + len(op[1]) if len(op) > 1 else 16)
-        self._next_deadline = min(self._next_deadline, deadline)
+        if deadline < self._next_deadline:
+            self._next_deadline = deadline
 
     def read_all(self, ops: Ops, token: Any, deadline: Nanoseconds, consistency: int = wire.LINEARIZABLE) -> None:
         """Queue operations that only read and go as one request, alone."""

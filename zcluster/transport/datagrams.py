@@ -19,17 +19,24 @@ from __future__ import annotations
 
 import os
 import re
-from _socket import AF_UNIX, SOCK_DGRAM, SOCK_NONBLOCK, socket  # `socket` takes longer to import than a first call
+import time
+from _socket import AF_UNIX, SO_SNDBUF, SOCK_DGRAM, SOCK_NONBLOCK, SOL_SOCKET, socket  # `socket` is slow to import
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
 from zcluster import wire
+from zcluster.types import MS, Nanoseconds
 
 DATAGRAM_BYTES_MAX: Final = 64 << 10
 """What can be received."""
-SMALL_BYTES_MAX: Final = 8 << 10
-"""What is sent. A receiver's queue has room for few large ones, and who finds it full changes to the connection."""
+SMALL_BYTES_MAX: Final = 60 << 10
+"""What is sent, besides an envelope."""
+UNREAD_BYTES: Final = 2 << 20
+"""Datagrams count against their sender's buffer until they are read, and the usual one has room for three large ones.
+The system may grant less (net.core.wmem_max); who finds no room changes to the connection."""
+KEEP_ORDER: Final[Nanoseconds] = 20 * MS
+"""So long messages follow one that had to take the connection, and do not overtake it."""
 DIRECT: Final = ".direct"
 """What a process adds to the endpoint of a ZeroMQ socket for the one that takes datagrams beside it."""
 OFFER: Final = (1 << 64) - 1
@@ -40,7 +47,9 @@ _SCHEME: Final = "ipc://"
 
 
 class _Datagrams:
-    _socket: socket
+    def __init__(self) -> None:
+        self._socket = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBLOCK)
+        self._socket.setsockopt(SOL_SOCKET, SO_SNDBUF, UNREAD_BYTES)
 
     def __del__(self) -> None:
         if (mine := getattr(self, "_socket", None)) is not None:
@@ -55,7 +64,7 @@ class DatagramReceiver(_Datagrams):
 
     def __init__(self, endpoint: str) -> None:
         self._path = endpoint.removeprefix(_SCHEME)
-        self._socket = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBLOCK)
+        super().__init__()
         try:
             self._socket.bind(self._path)
         except OSError:
@@ -120,6 +129,7 @@ class DatagramLink(DatagramReceiver):
         path = server.removeprefix(_SCHEME) + DIRECT
         self._name = os.urandom(8).hex()
         self.accepted = False
+        self._keep_until: Nanoseconds = 0
         super().__init__(_client_path(path, self._name))
         try:
             self._socket.connect(path)
@@ -132,16 +142,20 @@ class DatagramLink(DatagramReceiver):
         return wire.pack_head(wire.DATAGRAMS, OFFER), self._name.encode()
 
     def send(self, parts: Sequence[bytes | bytearray | memoryview]) -> bool | None:
-        """False: there is no room for it. None: nobody receives there any more."""
-        if sum(map(len, parts)) > SMALL_BYTES_MAX:
-            return False
-        try:
-            self._socket.send(b"".join(parts))
-        except BlockingIOError:
-            return False
-        except OSError:
-            return None
-        return True
+        """False: it is to take the connection. None: nobody receives there any more."""
+        now = time.monotonic_ns()
+        if sum(map(len, parts)) <= SMALL_BYTES_MAX:
+            if now < self._keep_until:
+                return False
+            try:
+                self._socket.send(b"".join(parts))
+                return True
+            except BlockingIOError:
+                pass
+            except OSError:
+                return None
+        self._keep_until = now + KEEP_ORDER
+        return False
 
     def receive_answers(self, limit: int) -> list[list[bytes]]:
         """At most `limit` messages that are already here: [head, body]. An empty head: the server knows this client no
@@ -167,9 +181,6 @@ def open_receiver(endpoint: str) -> DatagramReceiver | None:
 
 class DatagramSender(_Datagrams):
     """Sends to any number of endpoints. Raises: OSError (no descriptor)."""
-
-    def __init__(self) -> None:
-        self._socket = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBLOCK)
 
     def send(self, endpoint: str, message: bytes) -> bool:
         """False: not sent. Nobody receives there, or has room for it."""

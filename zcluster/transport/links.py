@@ -25,18 +25,16 @@ import msgspec
 import zmq
 
 from zcluster import wire
-from zcluster.transport.datagrams import DIRECT, SMALL_BYTES_MAX, DatagramSender, open_receiver
+from zcluster.transport.datagrams import DIRECT, KEEP_ORDER, SMALL_BYTES_MAX, DatagramSender, open_receiver
 from zcluster.transport.limits import Admission
 from zcluster.transport.sockets import Inbox, Security, make_socket, send_multipart
-from zcluster.types import MS, Nanoseconds
+from zcluster.types import Nanoseconds
 
 MessageT = TypeVar("MessageT")
 
 ENVELOPES_MAX: Final = 1024
 PEER_MESSAGES_MAX: Final = 2_000
 CLIENTS_MAX: Final = 10_000
-KEEP_ORDER: Final[Nanoseconds] = 20 * MS
-"""So long messages follow one that had to take the connection: an overtaken one would have to be sent again."""
 
 ClientRequest = tuple[bytes, int, int, bytes]
 """(client identity, kind, request, body)"""

@@ -85,7 +85,7 @@ def test_refusals(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.usefixtures("patient")
-def test_callers_of_one_turn_share_a_frame(cluster: FakeCluster) -> None:
+def test_callers_of_one_turn_share_frames(cluster: FakeCluster) -> None:
     kv = AsyncKV(cluster.spec)
 
     async def main() -> None:
@@ -95,8 +95,8 @@ def test_callers_of_one_turn_share_a_frame(cluster: FakeCluster) -> None:
         assert values == [b"v"] * 256
 
     asyncio.run(main())
-    assert cluster.frame_sizes == [1, 1, 256]
-    assert cluster.counts[wire.READ] == 1
+    assert cluster.frame_sizes == [1, 1, 128, 128], "the first half does not wait for the second"
+    assert cluster.counts[wire.READ] == 2
 
 
 @pytest.mark.shows(mistake="the descriptor is edge-triggered")

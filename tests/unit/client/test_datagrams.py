@@ -148,3 +148,9 @@ def test_strange_names_are_refused(world: World, name: bytes) -> None:
     while not heard:
         heard = world.hear()
     assert heard[0][0] == wire.pack_head(wire.FAILED, 5)
+
+
+def test_small_request_does_not_overtake_a_large_one(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zcluster.transport.datagrams.KEEP_ORDER", 1 << 60)
+    assert world.client.send(KEY, LARGE)
+    assert world.ask(SMALL)[3] == LARGE[1]
