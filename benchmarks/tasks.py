@@ -107,8 +107,7 @@ def main() -> None:
 
     def own() -> dict[str, Any]:
         with zcluster.LocalCluster(nodes=1, workers=arguments.workers) as cluster, cluster.connect() as client:
-            own_map = {"auto_map_per_s": map_rate(client.map, sizes["map"], None)}
-            return measure(client, sizes) | own_map
+            return measure(client, sizes) | {"auto_map_per_s": map_rate(client.map, sizes["map"], None)}
 
     def peer() -> dict[str, Any]:
         with ProcessPoolExecutor(arguments.workers) as pool:
