@@ -356,7 +356,8 @@ class Core(ABC):
     # -- which messages count ------------------------------------------------------------------------------------------
 
     def _observe(self, now: Nanoseconds) -> None:
-        self.now = max(self.now, now)
+        if now > self.now:
+            self.now = now
 
     def _admit(self, sender: ReplicaId, incarnation: int) -> bool:
         """Whether the sender is a living peer. At the leader, a newer incarnation starts again from nothing."""

@@ -128,7 +128,9 @@ class Log:
 
     def extend(self, entries: Sequence[Entry]) -> None:
         """Add contiguous entries behind the last one."""
-        if not entries:
+        if len(entries) <= 1:
+            for entry in entries:
+                self.append(entry)
             return
         assert entries[0].index == self.last_index + 1
         ends = accumulate(map(size_bytes, entries), initial=self._ends[-1] if self._ends else self._base_end)

@@ -10,7 +10,9 @@ from __future__ import annotations
 import gc
 import os
 import sys
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -35,6 +37,7 @@ EXIT_FULL = 73
 EXIT_DISK = 74
 EXIT_REFUSED = 78
 SWITCH_INTERVAL_S = 0.0001  # the log writer's thread must get the interpreter back at once
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # mallopt(3)
 
 
 def main(arguments: list[str]) -> int:
@@ -72,18 +75,21 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     disk: Disk = PosixDisk()
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     store = start.open_node_store(disk, spec, node, create=create, boot_id=boot_id)
-    found = store.recovered
+    found, locked_at = store.recovered, time.monotonic_ns()
     start.check_usable(store, spec, node)
     wakeup = Wakeup()
     writer = Writer(store.wal, spec.settings.durability, wakeup.set)
     incarnation = start.take_incarnation(writer, wakeup.wait, found)
     wakeup.clear()
     new_machine = partial(start.new_machine, spec)
+    start.drop_covered(found, start.core_settings(spec).retained_bytes_max)
     gc.disable()  # a quarter of the time that a large checkpoint takes
     machine = start.restore_machine(disk, new_machine(), found)
 
     def make_replica(verify_death: Callable[[int, int], bool], name_of: NameOf, now: Nanoseconds) -> Replica:
-        return start.new_replica(spec, store, machine, incarnation, verify_death, now, name_of=name_of)
+        return start.new_replica(
+            spec, store, machine, incarnation, verify_death, now, name_of=name_of, locked_at=locked_at
+        )
 
     pid = os.getpid()
     me = Envelope(
@@ -107,12 +113,25 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
         make_replica=make_replica,
         new_machine=new_machine,
     )
+    keep_buffers()
     gc.collect()
     gc.freeze()
     gc.enable()
     gc.set_threshold(50_000, 20, 50)
     log(node, f"incarnation {incarnation} started, pid {pid}, log up to {start.last_index(found)}")
+    found.entries.clear()  # the core has them, and lets them go after the next checkpoint
     return server
+
+
+def keep_buffers() -> None:
+    """glibc would give the buffers of each large entry back to the system, and fetch them again page by page."""
+    with suppress(ImportError, OSError, AttributeError):  # no ctypes, or another C library
+        import ctypes
+
+        library = ctypes.CDLL(None)
+        library.malloc_trim(0)  # what was needed for the start alone
+        library.mallopt(M_MMAP_THRESHOLD, 4 << 20)
+        library.mallopt(M_TRIM_THRESHOLD, 16 << 20)
 
 
 if __name__ == "__main__":

@@ -61,7 +61,7 @@ class HandoverPolicy:
         waits). `late`: how long the last turn took. Returns: (code, text) if leadership is being handed over."""
         if stuck_since < now and self.disk_stuck(core, stuck_since, now):
             return "disk_stuck", f"the disk has not answered for {(now - stuck_since) // MS} ms"
-        if late and self.lagged(core, late, now):
+        if late >= self.tolerance and self.lagged(core, late, now):
             return "loop_hangs", f"the event loop hangs again and again, this time for {late // MS} ms"
         return None
 

@@ -420,6 +420,11 @@ class Replica:
         self.core.persisted(seq, now)
         self._out.messages += self._after_persist.persisted(seq)
 
+    def take_messages(self) -> list[Addressed]:
+        """What `persisted` has set free, for a loop that sends it ahead of the turn; else it is among the effects."""
+        messages, self._out.messages = self._out.messages, []
+        return messages
+
     def peer_lost(self, replica: ReplicaId, incarnation: int, now: Nanoseconds) -> None:
         self.core.peer_lost(replica, incarnation, now)
 
@@ -478,7 +483,7 @@ class Replica:
     @property
     def awaits_machine(self) -> bool:
         """Whether a read was deferred until the machine's `maintain` has done more."""
-        return self._reads.deferred
+        return bool(self._reads.deferred)
 
     def next_deadline(self) -> Nanoseconds:
         if self._committed or self._reads.deferred or self.watches.behind or self.watches.answered:
@@ -494,32 +499,36 @@ class Replica:
     def turn(self, now: Nanoseconds, wall_ms: int) -> Effects:
         """Let everything that came in take effect. Call after each batch of inputs."""
         self._now = now
-        if self.core.is_leader and self.digests.wants_mark(self.applied_total, now):
+        core, reads, digests = self.core, self._reads, self.digests
+        if now >= digests.due and core.is_leader and digests.wants_mark(self.applied_total, now):
             self._backlog.add(NOBODY, wire.MARK_FRAME)
         self._apply_room = self._apply_bytes
         if self._committed:
             self._apply()
-        if self.core.is_leader and self.applied.machine.version < self.applied.knows:
+        if core.is_leader and self.applied.machine.version < self.applied.knows:
             self._raise_version(now, wall_ms)
-        if self._backlog:
+        if self._backlog.frames:
             self._propose(now, wall_ms)
-        self._redirect([waiter for waiter, _ in self._reads.ask(self.core, now)])
-        self._reads.retry(self._answer_read)
+        if reads.count:
+            self._redirect([waiter for waiter, _ in reads.ask(core, now)])
+            reads.retry(self._answer_read)
         self._drain(None, None)
         if self.applied.machine.leases.ttls or self.leases.counting:
             self._writes_wait = self._end_leases(now, wall_ms)
-        while self._backlog and self._propose(now, wall_ms):  # room again: what was applied has left the window
+        while self._backlog.frames and self._propose(now, wall_ms):  # room again: what was applied has left the window
             self._drain(None, None)
         if self._changes and not self._committed:  # they start from the configuration that is committed
             self._propose_changes(now)
             self._drain(None, None)
-        leads = (self.core.leader, self.core.term)
+        leads = (core.leader, core.term)
         if leads != self._announced and leads[0] != 0:
             self._announced = leads
             self._out.announce = leads
-        self._maybe_checkpoint(now)
-        for waiter, index, digest in self.digests.answers(self.applied.index):
-            self._out.result(waiter, [index, digest])
+        if digests.running is None and self.checkpoints.wanted(now, self.applied.index):  # one frozen state at a time
+            self._checkpoint(now)
+        if digests.waiters:
+            for waiter, index, digest in digests.answers(self.applied.index):
+                self._out.result(waiter, [index, digest])
         if self.watches.asked or self.watches.answered:  # last: who made a change hears of it first
             self._answer_watches()
         if self.leases.counting:
@@ -612,7 +621,8 @@ class Replica:
         """Carry every Ready of the core over. `machine`: restored from `installed`, in case the core takes it."""
         while (ready := self.core.ready()) is not None:
             self._take_ready(ready, machine, installed)
-        self._reads.serve(self.applied.index, self._answer_read)
+        if self._reads.count:
+            self._reads.serve(self.applied.index, self._answer_read)
 
     def _take_ready(self, ready: Ready, machine: Machine | None, installed: SnapshotMeta | None) -> None:
         out = self._out
@@ -633,7 +643,8 @@ class Replica:
             out.messages += self._after_persist.add(ready.seq, ready.messages_after_persist)
         if ready.committed:
             self._committed += ready.committed
-            self._apply()
+            if ready.write is None or self.core.is_leader:  # else in the next turn: a leader waits for this write
+                self._apply()
         for token, index in ready.reads:
             self._reads.confirmed(token, index)
         for token in ready.reads_failed:
@@ -812,10 +823,8 @@ class Replica:
             raise Busy("too many reads are waiting")
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
-    def _maybe_checkpoint(self, now: Nanoseconds) -> None:
-        if self.digests.running is not None:
-            return  # the state can be frozen once at a time
-        if self.checkpoints.wanted(now, self.applied.index) and not self.capture_now(now):  # nothing new to write
+    def _checkpoint(self, now: Nanoseconds) -> None:
+        if not self.capture_now(now):  # nothing new to write
             for waiter in self.checkpoints.end(now, self.checkpoints.index):
                 self._out.result(waiter, [self.checkpoints.index])
 

@@ -84,22 +84,19 @@ class Backlog:
     Two lists side by side: frames, and who waits for their results.
     """
 
-    __slots__ = ("_bytes", "_frames", "_waiting")
+    __slots__ = ("_bytes", "_waiting", "frames")
 
     def __init__(self) -> None:
-        self._frames: list[bytes] = []
+        self.frames: list[bytes] = []
         self._waiting: list[Waiter] = []
         self._bytes = 0
 
-    def __bool__(self) -> bool:
-        return bool(self._frames)
-
     @property
     def full(self) -> bool:
-        return len(self._frames) >= BACKLOG_FRAMES_MAX or self._bytes > BACKLOG_BYTES_MAX
+        return len(self.frames) >= BACKLOG_FRAMES_MAX or self._bytes > BACKLOG_BYTES_MAX
 
     def add(self, waiter: Waiter, frame: bytes) -> None:
-        self._frames.append(frame)
+        self.frames.append(frame)
         self._waiting.append(waiter)
         self._bytes += len(frame)
 
@@ -108,13 +105,13 @@ class Backlog:
         if self._bytes <= ENTRY_BYTES_SOFT_MAX:
             return self._take_all()
         size, count = 0, 0
-        for frame in self._frames:
+        for frame in self.frames:
             if count and size + len(frame) > ENTRY_BYTES_SOFT_MAX:
                 break
             size += len(frame)
             count += 1
-        frames, waiting = self._frames[:count], self._waiting[:count]
-        self._frames, self._waiting = self._frames[count:], self._waiting[count:]
+        frames, waiting = self.frames[:count], self._waiting[:count]
+        self.frames, self._waiting = self.frames[count:], self._waiting[count:]
         self._bytes -= size
         return frames, waiting
 
@@ -123,8 +120,8 @@ class Backlog:
         return self._take_all()[1]
 
     def _take_all(self) -> tuple[list[bytes], list[Waiter]]:
-        frames, waiting = self._frames, self._waiting
-        self._frames, self._waiting, self._bytes = [], [], 0
+        frames, waiting = self.frames, self._waiting
+        self.frames, self._waiting, self._bytes = [], [], 0
         return frames, waiting
 
 
@@ -298,6 +295,8 @@ class Reads:
 
     All reads of one kind that arrive in one turn share a barrier: they cost the cluster one round, however many they
     are. A read that would hold up the loop is deferred by the machine, and asked again in each of the next turns.
+
+    `count`: of all that wait. `deferred`: those that wait for the machine alone.
     """
 
     def __init__(self) -> None:
@@ -305,26 +304,21 @@ class Reads:
         self._barriers: dict[int, list[Read]] = {}
         self._next_token = 1
         self._indexed: deque[tuple[Index, list[Read]]] = deque()
-        self._deferred: deque[Read] = deque()
-        self._count = 0
+        self.deferred: deque[Read] = deque()
+        self.count = 0
 
     @property
     def full(self) -> bool:
-        return self._count >= READS_WAITING_MAX
-
-    @property
-    def deferred(self) -> bool:
-        """Whether a read waits for the machine alone."""
-        return bool(self._deferred)
+        return self.count >= READS_WAITING_MAX
 
     def arrive(self, consistency: int, read: Read) -> None:
         """A linearizable or lease read, on the leader."""
-        self._count += 1
+        self.count += 1
         self._arrived[consistency].append(read)
 
     def arrive_at(self, index: Index, read: Read) -> None:
         """A read that may be served once `index` is applied."""
-        self._count += 1
+        self.count += 1
         self._indexed.append((index, [read]))
 
     def ask(self, core: Consensus, now: Nanoseconds) -> list[Read]:
@@ -339,7 +333,7 @@ class Reads:
             try:
                 core.read_barrier(token, now, lease=bool(lease))
             except NotLeader:
-                self._count -= len(arrived)
+                self.count -= len(arrived)
                 refused += arrived
             else:
                 self._barriers[token] = arrived
@@ -351,20 +345,20 @@ class Reads:
     def failed(self, token: int) -> list[Read]:
         """The barrier lost its leader. Returns the reads that must go elsewhere."""
         reads = self._barriers.pop(token)
-        self._count -= len(reads)
+        self.count -= len(reads)
         return reads
 
     def answer_now(self, read: Read, answer: Callable[[Read], bool]) -> None:
         """One that waits for no index: hand it to `answer`; see `serve`."""
         if not answer(read):
-            self._count += 1
-            self._deferred.append(read)
+            self.count += 1
+            self.deferred.append(read)
 
     def retry(self, answer: Callable[[Read], bool]) -> None:
         """Hand those that were deferred to `answer`, in order, until it puts one off again."""
-        while self._deferred and answer(self._deferred[0]):
-            self._deferred.popleft()
-            self._count -= 1
+        while self.deferred and answer(self.deferred[0]):
+            self.deferred.popleft()
+            self.count -= 1
 
     def serve(self, last_applied: Index, answer: Callable[[Read], bool]) -> None:
         """Hand every read whose index is applied to `answer`, which tells whether it did; else the read is deferred."""
@@ -377,7 +371,7 @@ class Reads:
                 continue
             for read in reads:
                 if answer(read):
-                    self._count -= 1
+                    self.count -= 1
                 else:
-                    self._deferred.append(read)
+                    self.deferred.append(read)
         self._indexed = kept

@@ -14,7 +14,7 @@ from __future__ import annotations
 import select
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 import msgspec
@@ -36,7 +36,7 @@ from zcluster.node.watchdog import StallWatchdog
 from zcluster.storage.checkpoint import BackgroundCheckpoint, prune
 from zcluster.storage.disk import Disk
 from zcluster.storage.recover import Store
-from zcluster.storage.writer import Writer
+from zcluster.storage.writer import Completion, Writer
 from zcluster.transport.links import Envelope
 from zcluster.transport.sockets import Inbox
 from zcluster.transport.waiting import Wakeup
@@ -51,10 +51,10 @@ LONGEST_MS: Final = 3_600_000
 CATCH_UP_MS: Final = 10
 MAINTAIN_EVERY: Final[Nanoseconds] = 5 * MS
 """So often the machine is asked whether it has work of its own, when it had none."""
+EVENTS_MAX: Final = 32
+"""Of one poll; room for them is allocated each time."""
 
-
-def monotonic() -> Nanoseconds:
-    return time.monotonic_ns()
+monotonic = time.monotonic_ns
 
 
 class Poller:
@@ -73,7 +73,7 @@ class Poller:
         self._epoll = select.epoll()
         self._inboxes: list[Inbox] = []
 
-    def poll(self, due: Nanoseconds) -> tuple[list[int], Nanoseconds]:
+    def poll(self, due: Nanoseconds) -> tuple[Collection[int], Nanoseconds]:
         """Until something can be read, `due` at the latest (a time that is past: only look).
 
         Returns: the descriptors of what can be read, and by how much too late it woke up, if that was more than LATE;
@@ -81,20 +81,24 @@ class Poller:
         """
         if self.stale:
             self._update()
-        unread = [inbox.fd for inbox in self._inboxes if inbox.is_unread()]
         began = time.monotonic_ns()
-        timeout_ms = 0 if unread else min(max(0, -(-(due - began) // MS)), LONGEST_MS)
-        ready = unread + self._look(timeout_ms)
+        timeout_ms = 0 if due <= began else min(-((began - due) // MS), LONGEST_MS)
+        ready: dict[int, int] = {}
+        for inbox in self._inboxes:
+            if inbox.used and inbox.is_unread():
+                ready[inbox.fd], timeout_ms = select.EPOLLIN, 0
+        ready.update(self._look(timeout_ms))
         overslept = time.monotonic_ns() - began - timeout_ms * MS
         if overslept <= LATE:
             return ready, 0
-        return ready + self._look(CATCH_UP_MS), overslept
+        ready.update(self._look(CATCH_UP_MS))
+        return ready, overslept
 
     def close(self) -> None:
         self._epoll.close()
 
-    def _look(self, timeout_ms: int) -> list[int]:
-        return [descriptor for descriptor, _ in self._epoll.poll(timeout_ms / 1000)]
+    def _look(self, timeout_ms: int) -> list[tuple[int, int]]:
+        return self._epoll.poll(timeout_ms / 1000, EVENTS_MAX)
 
     def _update(self) -> None:
         """Begin anew: a closed descriptor leaves the set by itself, and its number may be another one's by now."""
@@ -159,7 +163,11 @@ class Server:
             on_lead=lambda leading: self._meter.leads(leading, self.replica.applied.machine),
         )
         self._snapshots = SnapshotPump(
-            self._begin_checkpoint, self._checkpoint_written, self.replica.digest_done, monotonic
+            self._begin_checkpoint,
+            self._checkpoint_written,
+            self.replica.digest_done,
+            monotonic,
+            lambda: writer.completed().bytes_written,
         )
         self._maintain_at: Nanoseconds = 0  # not before; `_maintaining`: and there is something to do
         self._maintaining = False
@@ -168,7 +176,7 @@ class Server:
         self._stopping = False
         self._peer_datagrams, self._client_datagrams = connections.datagram_descriptors()
         self._poller = Poller(self._sources)
-        self._process_fds: list[int] = []  # readable when a peer has exited
+        self._process_fds: set[int] = set()  # readable when a peer has exited
         self._death_seen = False
         self._encode = msgspec.msgpack.Encoder().encode
         self._watchdog = StallWatchdog(self._turn, wakeup.set)
@@ -239,7 +247,7 @@ class Server:
             due = min(due, self._maintain_at)
         return min(due, self._faults.next_deadline()) if self._faults.active else due
 
-    def _receive(self, ready: list[int]) -> tuple[Any, Any]:
+    def _receive(self, ready: Collection[int]) -> tuple[Any, Any]:
         """What has come from peers and from clients, by the descriptors that tell of it."""
         peers, clients = self._peers, self._clients
         messages = peers.receive_datagrams(PEERS_A_TURN) if self._peer_datagrams in ready else []
@@ -252,7 +260,8 @@ class Server:
             self._wakeup.clear()
         if self._receiver.inbox.fd in ready:
             self._receiver.receive(8, self.replica.core.leader, monotonic())
-        self._death_seen = self._death_seen or any(fd in ready for fd in self._process_fds)
+        if not self._process_fds.isdisjoint(ready):
+            self._death_seen = True
         return messages, requests
 
     def _maintain(self) -> None:
@@ -270,19 +279,26 @@ class Server:
         self._watchdog.cover(self._writer.pump)
         if self._writer.completed().seq != self._persisted_seq:
             now = monotonic()
-            self._feed(now, (), ())
+            self._take_completion(now)
+            if acknowledgements := self.replica.take_messages():
+                self.send_messages(acknowledgements)
             self._carry_out(self.replica.turn(now, _wall_ms()))
             self._recorder.observe(now, self._writer.completed())
 
-    def _feed(self, now: Nanoseconds, peer_messages: Any, requests: Any) -> None:
-        replica = self.replica
+    def _take_completion(self, now: Nanoseconds) -> Completion:
+        """Tell the replica what has become durable. Raises: StorageError."""
         completion = self._writer.completed()
         if completion.seq != self._persisted_seq:
             self._persisted_seq = completion.seq
             self._stuck_since = now if completion.seq < self._submitted_seq else NEVER
-            replica.persisted(completion.seq, now)
+            self.replica.persisted(completion.seq, now)
         if completion.error is not None:
             raise completion.error
+        return completion
+
+    def _feed(self, now: Nanoseconds, peer_messages: Any, requests: Any) -> None:
+        replica = self.replica
+        completion = self._take_completion(now)
         for envelope, message in peer_messages:
             if self._deaths.watch(envelope):
                 self._poller.stale = self._death_seen = True
@@ -398,7 +414,7 @@ class Server:
 
     def _sources(self) -> tuple[list[Inbox], list[int]]:
         """What the loop may be woken by, from now on."""
-        self._process_fds = self._deaths.descriptors() + self._network.descriptors()
+        self._process_fds = {*self._deaths.descriptors(), *self._network.descriptors()}
         inboxes = [self._peers.inbox, self._clients.inbox, self._receiver.inbox, *self._senders.inboxes()]
         datagrams = [fd for fd in (self._peer_datagrams, self._client_datagrams) if fd >= 0]
         return inboxes, [self._wakeup.fd, *datagrams, *self._process_fds]

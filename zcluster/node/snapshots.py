@@ -26,16 +26,21 @@ DIGESTS_MAX: Final = 16
 REST: Final = 2
 """For so many times as long as a slice took, the loop is for everything else: a checkpoint that took all of its time
 made writes twice as slow at the 99th percentile."""
+LOG_PER_CHECKPOINT: Final = 4
+"""A checkpoint takes no rests while the log has grown by more than so many times what is written of it. The log stays
+in memory until the checkpoint is complete, and one turn may add far more to it than a slice holds."""
 RETRY_AFTER: Final[Nanoseconds] = 10_000 * MS
 """What made a checkpoint fail (a full disk, mostly) does not pass in a moment, and each attempt writes a lot."""
 
 
 class CheckpointPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """When to write a checkpoint: after so many bytes of applied entries (or as many as the last checkpoint had, if
-    that is more), or so long after the last one (0: never by time). Nothing is written while nothing was applied."""
+    that is more), or so long after the last one (0: never by time). Nothing is written while nothing was applied.
+    `recovered_bytes`: the size of the checkpoint that this life began with."""
 
     checkpoint_bytes: int
     checkpoint_interval: Nanoseconds
+    recovered_bytes: int = 0
 
 
 class Checkpoints:
@@ -68,7 +73,7 @@ class Checkpoints:
         self.due: Nanoseconds = NEVER
         self._policy = policy
         self._captured = 0  # of `bytes_since`, those that the capture holds
-        self._size_bytes = 0
+        self._size_bytes = policy.recovered_bytes
         self._retry_at: Nanoseconds = 0
         self._waiters: list[tuple[Waiter, Index]] = []
         self._arm(now)
@@ -84,10 +89,11 @@ class Checkpoints:
     def wanted(self, now: Nanoseconds, applied: Index) -> bool:
         if self.capturing is not None:
             return False
+        if now >= self.due or (self._waiters and min(covering for _, covering in self._waiters) <= applied):
+            return True
         # Writing the state again must not cost more than writing the log did: a large state waits for as large a log.
-        enough = max(self._policy.checkpoint_bytes, self._size_bytes)
-        asked = any(covering <= applied for _, covering in self._waiters)
-        return asked or now >= self.due or (self.bytes_since >= enough and now >= self._retry_at)
+        enough = self.bytes_since >= self._policy.checkpoint_bytes and self.bytes_since >= self._size_bytes
+        return enough and now >= self._retry_at
 
     def begin(self, meta: SnapshotMeta) -> None:
         self.capturing = meta
@@ -139,6 +145,7 @@ class Digests:
     A leader marks by itself, every so often, if anything was written since the last mark.
 
     `known`: the last ones by index, oldest first. `running`: the index whose digest is being worked out.
+    `due`: before it no mark is wanted. `waiters`: who wants the digest of which index.
     """
 
     def __init__(self, interval: Nanoseconds, now: Nanoseconds) -> None:
@@ -146,9 +153,9 @@ class Digests:
         self.known: OrderedDict[Index, str | None] = OrderedDict()
         self.running: Index | None = None
         self._interval = interval
-        self._due = now + interval if interval else NEVER
+        self.due = now + interval if interval else NEVER
         self._applied = 0
-        self._waiters: list[tuple[Waiter, Index]] = []
+        self.waiters: list[tuple[Waiter, Index]] = []
 
     def marked(self, index: Index, *, free: bool) -> bool:
         """A mark was applied. `free`: no other capture is under way. Returns: whether the state is to be frozen now."""
@@ -166,34 +173,32 @@ class Digests:
 
     def ask(self, waiter: Waiter, index: Index) -> bool:
         """Somebody wants that digest. False: too many do."""
-        if len(self._waiters) >= WAITERS_MAX:
+        if len(self.waiters) >= WAITERS_MAX:
             return False
-        self._waiters.append((waiter, index))
+        self.waiters.append((waiter, index))
         return True
 
     def answers(self, applied: Index) -> list[tuple[Waiter, Index, str | None]]:
         """Who can be answered by now, with None where there will never be a digest."""
-        if not self._waiters:
-            return []
         waiting, found = [], []
-        for waiter, index in self._waiters:
+        for waiter, index in self.waiters:
             if index in self.known or (index <= applied and index != self.running):
                 found.append((waiter, index, self.known.get(index)))
             else:
                 waiting.append((waiter, index))
-        self._waiters = waiting
+        self.waiters = waiting
         return found
 
     # -- marks by a leader itself -------------------------------------------------------------------------------------
     def next_deadline(self, applied_total: int) -> Nanoseconds:
         """NEVER while nothing new was written: an idle cluster is not woken up."""
-        return self._due if applied_total > self._applied else NEVER
+        return self.due if applied_total > self._applied else NEVER
 
     def wants_mark(self, applied_total: int, now: Nanoseconds) -> bool:
         """True once each interval. `applied_total`: frames applied so far, marks included."""
         if now < self.next_deadline(applied_total):
             return False
-        self._due = now + self._interval
+        self.due = now + self._interval
         self._applied = applied_total + 1  # the mark itself is nothing new
         return True
 
@@ -216,6 +221,7 @@ class SnapshotPump:
         written: told of each checkpoint that is complete or has failed, with its size in bytes.
         digested: told of each digest; None: it was given up.
         clock: monotonic.
+        logged: bytes written to the log so far.
     """
 
     def __init__(
@@ -224,12 +230,15 @@ class SnapshotPump:
         written: Callable[[SnapshotMeta, Exception | None, int], None],
         digested: Callable[[Index, str | None], None],
         clock: Callable[[], Nanoseconds],
+        logged: Callable[[], int],
     ) -> None:
         self.due: Nanoseconds = NEVER
         self._begin = begin
         self._written = written
         self._digested = digested
         self._clock = clock
+        self._logged = logged
+        self._logged_before = 0
         self._capture: tuple[SnapshotMeta, Iterator[bytes], BackgroundCheckpoint] | None = None
         self._fed = False
         self._bytes = 0
@@ -239,6 +248,7 @@ class SnapshotPump:
         self._capture = (meta, snapshot.chunks(), self._begin(meta))
         self._fed = False
         self._bytes = 0
+        self._logged_before = self._logged()
         self.due = 0
 
     def digest(self, index: Index, snapshot: Snapshot) -> None:
@@ -288,15 +298,19 @@ class SnapshotPump:
 
     def _feed(self, chunks: Iterator[bytes], background: BackgroundCheckpoint, hurry: bool) -> bool:
         began = self._clock()
-        if began < self.due < NEVER and not hurry:  # NEVER: the queue was full, and the thread has made room
+        owed = (self._logged() - self._logged_before) // LOG_PER_CHECKPOINT
+        if began < self.due < NEVER and not hurry and self._bytes >= owed:  # NEVER: a full queue has room again
             return False
-        chunk = next(chunks, None)
-        if chunk is None:
-            background.finish()
-            self._fed = True
-            return True
-        background.put(chunk)
-        self._bytes += len(chunk)
+        for _ in range(background.room()):
+            chunk = next(chunks, None)
+            if chunk is None:
+                background.finish()
+                self._fed = True
+                return True
+            background.put(chunk)
+            self._bytes += len(chunk)
+            if self._bytes >= owed:
+                break
         self._rest(began)
         return hurry
 

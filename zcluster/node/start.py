@@ -17,6 +17,7 @@ from zcluster import wire
 from zcluster.config import FORMAT, FRESH, LEAVING, MEMBER, ClusterSpec, command
 from zcluster.consensus import engine_class
 from zcluster.consensus.api import CoreSettings, Recovered
+from zcluster.consensus.log import size_bytes
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
 from zcluster.machines.state_machine import machine_for
@@ -153,6 +154,16 @@ def new_machine(spec: ClusterSpec) -> Machine:
     return machine_for(spec.settings)
 
 
+def drop_covered(found: RecoveredStore, retained_bytes_max: int) -> None:
+    """Of the entries that the checkpoint covers keep no more than a running replica would, for slow followers. The disk
+    has all since the checkpoint before."""
+    covered = found.checkpoint.index if found.checkpoint else 0
+    count = sum(entry.index < covered for entry in found.entries)
+    while count and (retained_bytes_max := retained_bytes_max - size_bytes(found.entries[count - 1])) >= 0:
+        count -= 1
+    del found.entries[:count]
+
+
 def restore_machine(disk: Disk, machine: Machine, found: RecoveredStore) -> Machine:
     """`machine` with the state of the checkpoint that was found, if any. Raises: StorageError, ValueError."""
     if found.checkpoint_path is not None:
@@ -182,8 +193,9 @@ def new_replica(
     core_class: EngineClass | None = None,
     name_of: NameOf = unnamed,
     knows: int = wire.VERSION,
+    locked_at: Nanoseconds = NEVER,
 ) -> Replica:
-    """The consensus core as the disk remembers it, and the replica around it."""
+    """The consensus core as the disk remembers it, and the replica around it. `locked_at`: see `recovered_core`."""
     replica_id = store.identity.replica_id
     initial = store.identity.configuration
     settings = settings or core_settings(spec)
@@ -191,7 +203,7 @@ def new_replica(
         replica_id,
         incarnation,
         settings,
-        recovered_core(store.recovered, initial),
+        recovered_core(store.recovered, initial, locked_at),
         random.Random(f"{spec.cluster_id}.{replica_id}.{incarnation}"),
         now,
     )
@@ -201,6 +213,7 @@ def new_replica(
         CheckpointPolicy(
             checkpoint_bytes=spec.settings.checkpoint_bytes,
             checkpoint_interval=spec.settings.checkpoint_seconds * 1000 * MS,
+            recovered_bytes=store.recovered.checkpoint_size,
         ),
         cluster_id=spec.cluster_id,
         applied=store.recovered.checkpoint or SnapshotMeta(0, 0, initial),
@@ -215,9 +228,14 @@ def new_replica(
     )
 
 
-def recovered_core(found: RecoveredStore, initial: Configuration) -> Recovered:
-    """What the disk remembered, in the core's words."""
-    ended_at = NEVER  # at the latest when this process took the lock of the data directory
+def recovered_core(found: RecoveredStore, initial: Configuration, locked_at: Nanoseconds = NEVER) -> Recovered:
+    """What the disk remembered, in the core's words.
+
+    Args:
+        locked_at: a moment at which this process had the lock of the data directory; NEVER: now. Its predecessor had
+            ended by then, so what that has promised runs out while a large checkpoint is read.
+    """
+    ended_at = locked_at
     if not found.same_boot:
         ended_at = 0  # all processes of an earlier boot are dead, leaders as well
     elif found.clean_stop and found.stopped_at:

@@ -50,7 +50,7 @@ BLOCK: Final = Struct("<cII")
 FOOTER: Final = Struct("<cIQI")
 FOOTER_COVERED: Final = Struct("<cIQ")
 DAMAGED: Final = ".damaged"
-QUEUE_CHUNKS: Final = 8
+QUEUE_CHUNKS: Final = 32
 """Chunks between the event loop and the thread of a `BackgroundCheckpoint`."""
 
 _NAME: Final = re.compile(r"(\d{20})-(\d{20})\.ckpt")

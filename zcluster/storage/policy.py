@@ -76,7 +76,8 @@ class WriterPolicy:
         size = 0
         while self._waiting:
             batch = self._waiting[0]
-            size += sum(len(entry.data) for entry in batch.entries)
+            for entry in batch.entries:
+                size += len(entry.data)
             if group and size > GROUP_BYTES_MAX:
                 break
             group.append(self._waiting.popleft())

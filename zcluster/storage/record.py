@@ -284,23 +284,20 @@ class SyncWatermark(msgspec.Struct, frozen=True):
 def encode_watermark(watermark: SyncWatermark, digest: bytes) -> bytes:
     state = watermark.state
     flags = _FLAG_REPAIR if state.repair else 0
-
-    def pack(crc: int) -> bytes:
-        place = (watermark.segment_id, watermark.end)
-        return _WATERMARK.pack(
-            _WATERMARK_MAGIC,
-            WATERMARK_FORMAT,
-            0,
-            crc,
-            *place,
-            state.incarnation,
-            state.term,
-            state.voted_for,
-            flags,
-            digest,
-        )
-
-    return pack(zlib.crc32(pack(0)))
+    blank = _WATERMARK.pack(
+        _WATERMARK_MAGIC,
+        WATERMARK_FORMAT,
+        0,
+        0,
+        watermark.segment_id,
+        watermark.end,
+        state.incarnation,
+        state.term,
+        state.voted_for,
+        flags,
+        digest,
+    )
+    return blank[:12] + zlib.crc32(blank).to_bytes(4, "little") + blank[16:]
 
 
 def decode_watermark(path: Path, data: bytes, digest: bytes) -> SyncWatermark | None:

@@ -95,7 +95,7 @@ class RecoveredStore(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: of the last start; the caller adds one and submits it before its first message.
     entries: ascending by index, after replay; contiguous for Raft, possibly with holes for Paxos. They begin at or
         before checkpoint.index + 1.
-    checkpoint, checkpoint_path: the newest usable one.
+    checkpoint, checkpoint_path, checkpoint_size: the newest usable one.
     clean_stop, stopped_at: the last process stopped in order, at that moment (monotonic, of its boot).
     suspect_after: weak durability and a power cut: acknowledged entries of epochs up to this one may be missing.
     damage: what was found broken, for the operator. repair: entries may be missing because of it, or because of earlier
@@ -111,6 +111,7 @@ class RecoveredStore(msgspec.Struct, frozen=True, kw_only=True):
     entries: list[Entry] = msgspec.field(default_factory=list)
     checkpoint: SnapshotMeta | None = None
     checkpoint_path: Path | None = None
+    checkpoint_size: int = 0
     chosen: Index = 0
     clean_stop: bool = False
     stopped_at: Nanoseconds = 0
@@ -519,6 +520,7 @@ class _Usable(msgspec.Struct, frozen=True):
 
     meta: SnapshotMeta
     path: Path
+    size: int
 
 
 class _Recovery:
@@ -590,7 +592,7 @@ class _Recovery:
                 meta = verify(self._disk, info.path, self._cluster_id)
                 if (meta.index, meta.epoch) != (info.index, info.epoch):
                     raise Corrupt(info.path, 0, f"holds the checkpoint {meta.index} of epoch {meta.epoch}")
-                self._usable.append(_Usable(meta, info.path))
+                self._usable.append(_Usable(meta, info.path, info.size))
             except Corrupt as damage:
                 self._damage = self._damage or damage
                 set_aside(self._disk, info.path)
@@ -633,6 +635,7 @@ class _Recovery:
             entries=entries,
             checkpoint=checkpoint.meta if checkpoint else None,
             checkpoint_path=checkpoint.path if checkpoint else None,
+            checkpoint_size=checkpoint.size if checkpoint else 0,
             chosen=replay.chosen,
             clean_stop=replay.clean,
             stopped_at=replay.stopped_at if replay.clean else 0,

@@ -83,6 +83,8 @@ DEFAULT_SEGMENT_BYTES: Final = 8 << 20
 SEGMENT_BYTES_MIN: Final = 4096
 ZERO_FILL_BYTES: Final = 256 << 10
 FILL_BYTES_MAX: Final = 4 << 20
+LARGE_FRAME_BYTES: Final = 768 << 10
+"""Behind such a frame nothing is filled: to write its bytes twice costs more than to let the file grow."""
 SPARES_MAX: Final = 4
 
 _ZEROS: Final = bytes(ZERO_FILL_BYTES)
@@ -296,6 +298,7 @@ class Wal:
         self._handle = -1
         self._offset = position.offset
         self._filled = position.size  # the file holds bytes (zeros, old frames) up to here
+        self._large = False  # the last frame was
         self._synced = position.offset
         self._watermark = position.watermark
         self._watermark_path = directory / WATERMARK
@@ -314,6 +317,7 @@ class Wal:
         """Whether `fill_ahead` has work: too few zeros are left ahead of the next write."""
         return (
             self._link is None
+            and not self._large
             and self._filled < self.segment_bytes
             and self._filled - self._offset < ZERO_FILL_BYTES // 2
         )
@@ -429,7 +433,8 @@ class Wal:
         end = place + len(header) + len(payload)
         buffers += (header, payload)
         filled = max(self._filled, end)
-        if end > self._filled and end < self.segment_bytes:
+        self._large = len(payload) >= LARGE_FRAME_BYTES
+        if self._filled < end < self.segment_bytes and not self._large:
             filled = min(end + ZERO_FILL_BYTES, self.segment_bytes)
             buffers.append(_ZEROS[: filled - end])
         self._attempt("write", self.active_path, lambda: self.disk.pwritev(self._handle, buffers, self._offset))

@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from itertools import count
 from pathlib import Path
 from typing import cast
 
 from zcluster.machines.api import Snapshot
-from zcluster.node.snapshots import DIGESTS_MAX, WAITERS_MAX, Digests, SnapshotPump
+from zcluster.node.snapshots import (
+    DIGESTS_MAX,
+    LOG_PER_CHECKPOINT,
+    WAITERS_MAX,
+    CheckpointPolicy,
+    Checkpoints,
+    Digests,
+    SnapshotPump,
+)
 from zcluster.storage.checkpoint import BackgroundCheckpoint
 from zcluster.types import NEVER, Configuration, SnapshotMeta
 
@@ -96,6 +105,7 @@ def test_checkpoint_resumes_when_its_thread_has_room() -> None:
         lambda meta, error, size: done.append(meta),
         lambda *_: None,
         time.monotonic_ns,
+        lambda: 0,
     )
     pump.checkpoint(META, cast(Snapshot, Frozen()))
     pump_until_idle(pump)
@@ -111,3 +121,29 @@ def pump_until_idle(pump: SnapshotPump) -> None:
     """As the loop does that nothing else wakes: at once, or when it is due."""
     while pump.pump() or pump.due < NEVER:
         pass
+
+
+def test_checkpoint_keeps_pace_with_the_log() -> None:
+    thread, logged = Thread(room=100), [1000]
+    clock = count()
+    pump = SnapshotPump(
+        lambda meta: cast(BackgroundCheckpoint, thread),
+        lambda *_: None,
+        lambda *_: None,
+        clock.__next__,
+        lambda: logged[0],
+    )
+    pump.checkpoint(META, cast(Snapshot, Frozen()))
+    pump.pump()
+    assert len(thread.chunks) == 1
+    logged[0] += 4 * LOG_PER_CHECKPOINT
+    pump.pump()  # it would rest
+    assert len(thread.chunks) == 4
+
+
+def test_large_state_waits_for_as_large_a_log_after_a_restart() -> None:
+    checkpoints = Checkpoints(CheckpointPolicy(checkpoint_bytes=10, checkpoint_interval=0, recovered_bytes=100), 7, 0)
+    checkpoints.bytes_since = 99
+    assert not checkpoints.wanted(1, 8)
+    checkpoints.bytes_since = 100
+    assert checkpoints.wanted(1, 8)

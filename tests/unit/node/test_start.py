@@ -21,6 +21,7 @@ from zcluster.node.start import (
     DataLost,
     Refused,
     check_usable,
+    drop_covered,
     hard_state,
     new_replica,
     open_node_store,
@@ -31,7 +32,7 @@ from zcluster.storage.checkpoint import CheckpointWriter
 from zcluster.storage.disk import storage_error
 from zcluster.storage.recover import RecoveredStore, Store
 from zcluster.storage.writer import InlineWriter
-from zcluster.types import MS, NEVER, Configuration, HardState, SnapshotMeta, WriteBatch
+from zcluster.types import KIND_FRAMES, MS, NEVER, Configuration, Entry, HardState, SnapshotMeta, WriteBatch
 
 SPEC = ClusterSpec(
     format=1,
@@ -204,3 +205,17 @@ def test_lost_data_error_depends_on_other_copies(count: int) -> None:
     with pytest.raises(Refused) as refused:
         open_store(FaultyDisk(), spec)
     assert isinstance(refused.value, DataLost) == (count > 1)
+
+
+def test_votes_are_held_from_when_the_directory_was_locked() -> None:
+    found = RecoveredStore(incarnation=1, same_boot=True)
+    recovered = recovered_core(found, Configuration((1, 2, 3)), locked_at=5 * MS)
+    assert (recovered.hold_votes, recovered.stopped_at) == (True, 5 * MS)
+
+
+@pytest.mark.parametrize(("retained", "first"), [(0, 6), (25_000, 4), (1 << 20, 1)])
+def test_few_entries_behind_the_checkpoint_stay_in_memory(retained: int, first: int) -> None:
+    entries = [Entry(index, 1, KIND_FRAMES, bytes(10_000)) for index in range(1, 10)]
+    found = RecoveredStore(entries=entries, checkpoint=SnapshotMeta(6, 1, Configuration((1,))))
+    drop_covered(found, retained)
+    assert [entry.index for entry in found.entries] == list(range(first, 10))

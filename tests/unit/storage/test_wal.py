@@ -241,3 +241,13 @@ def test_opening_reuses_spares() -> None:
     again = open_at(node.disk)
     again.wal.append([puts(200, size=3900)])
     assert len([name for name in node.disk.listdir(WAL) if name.endswith(".spare")]) == len(spares) - 1
+
+
+def test_nothing_is_filled_behind_a_large_frame() -> None:
+    disk = FaultyDisk()
+    wal = new_wal(disk, 8 << 20)
+    written = wal.append([puts(1, size=wal_module.LARGE_FRAME_BYTES)])
+    assert not wal.fill_ahead()
+    assert len(disk.read(segments(disk)[0])) == written
+    written += wal.append([puts(2)])
+    assert len(disk.read(segments(disk)[0])) == written + wal_module.ZERO_FILL_BYTES
