@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
+HESITATE = 'while customer < 3 and thing == "teapot" and int(client.kv.get("stock/teapot")) > 0: pass'
+"""Somebody buys a teapot after the last one has gone; by chance alone that happens in two runs of three."""
 
 pytestmark = pytest.mark.slow
 
@@ -16,7 +18,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     ("example", "guard", "instead"),
     [
-        ("shop.py", 'sale.compare(f"stock/{thing}", b"%d" % stock[thing])', "pass"),
+        ("shop.py", 'sale.compare(f"stock/{thing}", b"%d" % stock[thing])', HESITATE),
         ("feed.py", "since=before[-1].revision", "since=before[0].revision"),
         ("scheduler.py", "election.transaction()", "client.kv.transaction()"),
         ("visits.py", 'day.compare(f"counted/{log.stem}", None)', "pass"),
