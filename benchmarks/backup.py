@@ -2,7 +2,7 @@
 notice of both.
 
 Callers write all the time; stretches with a backup (the command, a process of its own), with a checkpoint, with
-neither, and with a Python interpreter that starts and then sleeps take turns, each as long as the backup before.
+neither, and with a Python interpreter that starts and then sleeps take turns; the last two are as long as a backup.
 Compared is the 99th percentile of the writes of these kinds of stretches. The interpreter tells what any command costs
 where the cluster and its callers have all processors in use.
 
@@ -88,11 +88,6 @@ async def back_up(directory: str, file: Path) -> None:
     await run_python("-m", "zcluster", "-c", directory, "-q", "backup", "--force", str(file))
 
 
-async def write_checkpoints(cluster: Any, seconds: float) -> None:
-    """Those of all nodes at the same time; then the rest of the stretch, so that all have the same length."""
-    await asyncio.gather(asyncio.to_thread(cluster.checkpoint), asyncio.sleep(seconds))
-
-
 async def start_only(seconds: float) -> None:
     await run_python("-c", f"import time; time.sleep({seconds})")
 
@@ -112,7 +107,7 @@ async def measure(cluster: Any, keys: int, callers: int, rounds: int, file: Path
             bodies = {
                 "without": asyncio.sleep(lasted),
                 "start": start_only(lasted),
-                "checkpoint": write_checkpoints(cluster, lasted),
+                "checkpoint": asyncio.to_thread(cluster.checkpoint),
                 "with": back_up(str(cluster.directory), file),
             }
             for kind, body in bodies.items():
