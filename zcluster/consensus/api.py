@@ -37,7 +37,7 @@ class CoreSettings(msgspec.Struct, frozen=True, kw_only=True):
     batch_bytes_max: int = 1 << 20  # entries of one append request
     inflight_max: int = 8  # unanswered append requests per follower
     uncommitted_bytes_max: int = 64 << 20  # not committed, or not on the leader's own disk; then `Busy`
-    thrifty_delay: Nanoseconds = 0  # how long entries may be held back from followers that no commit waits for
+    thrifty_delay: Nanoseconds = 0  # entries are held back from followers that no commit waits for: so long for each
     retained_bytes_max: int = 4 << 20  # log kept in memory behind the newest checkpoint for slow followers
 
 

@@ -210,11 +210,12 @@ class ThriftyReplication:
     held back any more.
     """
 
-    __slots__ = ("_delay", "_quorum_of", "preferred", "release_at", "released")
+    __slots__ = ("_delay", "_delay_each", "_quorum_of", "preferred", "release_at", "released")
 
     def __init__(self, delay: Nanoseconds, quorum_of: Callable[[int], int] = quorum.majority) -> None:
-        """`delay`: how long an entry may be held back; 0: never. `quorum_of`: copies that a commit needs."""
-        self._delay = delay
+        """`delay`: how long an entry may be held back, for each deferred voter: together they then sync as often as
+        a single one would; 0: never. `quorum_of`: copies that a commit needs."""
+        self._delay = self._delay_each = delay
         self._quorum_of = quorum_of
         self.preferred: frozenset[ReplicaId] = frozenset()
         self.release_at: Nanoseconds = NEVER
@@ -228,6 +229,7 @@ class ThriftyReplication:
         others = [voter for voter in voters if voter in progress]
         others.sort(key=lambda voter: (-progress[voter].counted_index, voter not in self.preferred, voter))
         self.preferred = frozenset(others[:needed])
+        self._delay = self._delay_each * max(1, len(others) - needed)
         self.release_at = NEVER
         self.released = last_index
 

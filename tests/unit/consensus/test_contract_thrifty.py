@@ -145,3 +145,12 @@ def test_deferred_followers_apply_everything_without_further_writes(new_network:
         network.commit()
     network.run(100 * MS)
     assert len({node.applied_index for node in network.nodes.values()}) == 1
+
+
+def test_two_deferred_followers_wait_twice_as_long(leading: Leading) -> None:
+    solo = leading(1, 2, 3, 4, 5)
+    solo.propose()
+    solo.wait(2 * DELAY - 1)
+    assert solo.sent_values() == [(2, 1), (3, 1)]
+    solo.wait(1)
+    assert solo.sent_values() == [(4, 1), (5, 1)]
