@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +24,12 @@ settings.load_profile("patient")
 
 COMPUTING = [Path(__file__).parent / name for name in ("crash", "sim")]
 """Of these tests, none depends on the time of day."""
+
+
+def pytest_collection_finish() -> None:
+    """Thousands of tests and their modules stay to the end: no collection of garbage needs to go through them."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -247,17 +247,19 @@ MUTANTS: tuple[type[Raft], ...] = (
 
 FIRST_SEED: Final = {
     "OldTermCommit": 3,
-    "NoElectionRestriction": 3,
+    "NoElectionRestriction": 7,
     "EagerLeader": 5,
-    "EarlyReads": 6,
+    "EarlyReads": 20,
     "EternalLease": 44,
     "Disloyal": 25,
     "BoastfulFollower": 3,
-    "FreshEveryTime": 3,
+    "FreshEveryTime": 10,
     "OverwritesAnyway": 6,
     "DamagedVoter": 3,
-    "CountsLearners": 4,
-    "KeepsTruncatedChange": 20,
+    "CountsLearners": 16,
+    "KeepsTruncatedChange": 50,
+    "DeafProposer": 6,
+    "ForgetfulAcceptor": 6,
 }
 """Where the search for a mistake begins: the seeds before were seen to find nothing."""
 SEEDS_MAX: Final = 100

@@ -132,6 +132,7 @@ class Cluster:
         incarnation = start.take_incarnation(writer, _nothing, found)
         fresh = 0 if found.checkpoint_path is None else None
         machine = WatchedMachine(options.new_machine(self.spec), node.id, self._checkers.applied_log, fresh)
+        start.drop_covered(found, options.core.retained_bytes_max)
         start.restore_machine(disk, machine, found)
         watched: dict[ReplicaId, int] = {}
 

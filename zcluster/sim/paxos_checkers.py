@@ -51,6 +51,7 @@ class PaxosCheckers(Checkers):
         self.configurations: ChosenConfigurations = ChosenConfigurations(self.initial)
         self._open: set[Term] = set()  # ballots whose opening was checked
         self._accepted: defaultdict[ReplicaId, dict[Index, Term]] = defaultdict(dict)  # on disk
+        self._last_accepted: defaultdict[ReplicaId, Index] = defaultdict(int)  # the highest of these slots
         self._ballots: dict[Index, set[Term]] = {}  # under which the slot was accepted anywhere
         self._values: dict[Index, Value] = {}  # chosen
         self._former_values: dict[Index, Value] = {}  # chosen before a power cut that may have taken them away
@@ -89,14 +90,16 @@ class PaxosCheckers(Checkers):
             self.configurations.known(replica, batch.chosen)
             if batch.snapshot is not None:
                 accepted.clear()
+                self._last_accepted[replica] = 0
                 self.configurations.known(replica, batch.snapshot.index)
             for entry in batch.entries:
                 if accepted.get(entry.index, 0) > entry.epoch:
                     raise Violation("promises are kept", f"{replica} accepts {entry.index} under a lower ballot")
                 accepted[entry.index] = entry.epoch
+                self._last_accepted[replica] = max(self._last_accepted[replica], entry.index)
                 self._ballots.setdefault(entry.index, set()).add(entry.epoch)
         super().persisted(replica, seq)
-        model.last_index = model.highest = max([model.snapshot_index, *accepted])
+        model.last_index = model.highest = max(model.snapshot_index, self._last_accepted[replica])
 
     def recovered(self, replica: ReplicaId, found: RecoveredStore) -> None:
         model = self.replicas[replica]
@@ -110,6 +113,7 @@ class PaxosCheckers(Checkers):
         if found.chosen > self.highest:  # after a power cut: this replica had been told, and has not forgotten
             self._reinstate(SnapshotMeta(found.chosen, 0, Configuration()))
         self._accepted[replica] = held
+        self._last_accepted[replica] = max(held, default=0)
         self._through.pop(replica, None)
         for index, epoch in held.items():
             self._ballots.setdefault(index, set()).add(epoch)
