@@ -67,3 +67,29 @@ def test_upgrade_node_by_node(engine: str, monkeypatch: pytest.MonkeyPatch) -> N
             cluster.restart("n1", timeout=5)
         assert cluster.status()["nodes"][0]["failure_code"] == "FormatTooNew"
         assert client.kv.increment("n") == 2
+
+
+LATE = """
+import sys
+from zcluster.node.__main__ import main
+from zcluster.node.replica import Replica
+
+real, tried = Replica._raise_version, []
+
+def late(replica, now, wall_ms):
+    tried.append(now)
+    if now - tried[0] > 10**9:
+        real(replica, now, wall_ms)
+
+Replica._raise_version = late
+sys.exit(main(sys.argv[1:]))
+"""
+"""A replica that, as a leader, takes a second to hear what the others know."""
+
+
+def test_first_values_of_a_new_cluster_keep_their_revisions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "late.py").write_text(LATE)
+    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (str(tmp_path / "late.py"),)})
+    with zcluster.LocalCluster(workers=0) as cluster, cluster.connect() as client:
+        assert [client.kv.put(key, b"") for key in "ab"] == [1, 2]
+        assert [client.kv.get(key, meta=True).revision for key in "ab"] == [1, 2]

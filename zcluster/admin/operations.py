@@ -24,6 +24,8 @@ from zcluster.system.ask import Connections, ask
 from zcluster.system.run_files import has_room
 
 LOOK_HEALTHY_S: Final = 0.5
+VERSION_S: Final = 5.0
+VERSION_LOOK_S: Final = 0.005
 TRANSFER_ASK_S: Final = 1.0
 TRANSFER_LOOK_S: Final = 0.02
 GIVE_UP_DEATHS: Final = 6
@@ -135,6 +137,7 @@ def wait_healthy(
                 return {}
             status = look(access, measured=measured)
             if status["state"] == report.HEALTHY:
+                _wait_version(access, min(give_up, now + VERSION_S))
                 steps.finish(status)
                 return status
             check_hopeless(access.spec, status, access.control.call("status")["processes"])
@@ -146,6 +149,18 @@ def wait_healthy(
             if seems_ready:  # what was announced is outdated: hear it again
                 connections.announced.clear()
                 connections.router = None
+
+
+def _wait_version(access: Access, give_up: float) -> None:
+    """Until the cluster version that all nodes know is in force, a moment after the leader has heard the last of them.
+    A value that is written before would not keep the revision that its `put` returned."""
+    nodes = [node.name for node in access.spec.nodes if node.phase != LEAVING]
+    while time.monotonic() < give_up:
+        answers = access.ask_status(nodes).values()
+        known = min((answer.get("cluster_version_known", 1) for answer in answers), default=1)
+        if len(answers) < len(nodes) or any(answer.get("cluster_version", 1) >= known for answer in answers):
+            return
+        time.sleep(VERSION_LOOK_S)
 
 
 def resolve(access: Access, selector: str, *, chooser: random.Random | None = None) -> list[str]:

@@ -1,6 +1,7 @@
 """What clients were told about revisions, compared: whatever the order, each change of the store has one of its own.
 
-* A revision is that of one key and one value.
+* A revision is that of one key and one value. Only the lowest that is read may be that of several keys: all values that
+  are older than an upgrade to revisions have the same (`machines.kv`).
 * A write has a higher revision than everything that had been told before it was called.
 * A read gives no lower revision of its key than was told before it was called.
 
@@ -38,7 +39,8 @@ class _Told(NamedTuple):
 def find_contradiction(operations: Sequence[Operation]) -> Contradiction | None:
     """The earliest one, by the call of its second operation."""
     told = sorted((told for operation in operations for told in _told(operation)), key=lambda t: t.whole.call)
-    owners: dict[int, _Told] = {}
+    floor = min((one.revision for one in told if not one.writes), default=0)
+    owners: dict[tuple[int, str | None], _Told] = {}  # by revision and key; None: of all keys
     returned: list[tuple[int, int]] = []  # (when, number in `told`) of those that run
     highest: dict[str | None, _Told] = {}  # key -> of those that have returned; None: of all keys
     for number, one in enumerate(told):
@@ -50,9 +52,10 @@ def find_contradiction(operations: Sequence[Operation]) -> Contradiction | None:
         latest = highest.get(None if one.writes else one.key)
         if latest is not None and one.revision < latest.revision + one.writes:
             return Contradiction(latest.whole, one.whole, f"{_named(latest)} had been told before {_named(one)}")
-        owner = owners.setdefault(one.revision, one)
-        if (owner.key, owner.value) != (one.key, one.value) or (owner.writes and one.writes and owner is not one):
-            return Contradiction(owner.whole, one.whole, f"revision {one.revision} was given to two changes")
+        for key in (one.key,) if one.revision == floor and not one.writes else (one.key, None):
+            owner = owners.setdefault((one.revision, key), one)
+            if (owner.key, owner.value) != (one.key, one.value) or (owner.writes and one.writes and owner is not one):
+                return Contradiction(owner.whole, one.whole, f"revision {one.revision} was given to two changes")
         assert one.whole.returned is not None
         heappush(returned, (one.whole.returned, number))
     return None

@@ -260,3 +260,10 @@ def test_revisions_that_cannot_be_right_are_found() -> None:
     window = check_history([*right, told(7, put("3", 4, 5))]).window
     assert window is not None
     assert explanation(window) == ["Whatever the order: revision 9 of 'k' had been told before revision 7 of 'k'."]
+
+
+def test_values_older_than_an_upgrade_share_a_revision() -> None:
+    right = [told(1, put("1", 0, 1)), told(2, on("other", put("2", 2, 3))), told(2, get("1", 4, 5))]
+    assert find_contradiction(right) is None
+    assert find_contradiction([*right, told(2, get("3", 6, 7))]) is not None
+    assert find_contradiction([*right, told(2, on("third", put("3", 2, 3)))]) is not None
