@@ -1,6 +1,6 @@
 """Write what was measured last into docs/performance.md, and draw its curves.
 
-    for scenario in kv_throughput coordination shapes costs tasks big_data backup failover startup; do
+    for scenario in kv_throughput coordination shapes costs tasks big_data backup failover recovery startup; do
         python benchmarks/$scenario.py --json benchmarks/results/$scenario.json
     done
     python benchmarks/report.py
@@ -135,6 +135,12 @@ def failover(measured: dict[str, Any]) -> Rows:
         yield [titles.get(fault, fault), *(f"{middle(each, 'outage_ms'):,.0f} ms" for each in outcomes.values())]
 
 
+def recovery(measured: dict[str, Any]) -> Rows:
+    yield ["a million keys of 100 B", ""]
+    yield ["memory of a replica", f"{middle(measured['memory_mb']):,.0f} MB"]
+    yield ["all nodes killed: from their start to the next write", f"{middle(measured['serving_s']):.1f} s"]
+
+
 def startup(measured: dict[str, Any]) -> Rows:
     names = {
         "up_s": ("from the command to a cluster that serves", "{:.2f} s"),
@@ -159,7 +165,7 @@ def conditions(facts: dict[str, Any], scenario: str) -> str:
 
 TABLES: dict[str, Callable[[dict[str, Any]], Rows]] = {
     each.__name__: each
-    for each in (kv_throughput, coordination, shapes, costs, tasks, big_data, backup, failover, startup)
+    for each in (kv_throughput, coordination, shapes, costs, tasks, big_data, backup, failover, recovery, startup)
 }
 
 
