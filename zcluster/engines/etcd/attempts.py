@@ -98,6 +98,12 @@ def refusal(detail: str) -> Error | None:
     return None
 
 
+def needs_login(error: Error | None, was_refused: bool) -> bool:
+    """Whether a watch that etcd has refused is begun again with a new token. etcd 3.4.16 says "permission denied" also
+    for a token that is over, so that is believed only the second time."""
+    return isinstance(error, StaleToken) or (isinstance(error, InvalidInput) and not was_refused)
+
+
 class Attempts:
     """Of one request. Times are monotonic seconds."""
 

@@ -22,7 +22,17 @@ from zcluster.client.watch import Change
 from zcluster.engines.etcd import calls
 from zcluster.engines.etcd import messages as m
 from zcluster.engines.etcd.address import CHANNEL_OPTIONS, EtcdAddress
-from zcluster.engines.etcd.attempts import CLOSED, LOCAL, NO_LOGIN, READ, UNREACHABLE, Attempts, StaleToken, refusal
+from zcluster.engines.etcd.attempts import (
+    CLOSED,
+    LOCAL,
+    NO_LOGIN,
+    READ,
+    UNREACHABLE,
+    Attempts,
+    StaleToken,
+    needs_login,
+    refusal,
+)
 from zcluster.engines.etcd.store import BUILDER, changes_of, check_fork, is_serializable, watch_request
 from zcluster.engines.etcd.threads import AGAIN_S, LEADER, REACH_S, SOON_NS
 from zcluster.errors import Closed, Compacted, Error, Timeout, Unknown
@@ -150,7 +160,8 @@ class LoopConnection:
         return index, self.stub(index, m.WATCH)(watch_request(prefix, revision), metadata=metadata)
 
     def log_in_again(self) -> None:
-        self._metadata = None
+        if self._metadata != (LEADER,):  # else there is no user
+            self._metadata = None
 
     # -- leases -------------------------------------------------------------------------------------------------------
     def keep(self, lease: HeldLease) -> None:
@@ -237,6 +248,7 @@ class AsyncEtcdWatch:
         self.revision = since or 0
         self.closed = False
         self._changes: deque[Change] = deque()
+        self._was_refused = False
         self._stream: tuple[int, Any] | None = None
         self._waiting: asyncio.Task[Any] | None = None
         self._beginning: asyncio.Task[int] | None = None
@@ -280,6 +292,7 @@ class AsyncEtcdWatch:
         elif answer.canceled:
             await self._refused(answer)
         else:
+            self._was_refused = False
             self._changes.extend(changes_of(answer))
             self.revision = self._changes[-1].revision if self._changes else self.revision
 
@@ -295,7 +308,8 @@ class AsyncEtcdWatch:
     async def _refused(self, answer: Any) -> None:
         self._stream = None
         error = Compacted() if answer.compact_revision else refusal(answer.cancel_reason)
-        if isinstance(error, StaleToken):
+        if needs_login(error, self._was_refused):
+            self._was_refused = True
             self._connection.log_in_again()
             return
         self.closed = True

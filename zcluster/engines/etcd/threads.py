@@ -19,7 +19,17 @@ from zcluster.client.watch import Change
 from zcluster.engines.etcd import calls
 from zcluster.engines.etcd import messages as m
 from zcluster.engines.etcd.address import CHANNEL_OPTIONS, EtcdAddress
-from zcluster.engines.etcd.attempts import CLOSED, LOCAL, NO_LOGIN, READ, UNREACHABLE, Attempts, StaleToken, refusal
+from zcluster.engines.etcd.attempts import (
+    CLOSED,
+    LOCAL,
+    NO_LOGIN,
+    READ,
+    UNREACHABLE,
+    Attempts,
+    StaleToken,
+    needs_login,
+    refusal,
+)
 from zcluster.engines.etcd.store import BUILDER, changes_of, check_fork, is_serializable, watch_request
 from zcluster.errors import Closed, Compacted, Error, NotRunning, Timeout, Unknown
 from zcluster.transport import liveness
@@ -160,7 +170,8 @@ class Connection:
             raise
 
     def log_in_again(self) -> None:
-        self._metadata = None
+        if self._metadata != (LEADER,):  # else there is no user
+            self._metadata = None
 
     def _check_open(self) -> None:
         if self.closed:
@@ -272,6 +283,7 @@ class EtcdWatch:
         self.prefix = prefix
         self.revision = revision
         self._changes: deque[Change] = deque()
+        self._was_refused = False
         self._stream: tuple[int, Any] | None = None
         self._ended = threading.Event()
 
@@ -310,6 +322,7 @@ class EtcdWatch:
         elif answer.canceled:
             self._refused(answer)
         else:
+            self._was_refused = False
             self._changes.extend(changes_of(answer))
             self.revision = self._changes[-1].revision if self._changes else self.revision
 
@@ -327,7 +340,8 @@ class EtcdWatch:
     def _refused(self, answer: Any) -> None:
         self._stream = None
         error = Compacted() if answer.compact_revision else refusal(answer.cancel_reason)
-        if isinstance(error, StaleToken):
+        if needs_login(error, self._was_refused):
+            self._was_refused = True
             self._connection.log_in_again()
             return
         self.close()
