@@ -411,6 +411,11 @@ def die_in_part(number: int) -> int:
     return number
 
 
+def wait_for_file(path: str) -> None:
+    while not os.path.exists(path):
+        time.sleep(0.01)
+
+
 def once(path: str) -> str:
     """Fails the first time."""
     with open(path, "a+") as file:
@@ -462,6 +467,13 @@ def waiting(client: zcluster.Client) -> None:
     assert sorted(future.result() for future in client.as_completed(futures, 60)) == list(range(1, 11))
     done, waiting = client.wait(futures, 60)
     assert (len(done), len(waiting)) == (10, 0)
+    with tempfile.TemporaryDirectory() as directory:
+        many = [client.submit(add, number) for number in range(100)]
+        held = client.submit(wait_for_file, f"{directory}/go")
+        assert client.gather(many[:50]) == list(range(1, 51))
+        assert client.wait([held], 0.2)[1] == {held}
+        os.mkdir(f"{directory}/go")
+        assert len(list(client.as_completed([held, *many], 60))) == 101
 
 
 @promise("`scatter`", POOLS, notes={"dask": "shared by the tasks of a worker", "ray": "arrays cannot be changed"})
@@ -520,6 +532,10 @@ def output(client: zcluster.Client) -> None:
 def no_rerun(client: zcluster.Client) -> None:
     with pytest.raises(zcluster.WorkerDied):
         client.submit(os._exit, 1, rerun=False).result(60)  # type: ignore[call-arg]
+    others = [client.submit(add, number) for number in range(100)]
+    with pytest.raises(zcluster.WorkerDied):
+        client.submit(os._exit, 1, rerun=False).result(60)  # type: ignore[call-arg]
+    assert client.gather(others) == list(range(1, 101))
 
 
 @promise(

@@ -14,9 +14,10 @@ What Ray does, and what is made of it (ray/_private/worker.py, ray/_common/ray_o
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
-from typing import Any
+from typing import Any, Final
 
 import ray
 from ray import exceptions
@@ -24,6 +25,85 @@ from ray import exceptions
 from zcluster.engines.calls import run_call
 from zcluster.engines.tasks import Call, Engine, Outcome
 from zcluster.errors import Error, NotRunning, NotSupported, OverMemory, WorkerDied
+
+Done = Callable[[Outcome], None]
+
+GATHER_FROM: Final = 16
+"""While fewer tasks are on the way, each is told of at once."""
+GATHER_MAX: Final = 2_000
+"""Each `ray.wait` looks at all that are gathered."""
+GATHER_SECONDS: Final = 0.05
+
+
+class Collector:
+    """Tells the outcome of each task, once.
+
+    `ObjectRef.future()` adds a sixth to the time of a short task. So where many are on the way, a thread fetches those
+    together that have ended within GATHER_SECONDS. If none has, they are not short: each gets its future, and the
+    thread ends.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._single: set[Any] = set()
+        self._gathered: dict[Any, Done] = {}  # the thread runs as long as there are any
+        self._in_ray = threading.RLock()  # Ray must not be shut down under a call
+        self._closed = False
+
+    def add(self, reference: Any, done: Done) -> None:
+        with self._lock:
+            count = len(self._gathered)
+            if count < GATHER_MAX and count + len(self._single) >= GATHER_FROM:
+                self._gathered[reference] = done
+                if not count:
+                    threading.Thread(target=self._run, name="zcluster-ray", daemon=True).start()
+                return
+        self._follow(reference, done)
+
+    def close(self) -> None:
+        self._closed = True
+        with self._in_ray:
+            pass
+
+    def _follow(self, reference: Any, done: Done) -> None:
+        def tell(ended: Future[Any]) -> None:
+            self._single.discard(reference)
+            error = ended.exception()
+            done(ended.result() if error is None else _translate(error))
+
+        try:
+            future = reference.future()
+        except Exception as error:
+            done(_translate(error))
+        else:
+            self._single.add(reference)
+            future.add_done_callback(tell)
+
+    def _run(self) -> None:
+        more = True
+        while more:
+            with self._in_ray:
+                if self._closed:
+                    return
+                references, outcomes = self._fetch()
+                with self._lock:
+                    told = [self._gathered.pop(reference) for reference in references]
+                    more = bool(self._gathered)
+                if not outcomes:
+                    for reference, done in zip(references, told, strict=True):
+                        self._follow(reference, done)
+            for done, outcome in zip(told, outcomes, strict=False):
+                done(outcome)
+
+    def _fetch(self) -> tuple[list[Any], list[bytes]]:
+        """Tasks that have ended, and their outcomes; or, without outcomes, those that are to be followed singly."""
+        with self._lock:
+            references = list(self._gathered)
+        try:
+            ended, _ = ray.wait(references, num_returns=len(references), timeout=GATHER_SECONDS)
+            return (ended, ray.get(ended)) if ended else (references, [])
+        except Exception:  # Ray could not run one of them; its future tells which, and why
+            return references, []
 
 
 class RayEngine(Engine):
@@ -49,18 +129,18 @@ class RayEngine(Engine):
                     ray.init("local", include_dashboard=False, _node_ip_address="127.0.0.1", logging_level="warning")
             except (ConnectionError, TimeoutError) as error:
                 raise NotRunning(f"no Ray answers at {address}: start it, or correct the address") from error
-        self._run = ray.remote(run_call)
         self._prepared: dict[tuple[str, bool], Any] = {}
+        self._collector = Collector()
 
-    def start(self, call: Call, done: Callable[[Outcome], None]) -> Any:
+    def start(self, call: Call, done: Done) -> Any:
         key = call.name, call.rerun
         prepared = self._prepared.get(key)
         if prepared is None:
             options = {"name": call.name} | ({} if call.rerun else {"max_retries": 0})
-            prepared = self._prepared[key] = self._run.options(**options)
+            prepared = self._prepared[key] = ray.remote(**options)(run_call)  # `.options()` costs at each call
         packed, references = call.packed
         reference = prepared.remote(packed, *references)
-        reference.future().add_done_callback(lambda ended: done(_outcome(ended)))
+        self._collector.add(reference, done)
         return reference
 
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
@@ -86,15 +166,12 @@ class RayEngine(Engine):
             )
 
     def close(self) -> None:
+        self._collector.close()
         if self._is_ours:
             ray.shutdown()
 
 
-def _outcome(ended: Future[Any]) -> Outcome:
-    error = ended.exception()
-    if error is None:
-        found: Outcome = ended.result()
-        return found
+def _translate(error: BaseException) -> BaseException:
     if isinstance(error, exceptions.TaskCancelledError):
         return CancelledError(str(error))
     if isinstance(error, exceptions.OutOfMemoryError):

@@ -1,0 +1,75 @@
+"""The promises hold behind `dask://host:port` and `ray://host:port`, where another program has started the engine.
+
+Server and client are this module, each in a process of its own: a program has one Ray.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from tests.engines.conftest import missing
+from tests.engines.promises import PROMISES
+
+ROOT = Path(__file__).parents[2]
+
+
+@contextmanager
+def dask_server(port: int) -> Iterator[None]:
+    from distributed import LocalCluster
+
+    with LocalCluster(n_workers=2, threads_per_worker=1, scheduler_port=port, dashboard_address=None):
+        yield
+
+
+@contextmanager
+def ray_server(port: int) -> Iterator[None]:
+    from ray.cluster_utils import Cluster
+
+    head = {"num_cpus": 2, "include_dashboard": False, "node_ip_address": "127.0.0.1", "ray_client_server_port": port}
+    cluster = Cluster(initialize_head=True, head_node_args=head)
+    try:
+        yield
+    finally:
+        cluster.shutdown()
+
+
+def run(*arguments: str) -> None:
+    command = [sys.executable, "-m", "tests.engines.test_servers", *arguments]
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True, timeout=300)  # for the workers too
+
+
+def serve(engine: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    with {"dask": dask_server, "ray": ray_server}[engine](port):
+        run(engine, f"{engine}://127.0.0.1:{port}")
+
+
+def check(engine: str, address: str) -> None:
+    with zcluster.connect(address) as client:
+        for promise in PROMISES:
+            if engine in promise.engines:
+                print(promise.call, flush=True)
+                with pytest.raises(zcluster.NotSupported) if engine in promise.refused else nullcontext():
+                    promise.check(client)
+
+
+@pytest.mark.parametrize("engine", ["dask", "ray"])
+def test_engine_that_another_program_started_keeps_all_promises(engine: str, capfd: pytest.CaptureFixture[str]) -> None:
+    if reason := missing(engine):
+        pytest.skip(reason)
+    run(engine)
+    assert PROMISES[-1].call in capfd.readouterr().out
+
+
+if __name__ == "__main__":
+    (serve if len(sys.argv) == 2 else check)(*sys.argv[1:])
