@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.unit.node.shared_state import SECOND, A, Leader, ended_by
@@ -242,6 +242,7 @@ STEPS = st.lists(
 
 @settings(deadline=None)
 @given(STEPS)
+@example([("grant", 1, 100), ("sleep", 0, 100), ("keep", 1, 0)])
 def test_clock_ends_each_lease_at_its_time(steps: list[tuple[str, Any, int]]) -> None:
     """Never before, and at most two ticks later, however leases are granted, put again, revoked and kept alive."""
     leases, clock, ends, now, revision = Leases(), LeaseClock(), dict[Any, int](), 0, 0
@@ -258,6 +259,7 @@ def test_clock_ends_each_lease_at_its_time(steps: list[tuple[str, Any, int]]) ->
             _end(leases, lease)
             del ends[lease]
         elif step == "keep":
+            clock.update(leases, 1, 0, now)  # as a replica does when it has applied an end
             assert clock.keep(leases, [lease], now) == [lease in ends]
             if lease in ends:
                 ends[lease] = now + leases.ttls[lease][0] * MS
