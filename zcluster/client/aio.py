@@ -17,6 +17,7 @@ import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from logging import INFO
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, Literal, overload
 
 from zcluster import wire
@@ -229,10 +230,16 @@ class AsyncKV:
         return NotSupported(f"{error}: {await asyncio.to_thread(self._outdated, self._spec, version)}")
 
     def _connected(self) -> LoopConnection:
-        loop = _running_loop()
         latest = self._latest
-        if latest is not None and latest.loop is loop and not latest.closed and latest.forks == liveness.forks:
+        if (
+            latest is not None
+            and not latest.closed
+            and latest.forks == liveness.forks
+            # In Python 3.11 `get_running_loop` makes a system call, a tenth of a put. Its own loops know their thread.
+            and (getattr(latest.loop, "_thread_id", None) == get_ident() or latest.loop is _running_loop())
+        ):
             return latest
+        loop = _running_loop()
         if self._closed:
             raise Closed("this client is closed; make a new one with zcluster.connect()")
         for key, connection in tuple(self._connections.items()):
@@ -284,7 +291,7 @@ class LoopConnection(Connection):
     def write(self, op: Op, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
-        future: asyncio.Future[Any] = self.loop.create_future()
+        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
         self.session.write(op, future, _monotonic_ns() + self._timeout_ns, size_bytes)
         self._queued += 1
         if not self._flush_due:
@@ -304,7 +311,7 @@ class LoopConnection(Connection):
         code, bound_ms = consistency_code(consistency)
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
-        future: asyncio.Future[Any] = self.loop.create_future()
+        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
         self.session.read(op, future, _monotonic_ns() + self._timeout_ns, code, bound_ms)
         self._queued += 1
         if not self._flush_due:
@@ -316,7 +323,7 @@ class LoopConnection(Connection):
         return future
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
-        future: asyncio.Future[Any] = self.loop.create_future()
+        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
         deadline = _monotonic_ns() + timeout_ns(timeout)
         if only_reads(ops):
             self.session.read_all(ops, future, deadline)
