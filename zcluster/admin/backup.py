@@ -10,6 +10,8 @@ Not here: a cluster made from a backup (`restore`).
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO
@@ -108,9 +110,10 @@ def _write_checkpoint(access: Access, node: str | None, covering: Index, give_up
         candidates = still()[::-1]
         candidates.sort(key=lambda name: name == leader)
     for left, name in zip(range(len(candidates), 0, -1), candidates, strict=True):
-        wait_s = max(0.1, (give_up - time.monotonic()) / left)
+        wait_s = max(0.1, give_up - time.monotonic())
+        working = _while_written(access.spec.data_directory(name) / "checkpoints", wait_s / left, still)
         question = wire.encode([covering])
-        answers = ask(access.spec, [name], wire.CHECKPOINT, question, timeout_s=wait_s, still=still)
+        answers = ask(access.spec, [name], wire.CHECKPOINT, question, timeout_s=wait_s, still=working)
         kind, body = answers.get(name, (0, b""))
         if kind == wire.RESULT:
             return name
@@ -120,3 +123,19 @@ def _write_checkpoint(access: Access, node: str | None, covering: Index, give_up
         f"{' '.join(candidates) or 'no node'} wrote no checkpoint up to index {covering:,} in time; see: "
         f"{config.command(access.directory)} status"
     )
+
+
+def _while_written(checkpoints: Path, patience_s: float, still: Callable[[], list[str]]) -> Callable[[], list[str]]:
+    """`still`, but nobody once nothing was written there for so long: a node that gets on is not given up for another,
+    which would begin anew."""
+    seen, changed_at = 0, time.monotonic()
+
+    def working() -> list[str]:
+        nonlocal seen, changed_at
+        with suppress(OSError):  # a file is renamed at this moment
+            size_bytes = sum(path.stat().st_size for path in checkpoints.iterdir())
+            if size_bytes != seen:
+                seen, changed_at = size_bytes, time.monotonic()
+        return still() if time.monotonic() - changed_at < patience_s else []
+
+    return working
