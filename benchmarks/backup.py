@@ -1,12 +1,10 @@
-"""A backup, and a checkpoint of all nodes, while the cluster serves: how long the backup takes, and what the writers
-notice of both.
+"""Checkpoints and a backup while the cluster serves: how long they take, and what the writers notice of them.
 
-Callers write all the time; stretches with a backup (the command, a process of its own), with a checkpoint, with
-neither, and with a Python interpreter that starts and then sleeps take turns; the last two are as long as a backup.
-Compared is the 99th percentile of the writes of these kinds of stretches. The interpreter tells what any command costs
-where the cluster and its callers have all processors in use.
+Callers write all the time. Stretches take turns: with a checkpoint of all nodes that was asked for; with nothing; with
+the checkpoint that all nodes write by themselves when its time has come; with a backup (the command, a process of its
+own). Compared is the 99th percentile of their writes.
 
-    python benchmarks/backup.py [--rounds 5] [--keys 100000] [--callers 16] [--quick] [--json FILE]
+    python benchmarks/backup.py [--rounds 3] [--keys 1000000] [--callers 16] [--quick] [--json FILE]
 """
 
 from __future__ import annotations
@@ -23,15 +21,18 @@ from common import facts, median, options, say_header, say_table, spread, verdic
 
 import zcluster
 
-KEYS = 100_000
+KEYS = 1_000_000
 VALUE_SIZE = 256
 SECONDS_MAX = 2.0
+"""Of a backup, for each 100,000 keys."""
+TIDY_SECONDS = 1.5
+"""After a checkpoint nodes trim their logs, and merge what was written meanwhile."""
 P99_RATIOS_MAX = {"with": 1.3, "checkpoint": 1.2}
 FILLERS = 256
 KINDS = {
     "without": "with neither",
-    "start": "an interpreter starts",
-    "checkpoint": "with a checkpoint",
+    "checkpoint": "with a routine checkpoint",
+    "asked": "with a checkpoint that was asked for",
     "with": "with a backup",
 }
 FAIRNESS = (
@@ -88,8 +89,11 @@ async def back_up(directory: str, file: Path) -> None:
     await run_python("-m", "zcluster", "-c", directory, "-q", "backup", "--force", str(file))
 
 
-async def start_only(seconds: float) -> None:
-    await run_python("-c", f"import time; time.sleep({seconds})")
+async def until_writing(cluster: Any, writing: bool) -> None:
+    """Until some node writes a checkpoint, or none does."""
+    places = list(Path(cluster.directory).glob("data/*/checkpoints"))
+    while any(name.endswith(".tmp") for place in places for name in os.listdir(place)) != writing:
+        await asyncio.sleep(0.1)
 
 
 def percentile(values: list[float], share: float) -> float:
@@ -97,49 +101,53 @@ def percentile(values: list[float], share: float) -> float:
 
 
 async def measure(cluster: Any, keys: int, callers: int, rounds: int, file: Path) -> dict[str, list[float]]:
-    found: dict[str, list[float]] = {"seconds": [], **{f"{kind}{p99}": [] for kind in KINDS for p99 in ("", "_p99")}}
+    found: dict[str, list[float]] = {f"{kind}{figure}": [] for kind in KINDS for figure in ("", "_p99", "_s")}
     with cluster.connect() as client:
         kv = client.aio.kv
         await fill(kv, keys)
-        lasted = 1.0
-        await stretch(kv, keys, callers, asyncio.sleep(lasted))
-        for _ in range(rounds):
+        await asyncio.to_thread(cluster.checkpoint, 600)
+        for number in range(rounds):
             bodies = {
-                "without": asyncio.sleep(lasted),
-                "start": start_only(lasted),
-                "checkpoint": asyncio.to_thread(cluster.checkpoint),
+                "asked": asyncio.to_thread(cluster.checkpoint, 600),
+                "without": until_writing(cluster, True),
+                "checkpoint": until_writing(cluster, False),
                 "with": back_up(str(cluster.directory), file),
             }
             for kind, body in bodies.items():
+                print(f"  round {number + 1}: {KINDS[kind]}", file=sys.stderr)
+                if kind != "checkpoint":  # that one has begun
+                    await asyncio.sleep(TIDY_SECONDS)
                 latencies, lasted = await stretch(kv, keys, callers, body)
                 found[kind] += latencies
                 found[f"{kind}_p99"].append(percentile(latencies, 0.99))
-            found["seconds"].append(lasted)
+                found[f"{kind}_s"].append(lasted)
         client.aio.close()
     return found
 
 
 def main() -> None:
-    parser = options("Backups under load.", rounds=5)
+    parser = options("Backups under load.", rounds=3)
     parser.add_argument("--callers", type=int, default=16)
     parser.add_argument("--keys", type=int, default=KEYS)
     arguments = parser.parse_args()
     rounds, keys = (1, 10_000) if arguments.quick else (arguments.rounds, arguments.keys)
     known = facts(rounds=rounds, keys=keys, callers=arguments.callers)
     say_header("Backup while serving", known, FAIRNESS)
-    with tempfile.TemporaryDirectory() as directory, zcluster.LocalCluster(nodes=3, workers=0) as cluster:
+    settings = {"checkpoint_seconds": 5 + keys // 40_000}  # a backup fits between two
+    with tempfile.TemporaryDirectory() as directory, zcluster.LocalCluster(nodes=3, workers=0, **settings) as cluster:
         file = Path(directory) / "backup"
         found = asyncio.run(measure(cluster, keys, arguments.callers, rounds, file))
         size_mb = file.stat().st_size / 1e6
     p99 = {name: percentile(found[name], 0.99) for name in KINDS}
     ratios = {name: p99[name] / p99["without"] for name in KINDS}
-    rows = [["writes", "count", "p50 ms", "p99 ms", "of each round", "max ms"]]
+    rows = [["writes", "seconds", "count", "p50 ms", "p99 ms", "of each round", "max ms"]]
     for name, title in KINDS.items():
         values = found[name]
         each = spread(found[f"{name}_p99"], 2)
         rows.append(
             [
                 title,
+                spread(found[f"{name}_s"], 1),
                 f"{len(values):,}",
                 f"{percentile(values, 0.5):.2f}",
                 f"{p99[name]:.2f}",
@@ -149,12 +157,12 @@ def main() -> None:
         )
     say_table(rows)
     print(
-        f"\n  backup of {keys:,} keys, {size_mb:.1f} MB: {spread(found['seconds'], 2)} s"
-        f" -> {verdict(median(found['seconds']), SECONDS_MAX, at_most=True)}"
+        f"\n  backup of {keys:,} keys, {size_mb:.1f} MB: {spread(found['with_s'], 2)} s"
+        f" -> {verdict(median(found['with_s']), SECONDS_MAX * max(1, keys / 100_000), at_most=True)}"
     )
     for kind, target in P99_RATIOS_MAX.items():
         print(f"  p99 of writes {KINDS[kind]}: {ratios[kind]:.2f} x -> {verdict(ratios[kind], target, at_most=True)}")
-    print(f"  {ratios['start']:.2f} x where nothing but an interpreter starts")
+    print(f"  p99 of writes {KINDS['asked']}: {ratios['asked']:.2f} x")
     figures = {k: v for k, v in found.items() if k not in KINDS}
     write(arguments.json, "backup", known, {**figures, "p99_ratios": ratios, "p99_ms": p99})
 

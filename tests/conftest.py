@@ -30,6 +30,7 @@ def pytest_collection_finish() -> None:
     """Thousands of tests and their modules stay to the end: no collection of garbage needs to go through them."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(20_000)  # simulations take 7 % less
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -178,7 +178,8 @@ decode_payload = msgspec.msgpack.Decoder(Payload).decode
 
 def encode_payload(group: int, log_time_ms: int, frames: list[bytes]) -> bytes:
     """Data of a KIND_FRAMES entry; the frames' bytes are carried as they are."""
-    return _encode((group, log_time_ms, frames))
+    # Copied, since the log keeps it: what the encoder returns occupies half as much again as its length.
+    return bytes(memoryview(_encode((group, log_time_ms, frames))))
 
 
 def encode_version(log_time_ms: int, version: int) -> bytes:

@@ -23,7 +23,7 @@ from zcluster.consensus.raft import Raft
 from zcluster.errors import FormatTooNew
 from zcluster.machines.kv import REPLY_BYTES_MAX
 from zcluster.machines.state_machine import ClusterMachine
-from zcluster.node.replica import Replica
+from zcluster.node.replica import APPLY_DELAY, Replica
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.types import MS, Configuration, Entry, SnapshotMeta
 
@@ -88,6 +88,7 @@ class World:
                 self.replica.checkpoint_done(out.capture[0], None, self.now)
             if not out.writes:
                 break
+            self.now += APPLY_DELAY  # so that a follower has applied all when it comes to rest
             self.replica.persisted(out.writes[-1].seq, self.now)
         else:
             raise AssertionError("it does not come to rest")

@@ -247,7 +247,7 @@ MUTANTS: tuple[type[Raft], ...] = (
 
 FIRST_SEED: Final = {
     "OldTermCommit": 3,
-    "NoElectionRestriction": 7,
+    "NoElectionRestriction": 9,
     "EagerLeader": 5,
     "EarlyReads": 20,
     "EternalLease": 44,
@@ -257,9 +257,9 @@ FIRST_SEED: Final = {
     "OverwritesAnyway": 6,
     "DamagedVoter": 3,
     "CountsLearners": 16,
-    "KeepsTruncatedChange": 50,
-    "DeafProposer": 6,
-    "ForgetfulAcceptor": 6,
+    "KeepsTruncatedChange": 69,
+    "DeafProposer": 16,
+    "ForgetfulAcceptor": 16,
 }
 """Where the search for a mistake begins: the seeds before were seen to find nothing."""
 SEEDS_MAX: Final = 100

@@ -41,6 +41,8 @@ PROBE: Final = "probe"
 REPLICATE: Final = "replicate"
 SNAPSHOT: Final = "snapshot"
 
+HELD_DELAYS_MAX: Final = 4
+"""While commits follow each other, entries are held back for so many times `thrifty_delay`."""
 HELD_BYTES_MAX: Final = 256 << 10
 """More than this is not held back from anybody."""
 
@@ -195,7 +197,8 @@ class ThriftyReplication:
 
     A commit needs the leader and a few others, not all. On one machine every further copy takes processor and disk away
     from the ones that are waited for. So only as many followers as complete a quorum, the *preferred* ones, get entries
-    at once; the others get what has gathered after `delay`, with one write and one sync for all of it.
+    at once; the others get what has gathered, with one write and one sync for all of it: when nothing was committed for
+    `delay`, and after HELD_DELAYS_MAX delays at the latest.
 
         n1 (leader)   e1   e2   e3   e4   e5
         preferred     e1   e2   e3   e4   e5            answers: commit
@@ -210,7 +213,7 @@ class ThriftyReplication:
     held back any more.
     """
 
-    __slots__ = ("_delay", "_delay_each", "_quorum_of", "preferred", "release_at", "released")
+    __slots__ = ("_delay", "_delay_each", "_latest", "_quorum_of", "preferred", "release_at", "released")
 
     def __init__(self, delay: Nanoseconds, quorum_of: Callable[[int], int] = quorum.majority) -> None:
         """`delay`: how long an entry may be held back, for each deferred voter: together they then sync as often as
@@ -219,6 +222,7 @@ class ThriftyReplication:
         self._quorum_of = quorum_of
         self.preferred: frozenset[ReplicaId] = frozenset()
         self.release_at: Nanoseconds = NEVER
+        self._latest: Nanoseconds = NEVER
         self.released: Index = 0
 
     def choose(self, progress: Mapping[ReplicaId, Progress], voters: Collection[ReplicaId], last_index: Index) -> None:
@@ -242,7 +246,14 @@ class ThriftyReplication:
 
     def hold_back(self, now: Nanoseconds) -> None:
         """An entry was not sent at `now`. The first one held back decides when all are released."""
-        self.release_at = min(self.release_at, now + self._delay)
+        if self.release_at == NEVER:
+            self.release_at = now + self._delay
+            self._latest = max(self.release_at, now + HELD_DELAYS_MAX * self._delay_each)
+
+    def committed(self, now: Nanoseconds) -> None:
+        """The preferred followers do their part: the delay begins anew."""
+        if now < self.release_at < NEVER:
+            self.release_at = min(self._latest, now + self._delay)
 
 
 class Leadership:
@@ -584,6 +595,7 @@ class Leadership:
 
     def committed(self, now: Nanoseconds) -> None:
         """Followers learn of a commit with the next request; if none follows soon, the next round comes early."""
+        self.thrifty.committed(now)
         if self.notice_at == NEVER and self.progress:
             self.notice_at = now + self._settings.heartbeat_interval // 8
 

@@ -65,6 +65,10 @@ class Machine(Protocol):
     def capture(self) -> Snapshot:
         """Freeze the state after the last applied entry, in O(1). At most one capture at a time."""
 
+    @property
+    def is_merging(self) -> bool:
+        """Whether `capture` would take long before `maintain` has done more: much was written during the last one."""
+
     def take_mark(self) -> bool:
         """Whether an OP_MARK was applied since this was last asked."""
 

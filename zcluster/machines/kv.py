@@ -72,6 +72,9 @@ TURN_KEYS: Final = 2_500
 """Listings are put off when so many keys were listed since the last `maintain`."""
 RANGE_KEYS: Final = 500
 MERGE_SLICE: Final = 2_000
+MERGE_SLICE_MIN: Final = 200
+"""A third of a millisecond in a map of a million keys. A slice grows with what was applied since the last one."""
+MERGE_AT_ONCE_MAX: Final = 10_000
 INDEX_SLICE: Final = 1_000
 INDEX_LAG_MAX: Final = 1_000
 """Up to this backlog, the index is brought up to date when somebody lists: half a millisecond."""
@@ -210,6 +213,7 @@ class KvStore:
         self._awaited = False  # somebody got NotNow
         self._backlog = 0  # of the index, at the end of the last `maintain`
         self._count = 0  # operations applied
+        self._count_merged = 0  # at the last slice of `_drain`
         self._applied: defaultdict[int, int] = defaultdict(int)  # by code: those of them that took `_run`
         self._queried: defaultdict[int, int] = defaultdict(int)
         self.replace({}, 0, [], Leases(), self.new_history(0))
@@ -663,6 +667,11 @@ class KvStore:
                 yield key, stored if form is None else form(stored)
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
+    @property
+    def is_merging(self) -> bool:
+        """See Machine.is_merging."""
+        return len(self._overlay) + len(self._tombstones) > MERGE_AT_ONCE_MAX
+
     def capture(self) -> View:
         """Freeze the pairs. O(1), unless an earlier overlay is still draining: then that is finished first."""
         assert self._view is None or self._view.closed, "at most one capture at a time"
@@ -706,13 +715,15 @@ class KvStore:
         overlay, base, tombstones = self._overlay, self._base, self._tombstones
         if not overlay and not tombstones and self._target is base:
             return False
-        for _ in range(min(MERGE_SLICE, len(tombstones))):
+        size = min(MERGE_SLICE, MERGE_SLICE_MIN + 2 * (self._count - self._count_merged))
+        self._count_merged = self._count
+        for _ in range(min(size, len(tombstones))):
             base.pop(tombstones.popitem()[0], None)
         if tombstones:
             return True
         self._index_new_keys()
         self._target = base
-        for _ in range(min(MERGE_SLICE, len(overlay))):
+        for _ in range(min(size, len(overlay))):
             key, value = overlay.popitem()
             base[key] = value
         self._indexed = len(base)

@@ -27,7 +27,6 @@ Since cluster version 3 there are kinds 4 and 5, and a value begins with the rev
 from __future__ import annotations
 
 import hashlib
-import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
@@ -35,6 +34,7 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 
 import msgspec
 
+from zcluster.checksum import crc32
 from zcluster.config import Settings
 from zcluster.errors import FormatTooNew
 from zcluster.machines.api import Figures
@@ -185,6 +185,11 @@ class SessionMachine:
         """See Machine.figures."""
         return Figures({}, {}, 0, len(self.sessions))
 
+    @property
+    def is_merging(self) -> bool:
+        """See Machine.is_merging."""
+        return False
+
     def take_mark(self) -> bool:
         """See Machine.take_mark."""
         marked, self._marked = self._marked, False
@@ -267,6 +272,11 @@ class ClusterMachine(SessionMachine):
             leases, changes = self.leases.capture(), self.changes.capture()
         return MachineSnapshot(header, self.kv.capture(), self.sessions.capture(), leases, changes)
 
+    @property
+    def is_merging(self) -> bool:
+        """See Machine.is_merging."""
+        return self.kv.is_merging
+
     def maintain(self) -> bool:
         """See Machine.maintain."""
         return self.kv.maintain()
@@ -281,7 +291,7 @@ class ClusterMachine(SessionMachine):
         """
         ended, self.sessions = self.sessions, Sessions(self.sessions.sessions_max)
         self.sessions.now_ms = ended.now_ms
-        self.sessions.registrations = ended.registrations + 1 + zlib.crc32(cluster_id.encode()) % NEW_IDS
+        self.sessions.registrations = ended.registrations + 1 + crc32(cluster_id.encode()) % NEW_IDS
         self.kv.forget_changes()
 
     def restore(self, chunks: Iterator[bytes]) -> None:
@@ -457,7 +467,7 @@ class _Chunks:
             self.close()
             raise
         body = encode((sequence, kind, content))
-        return zlib.crc32(body).to_bytes(4, "little") + body
+        return crc32(body).to_bytes(4, "little") + body
 
     def close(self) -> None:
         self._contents = enumerate(iter(()))
@@ -476,7 +486,7 @@ def _contents(chunks: Iterable[bytes]) -> Iterator[tuple[int, Any]]:
 def _content(chunk: bytes) -> tuple[int, int, Any]:
     """(sequence number, kind, content) of one chunk. Raises: ValueError."""
     body = memoryview(chunk)[4:]
-    if len(chunk) < 5 or zlib.crc32(body) != int.from_bytes(chunk[:4], "little"):
+    if len(chunk) < 5 or crc32(body) != int.from_bytes(chunk[:4], "little"):
         raise ValueError("snapshot is damaged: checksum of a chunk")
     try:
         sequence, kind, content = decode(body)

@@ -67,6 +67,9 @@ from zcluster.types import (
 )
 
 APPLY_BYTES: Final = 1 << 20
+APPLY_DELAY: Final[Nanoseconds] = 20 * MS
+"""While entries keep coming, a follower applies them this much later at most, many in one go: that spares it a turn
+for each. A heartbeat ends the wait, and so does any request of a client."""
 WATCHERS_MAX: Final = 10_000
 WATCHES_SINCE: Final = 3
 """The cluster version that begins leases and watches."""
@@ -366,6 +369,7 @@ class Replica:
         self._apply_bytes = apply_bytes
         self._apply_room = 0
         self._committed: deque[Entry] = deque()  # to be applied
+        self._apply_at: Nanoseconds = 0  # not before
         self._backlog = Backlog()
         self._proposals = Proposals()
         self._reads = Reads()
@@ -384,6 +388,8 @@ class Replica:
     def client_message(self, client: bytes, kind: int, request: int, body: bytes, now: Nanoseconds) -> None:
         """One request. Every request gets an answer unless it got lost with a leader: then the client asks again."""
         waiter = client, request
+        if self._apply_at:
+            self._apply()
         try:
             if kind == wire.WRITE:
                 self._take_write(waiter, body)
@@ -424,6 +430,15 @@ class Replica:
         """What `persisted` has set free, for a loop that sends it ahead of the turn; else it is among the effects."""
         messages, self._out.messages = self._out.messages, []
         return messages
+
+    def needs_turn(self, now: Nanoseconds) -> bool:
+        """After `persisted` and `take_messages` alone: whether anything else follows from them. Mostly nothing does:
+        a leader still waits for a follower, and a follower has answered."""
+        ready = self.core.ready()
+        if ready is not None:
+            self._now = now
+            self._take_ready(ready, None, None)
+        return ready is not None or (bool(self._committed) and now >= self._apply_at)
 
     def peer_lost(self, replica: ReplicaId, incarnation: int, now: Nanoseconds) -> None:
         self.core.peer_lost(replica, incarnation, now)
@@ -486,9 +501,9 @@ class Replica:
         return bool(self._reads.deferred)
 
     def next_deadline(self) -> Nanoseconds:
-        if self._committed or self._reads.deferred or self.watches.behind or self.watches.answered:
+        if self._reads.deferred or self.watches.behind or self.watches.answered:
             return 0
-        due = min(self.core.next_deadline(), self.checkpoints.due)
+        due = min(self.core.next_deadline(), self.checkpoints.due, self._apply_at if self._committed else NEVER)
         if self.core.is_leader:
             due = min(due, self.digests.next_deadline(self.applied_total), self._handover.next_deadline(self.core))
             if self.leases.due < due and not self._writes_wait:  # else the next commit is awaited
@@ -503,7 +518,7 @@ class Replica:
         if now >= digests.due and core.is_leader and digests.wants_mark(self.applied_total, now):
             self._backlog.add(NOBODY, wire.MARK_FRAME)
         self._apply_room = self._apply_bytes
-        if self._committed:
+        if self._committed and (now >= self._apply_at or core.is_leader):
             self._apply()
         if core.is_leader and self.applied.machine.version < self.applied.knows:
             self._raise_version(now, wall_ms)
@@ -642,8 +657,10 @@ class Replica:
         if ready.messages_after_persist:
             out.messages += self._after_persist.add(ready.seq, ready.messages_after_persist)
         if ready.committed:
+            if not self._committed and not self._reads.count:
+                self._apply_at = self._now + APPLY_DELAY
             self._committed += ready.committed
-            if ready.write is None or self.core.is_leader:  # else in the next turn: a leader waits for this write
+            if ready.write is None or self.core.is_leader:  # else later: a leader waits for this write
                 self._apply()
         for token, index in ready.reads:
             self._reads.confirmed(token, index)
@@ -662,6 +679,7 @@ class Replica:
     def _apply(self) -> None:
         """Apply what is committed, as much as this turn may: a log that is replayed at the start has many megabytes,
         and heartbeats must not wait for it."""
+        self._apply_at = 0
         apply, take_proposal = self.applied.apply, self._proposals.take
         while self._committed and self._apply_room > 0:
             entry = self._committed.popleft()
@@ -679,7 +697,7 @@ class Replica:
 
     def _mark(self, index: Index) -> None:
         """Freeze the state for its digest here, in the middle of a batch: all replicas are to take it at this index."""
-        if self.digests.marked(index, free=self.checkpoints.capturing is None):
+        if self.digests.marked(index, free=self.checkpoints.capturing is None and not self.applied.machine.is_merging):
             self._out.digest = (index, self.applied.machine.capture())
 
     def _answer_proposal(self, proposal: Proposal, entry: Entry, results: Sequence[bytes]) -> None:
@@ -748,6 +766,7 @@ class Replica:
         self._check_in_log(index)
         if not self.digests.ask(waiter, index):
             raise Busy("too many wait for digests")
+        self.checkpoints.awaited = True  # there is no digest while one is written
 
     def _take_transfer(self, waiter: Waiter, body: bytes, now: Nanoseconds) -> None:
         target = decode_number(body, "a request to hand leadership over")
@@ -824,6 +843,8 @@ class Replica:
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
     def _checkpoint(self, now: Nanoseconds) -> None:
+        if self.applied.machine.is_merging:
+            return
         if not self.capture_now(now):  # nothing new to write
             for waiter in self.checkpoints.end(now, self.checkpoints.index):
                 self._out.result(waiter, [self.checkpoints.index])

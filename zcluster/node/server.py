@@ -220,7 +220,7 @@ class Server:
 
     def _turn(self, until: Nanoseconds = NEVER) -> None:
         """Wait for something to happen (at most until `until`) and let it take effect."""
-        busy = self._snapshots.pump(hurry=self._stopping)
+        busy = self._snapshots.pump(hurry=self._stopping, spread=not self.replica.checkpoints.awaited)
         replica_due = self.replica.next_deadline()
         ready, overslept = self._poller.poll(0 if busy else min(replica_due, self._next_deadline(), until))
         peer_messages, requests = self._receive(ready) if ready else ((), ())
@@ -282,8 +282,9 @@ class Server:
             self._take_completion(now)
             if acknowledgements := self.replica.take_messages():
                 self.send_messages(acknowledgements)
-            self._carry_out(self.replica.turn(now, _wall_ms()))
-            self._recorder.observe(now, self._writer.completed())
+            if self.replica.needs_turn(now):
+                self._carry_out(self.replica.turn(now, _wall_ms()))
+                self._recorder.observe(now, self._writer.completed())
 
     def _take_completion(self, now: Nanoseconds) -> Completion:
         """Tell the replica what has become durable. Raises: StorageError."""

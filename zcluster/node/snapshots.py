@@ -26,9 +26,17 @@ DIGESTS_MAX: Final = 16
 REST: Final = 2
 """For so many times as long as a slice took, the loop is for everything else: a checkpoint that took all of its time
 made writes twice as slow at the 99th percentile."""
+SPREAD_PER_BYTE: Final[Nanoseconds] = 150
+SPREAD_LEAD: Final = 3
+"""A checkpoint that nobody waits for is spread out, to 7 MB a second or so many times what the log grows by: writers
+hardly notice that."""
 LOG_PER_CHECKPOINT: Final = 4
 """A checkpoint takes no rests while the log has grown by more than so many times what is written of it. The log stays
 in memory until the checkpoint is complete, and one turn may add far more to it than a slice holds."""
+SPACING_PER_BYTE: Final[Nanoseconds] = 200
+BUSY_FACTOR: Final = 4
+"""For a second after each 5 MB of a checkpoint, the next one needs so many times `checkpoint_bytes` of log: a busy
+cluster would write one after the other, and give them half of its disk."""
 RETRY_AFTER: Final[Nanoseconds] = 10_000 * MS
 """What made a checkpoint fail (a full disk, mostly) does not pass in a moment, and each attempt writes a lot."""
 
@@ -51,7 +59,8 @@ class Checkpoints:
           +------------------ failed: not again for a while <--------+
 
     `index`: of the newest one that is complete. `bytes_since`: of entries applied since the last capture that became
-    one. `capturing`: what is being written. `due`: when `wanted` turns True by time alone.
+    one. `capturing`: what is being written. `awaited`: somebody waits for its end.
+    `due`: when `wanted` turns True by time alone.
     """
 
     __slots__ = (
@@ -59,7 +68,9 @@ class Checkpoints:
         "_policy",
         "_retry_at",
         "_size_bytes",
+        "_spaced_at",
         "_waiters",
+        "awaited",
         "bytes_since",
         "capturing",
         "due",
@@ -69,12 +80,14 @@ class Checkpoints:
     def __init__(self, policy: CheckpointPolicy, index: Index, now: Nanoseconds) -> None:
         self.index = index
         self.bytes_since = 0
+        self.awaited = False
         self.capturing: SnapshotMeta | None = None
         self.due: Nanoseconds = NEVER
         self._policy = policy
         self._captured = 0  # of `bytes_since`, those that the capture holds
         self._size_bytes = policy.recovered_bytes
         self._retry_at: Nanoseconds = 0
+        self._spaced_at: Nanoseconds = 0
         self._waiters: list[tuple[Waiter, Index]] = []
         self._arm(now)
 
@@ -84,6 +97,7 @@ class Checkpoints:
         if len(self._waiters) >= WAITERS_MAX:
             return False
         self._waiters.append((waiter, covering))
+        self.awaited = True
         return True
 
     def wanted(self, now: Nanoseconds, applied: Index) -> bool:
@@ -92,11 +106,12 @@ class Checkpoints:
         if now >= self.due or (self._waiters and min(covering for _, covering in self._waiters) <= applied):
             return True
         # Writing the state again must not cost more than writing the log did: a large state waits for as large a log.
-        enough = self.bytes_since >= self._policy.checkpoint_bytes and self.bytes_since >= self._size_bytes
-        return enough and now >= self._retry_at
+        needed = self._policy.checkpoint_bytes * (BUSY_FACTOR if now < self._spaced_at else 1)
+        return self.bytes_since >= needed and self.bytes_since >= self._size_bytes and now >= self._retry_at
 
     def begin(self, meta: SnapshotMeta) -> None:
         self.capturing = meta
+        self.awaited = bool(self._waiters)
         self._captured = self.bytes_since
         self.due = NEVER
 
@@ -119,6 +134,7 @@ class Checkpoints:
         self.capturing = None
         if size_bytes:
             self._size_bytes = size_bytes
+            self._spaced_at = now + SPACING_PER_BYTE * size_bytes
         self._arm(now)
         if failed:
             self._retry_at = now + RETRY_AFTER
@@ -239,6 +255,7 @@ class SnapshotPump:
         self._clock = clock
         self._logged = logged
         self._logged_before = 0
+        self._rested_at = self._spread_at = 0
         self._capture: tuple[SnapshotMeta, Iterator[bytes], BackgroundCheckpoint] | None = None
         self._fed = False
         self._bytes = 0
@@ -249,20 +266,20 @@ class SnapshotPump:
         self._fed = False
         self._bytes = 0
         self._logged_before = self._logged()
-        self.due = 0
+        self.due = self._rested_at = self._spread_at = 0
 
     def digest(self, index: Index, snapshot: Snapshot) -> None:
         self._digest = (index, snapshot.digest())
         self.due = 0
 
-    def pump(self, *, hurry: bool = False) -> bool:
-        """One slice, if it is time for one. `hurry`: without rests.
+    def pump(self, *, hurry: bool = False, spread: bool = False) -> bool:
+        """One slice, if it is time for one. `hurry`: without rests. `spread`: nobody waits for the checkpoint.
 
         Returns: whether the loop must not sleep: there is more to do at once, or somebody may be waiting to hear of
         what has come out.
         """
         if self._capture is not None:
-            return self._pump_checkpoint(hurry)
+            return self._pump_checkpoint(hurry, spread)
         return self._digest is not None and self._pump_digest()
 
     def drop_digest(self, digest: str | None = None) -> None:
@@ -277,13 +294,13 @@ class SnapshotPump:
         if self._capture is not None:
             self._capture[2].abort()
 
-    def _pump_checkpoint(self, hurry: bool) -> bool:
+    def _pump_checkpoint(self, hurry: bool, spread: bool) -> bool:
         assert self._capture is not None
         meta, chunks, background = self._capture
         error: Exception | None = None
         try:
             if not self._fed and background.room() > 0:
-                return self._feed(chunks, background, hurry)
+                return self._feed(chunks, background, hurry, spread)
             self.due = NEVER  # its thread wakes us
             if background.result() is None:
                 return False
@@ -296,10 +313,13 @@ class SnapshotPump:
         self._written(meta, error, self._bytes)
         return True
 
-    def _feed(self, chunks: Iterator[bytes], background: BackgroundCheckpoint, hurry: bool) -> bool:
-        began = self._clock()
-        owed = (self._logged() - self._logged_before) // LOG_PER_CHECKPOINT
-        if began < self.due < NEVER and not hurry and self._bytes >= owed:  # NEVER: a full queue has room again
+    def _feed(self, chunks: Iterator[bytes], background: BackgroundCheckpoint, hurry: bool, spread: bool) -> bool:
+        began, before = self._clock(), self._bytes
+        logged = self._logged() - self._logged_before
+        owed = logged // LOG_PER_CHECKPOINT
+        spread = spread and before >= SPREAD_LEAD * logged
+        self.due = self._spread_at if spread else self._rested_at
+        if began < self.due and not hurry and before >= owed:
             return False
         for _ in range(background.room()):
             chunk = next(chunks, None)
@@ -312,6 +332,9 @@ class SnapshotPump:
             if self._bytes >= owed:
                 break
         self._rest(began)
+        self._rested_at, self._spread_at = self.due, max(self.due, began + SPREAD_PER_BYTE * (self._bytes - before))
+        if spread:
+            self.due = self._spread_at
         return hurry
 
     def _pump_digest(self) -> bool:

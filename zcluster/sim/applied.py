@@ -185,6 +185,10 @@ class WatchedMachine:
         return self.inner.version
 
     @property
+    def is_merging(self) -> bool:
+        return self.inner.is_merging
+
+    @property
     def leases(self) -> Leases:
         return self.inner.leases
 

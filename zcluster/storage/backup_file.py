@@ -16,7 +16,6 @@ import errno
 import hashlib
 import os
 import time
-import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -25,6 +24,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from zcluster.checksum import crc32
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, FormatTooNew, InvalidInput, StorageError
 from zcluster.storage.checkpoint import CheckpointReader
 from zcluster.storage.disk import Disk, storage_error
@@ -187,7 +187,7 @@ def _head(manifest: Manifest) -> bytes:
     text = msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
     assert len(text) <= MANIFEST_BYTES_MAX
     covered = HEADER.pack(MAGIC, BACKUP_FORMAT, 0, len(text), 0)[:-4]
-    return covered + zlib.crc32(text, zlib.crc32(covered)).to_bytes(4, "little") + text
+    return covered + crc32(text, crc32(covered)).to_bytes(4, "little") + text
 
 
 def _copy(disk: Disk, handle: int, base: int, checkpoint: CheckpointReader, progress: Progress) -> None:
@@ -289,7 +289,7 @@ def _read_manifest(disk: Disk, path: Path, handle: int) -> tuple[Manifest, int]:
     text = disk.pread(handle, min(length, MANIFEST_BYTES_MAX), HEADER.size)
     if len(text) < length:
         raise _damaged(path, HEADER.size + len(text), "it is cut off")
-    if zlib.crc32(text, zlib.crc32(fixed[:-4])) != expected:
+    if crc32(text, crc32(fixed[:-4])) != expected:
         raise _damaged(path, 0, "the checksum of its manifest does not match")
     try:
         return msgspec.json.decode(text, type=Manifest), HEADER.size + length

@@ -24,7 +24,6 @@ from __future__ import annotations
 import contextlib
 import re
 import threading
-import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from queue import SimpleQueue
@@ -34,6 +33,7 @@ from typing import Final
 import msgspec
 
 from zcluster import wire
+from zcluster.checksum import crc32
 from zcluster.errors import Corrupt, FormatTooNew, StorageError, WrongCluster
 from zcluster.storage.disk import Buffer, Disk, storage_error
 from zcluster.types import Index, SnapshotMeta, Term
@@ -172,7 +172,7 @@ class CheckpointReader:
             if length > CHUNK_BYTES_MAX or offset + BLOCK.size + length > self.size:
                 raise self._corrupt(offset, f"a block of {length} bytes leaves the file")
             chunk = self._exactly(offset + BLOCK.size, length)
-            crc = zlib.crc32(chunk, zlib.crc32(length.to_bytes(4, "little"), crc))
+            crc = crc32(chunk, crc32(length.to_bytes(4, "little"), crc))
             if crc != expected:
                 raise self._corrupt(offset, "the checksum of a block does not match")
             yield chunk
@@ -182,7 +182,7 @@ class CheckpointReader:
         if tag != b"F":
             raise self._corrupt(offset, "neither a block nor the footer")
         footer = self._exactly(offset, FOOTER.size)
-        if footer != FOOTER.pack(b"F", count, total, zlib.crc32(FOOTER_COVERED.pack(b"F", count, total), crc)):
+        if footer != FOOTER.pack(b"F", count, total, crc32(FOOTER_COVERED.pack(b"F", count, total), crc)):
             raise self._corrupt(offset, "the footer does not match the blocks")
         if offset + FOOTER.size != self.size:
             raise self._corrupt(offset + FOOTER.size, "bytes behind the footer")
@@ -196,7 +196,7 @@ class CheckpointReader:
             raise self._corrupt(0, f"a header of {length} bytes")
         head = self._exactly(HEADER.size, length)
         self._body = HEADER.size + length
-        self._crc = zlib.crc32(head, zlib.crc32(fixed[:-4]))
+        self._crc = crc32(head, crc32(fixed[:-4]))
         if self._crc != expected:
             raise self._corrupt(0, "the checksum of the header does not match")
         if format_ > CHECKPOINT_FORMAT:
@@ -296,7 +296,7 @@ class CheckpointWriter:
         self._bytes = 0
         head = msgspec.msgpack.encode(Head(cluster_id, meta))
         covered = HEADER.pack(MAGIC, CHECKPOINT_FORMAT, 0, len(head), 0)[:-4]
-        self._crc = zlib.crc32(head, zlib.crc32(covered))
+        self._crc = crc32(head, crc32(covered))
         try:
             self._file.append([covered, self._crc.to_bytes(4, "little"), head])
         except StorageError:
@@ -306,14 +306,14 @@ class CheckpointWriter:
     def write(self, chunk: bytes) -> None:
         """Any size up to 128 MiB, boundaries are kept. Raises: StorageError."""
         assert len(chunk) <= CHUNK_BYTES_MAX
-        self._crc = zlib.crc32(chunk, zlib.crc32(len(chunk).to_bytes(4, "little"), self._crc))
+        self._crc = crc32(chunk, crc32(len(chunk).to_bytes(4, "little"), self._crc))
         self._file.append([BLOCK.pack(b"C", len(chunk), self._crc), chunk])
         self._chunks += 1
         self._bytes += len(chunk)
 
     def finish(self) -> Path:
         """Footer, sync, rename, sync of the directory. Raises: StorageError."""
-        crc = zlib.crc32(FOOTER_COVERED.pack(b"F", self._chunks, self._bytes), self._crc)
+        crc = crc32(FOOTER_COVERED.pack(b"F", self._chunks, self._bytes), self._crc)
         self._file.append([FOOTER.pack(b"F", self._chunks, self._bytes, crc)])
         return self._file.publish()
 
@@ -399,7 +399,7 @@ class BackgroundCheckpoint:
     The queue between the two is bounded (`QUEUE_CHUNKS`): the event loop cuts the next chunks only while there is
     `room`, and goes on when `notify` wakes it. The thread ends with the checkpoint.
 
-    Args: notify is called in the thread after every chunk written and at the end; must only wake the event loop.
+    Args: notify is called in the thread where the event loop may wait for room, and at the end; must only wake it.
     """
 
     def __init__(
@@ -458,7 +458,8 @@ class BackgroundCheckpoint:
             while (chunk := self._queue.get()) is not None and not self._aborted:
                 writer.write(chunk)
                 self._taken += 1
-                self._notify()
+                if self.room() <= QUEUE_CHUNKS // 2:
+                    self._notify()
             if self._aborted:
                 raise StorageError(f"checkpoint {self.meta.index}: aborted")
             self._path = writer.finish()

@@ -50,7 +50,6 @@ Pure: bytes in, bytes out; no disk, no clock.
 
 from __future__ import annotations
 
-import zlib
 from array import array
 from collections.abc import Iterator
 from hashlib import blake2b
@@ -61,6 +60,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from zcluster import wire
+from zcluster.checksum import crc32
 from zcluster.errors import Corrupt, FormatTooNew
 from zcluster.types import Entry, Index, ReplicaId, Term
 
@@ -142,9 +142,9 @@ def encode_frame_header(
     """The 36 bytes that go before `payload` at `offset` of the segment."""
     assert len(payload) <= PAYLOAD_BYTES_MAX, "the writer bounds its groups"
     assert synced <= offset
-    seed = zlib.crc32(_SEED.pack(digest[:8], segment_id, offset))
+    seed = crc32(_SEED.pack(digest[:8], segment_id, offset))
     covered = _COVERED.pack(
-        zlib.crc32(payload, seed),
+        crc32(payload, seed),
         len(payload),
         synced,
         state.incarnation,
@@ -153,7 +153,7 @@ def encode_frame_header(
         _FLAG_REPAIR if state.repair else 0,
         0,
     )
-    return MAGIC + zlib.crc32(covered, seed).to_bytes(4, "little") + covered
+    return MAGIC + crc32(covered, seed).to_bytes(4, "little") + covered
 
 
 def decode_frame(data: bytes, offset: int, digest: bytes, segment_id: int) -> LogFrame | None:
@@ -167,13 +167,13 @@ def decode_frame(data: bytes, offset: int, digest: bytes, segment_id: int) -> Lo
     _, header_crc, payload_crc, length, synced, incarnation, term, voted_for, flags, _ = FRAME_HEADER.unpack_from(
         data, offset
     )
-    seed = zlib.crc32(_SEED.pack(digest[:8], segment_id, offset))
-    if zlib.crc32(data[offset + _COVERED_FROM : start], seed) != header_crc:
+    seed = crc32(_SEED.pack(digest[:8], segment_id, offset))
+    if crc32(data[offset + _COVERED_FROM : start], seed) != header_crc:
         return None
     end = start + length
     # A slice of bytes is a copy: for small frames it is cheaper than a view, for large ones it is not made.
     payload = data[start:end] if length < _COPY_MAX else memoryview(data)[start:end]
-    valid = end <= len(data) and zlib.crc32(payload, seed) == payload_crc
+    valid = end <= len(data) and crc32(payload, seed) == payload_crc
     return LogFrame(offset, start, end, synced, incarnation, term, voted_for, flags, valid)
 
 
@@ -297,7 +297,7 @@ def encode_watermark(watermark: SyncWatermark, digest: bytes) -> bytes:
         flags,
         digest,
     )
-    return blank[:12] + zlib.crc32(blank).to_bytes(4, "little") + blank[16:]
+    return blank[:12] + crc32(blank).to_bytes(4, "little") + blank[16:]
 
 
 def decode_watermark(path: Path, data: bytes, digest: bytes) -> SyncWatermark | None:
@@ -305,7 +305,7 @@ def decode_watermark(path: Path, data: bytes, digest: bytes) -> SyncWatermark | 
     if len(data) != WATERMARK_BYTES or data[:8] != _WATERMARK_MAGIC:
         return None
     _, format_, _, crc, segment_id, end, incarnation, term, voted_for, flags, found = _WATERMARK.unpack(data)
-    if zlib.crc32(data[:12] + bytes(4) + data[16:]) != crc or found != digest:
+    if crc32(data[:12] + bytes(4) + data[16:]) != crc or found != digest:
         return None
     if format_ > WATERMARK_FORMAT:
         raise FormatTooNew(f"{path}: format {format_}; this data directory was written by a newer version of zcluster")

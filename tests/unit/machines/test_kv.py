@@ -291,12 +291,14 @@ def test_overlay_is_merged_back_in_bounded_slices() -> None:
         pass
     assert len(store._base) == 5_000, "the view is open"
     view.close()
+    assert store.is_merging
     slices, before = 0, set(store._base)
     while store._overlay or store._tombstones:
         store.maintain()
         assert len(before ^ store._base.keys()) <= 2 * kv_module.MERGE_SLICE
         slices, before = slices + 1, set(store._base)
     assert slices >= 7
+    assert not store.is_merging
     assert store._base.keys() == {f"k{i}" for i in range(10_000)}
 
 

@@ -25,7 +25,7 @@ from zcluster.machines.api import Snapshot
 from zcluster.machines.history import History
 from zcluster.machines.leases import Leases
 from zcluster.machines.state_machine import ClusterMachine
-from zcluster.node.replica import AfterPersistQueue, Applied, Effects, Replica
+from zcluster.node.replica import APPLY_DELAY, AfterPersistQueue, Applied, Effects, Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
 from zcluster.node.snapshots import RETRY_AFTER, WAITERS_MAX, CheckpointPolicy
 from zcluster.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, NEVER, Configuration, Entry, SnapshotMeta, WriteBatch
@@ -41,6 +41,7 @@ class EchoMachine:
         self.applied: list[tuple[int, int, list[bytes]]] = []
         self.marked = False
         self.busy = False
+        self.is_merging = False
         self.leases = Leases()
         self.changes = History()
 
@@ -606,6 +607,71 @@ def test_checkpoint_and_digest_never_overlap() -> None:
     assert not replica.capture_now(0)
     replica.digest_done(3, "d")
     assert effects(replica)["capture"][0].index == 3
+
+
+def test_state_is_not_frozen_while_much_is_to_be_merged() -> None:
+    replica, core, machine = make()
+    machine.is_merging = machine.marked = True
+    core.commit(b"mark")
+    replica.client_message(A, wire.CHECKPOINT, 7, b"", 0)
+    assert effects(replica) == {}
+    assert replica.digests.known == {1: None}
+    machine.is_merging = False
+    assert effects(replica)["capture"][0].index == 1
+    assert replica.checkpoints.awaited
+
+
+@pytest.mark.parametrize("kind", [wire.CHECKPOINT, wire.VERIFY])
+def test_routine_checkpoint_hurries_for_whoever_needs_its_end(kind: int) -> None:
+    replica, core, _ = make(CheckpointPolicy(checkpoint_bytes=1, checkpoint_interval=0))
+    core.commit(b"x")
+    assert "capture" in effects(replica)
+    assert not replica.checkpoints.awaited
+    replica.client_message(A, kind, 7, wire.encode([1]), 0)
+    assert replica.checkpoints.awaited
+
+
+def busy_follower() -> tuple[Replica, ScriptedCore, EchoMachine]:
+    """Has learned of two commits, at 1 and 2, each with the next entry; it has applied none."""
+    replica, core, machine = make()
+    core.is_leader = False
+    for seq in (1, 2):
+        core.commit(b"x")
+        core.readys.append(Ready(seq=seq, write=WriteBatch(seq=seq), committed=core.readys.pop().committed))
+        effects(replica, now=seq)
+        replica.persisted(seq, seq)
+        assert not replica.needs_turn(seq)
+    assert machine.applied == []
+    return replica, core, machine
+
+
+def test_busy_follower_applies_a_delay_after_the_first_commit() -> None:
+    replica, _, machine = busy_follower()
+    assert replica.next_deadline() == 1 + APPLY_DELAY
+    effects(replica, now=1 + APPLY_DELAY)
+    assert (len(machine.applied), replica.next_deadline()) == (2, NEVER)
+
+
+def test_busy_follower_applies_before_it_answers_a_read() -> None:
+    replica, _, _ = busy_follower()
+    replica.client_message(A, wire.READ, 7, wire.encode([wire.EVENTUAL, 0, []]), 3)
+    assert effects(replica, now=3) == {"replies": [result(A, 7, wire.encode([2]))]}
+
+
+def test_busy_follower_applies_when_it_leads() -> None:
+    replica, core, machine = busy_follower()
+    core.is_leader = True
+    effects(replica, now=3)
+    assert len(machine.applied) == 2
+
+
+def test_commit_by_the_own_disk_needs_a_turn() -> None:
+    replica, core, _ = make()
+    replica.client_message(A, wire.WRITE, 7, b"x", 0)
+    effects(replica)
+    core.commit(b"x")
+    assert replica.needs_turn(0)
+    assert effects(replica) == {"replies": [result(A, 7, b"X")]}
 
 
 def test_leader_marks_periodically_if_written() -> None:

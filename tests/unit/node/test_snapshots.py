@@ -10,8 +10,12 @@ from typing import cast
 
 from zcluster.machines.api import Snapshot
 from zcluster.node.snapshots import (
+    BUSY_FACTOR,
     DIGESTS_MAX,
     LOG_PER_CHECKPOINT,
+    SPACING_PER_BYTE,
+    SPREAD_LEAD,
+    SPREAD_PER_BYTE,
     WAITERS_MAX,
     CheckpointPolicy,
     Checkpoints,
@@ -139,6 +143,41 @@ def test_checkpoint_keeps_pace_with_the_log() -> None:
     logged[0] += 4 * LOG_PER_CHECKPOINT
     pump.pump()  # it would rest
     assert len(thread.chunks) == 4
+
+
+def test_routine_checkpoint_is_spread_until_it_is_awaited_or_the_log_gains() -> None:
+    thread, logged, now = Thread(room=100), [0], [0]
+    pump = SnapshotPump(
+        lambda meta: cast(BackgroundCheckpoint, thread),
+        lambda *_: None,
+        lambda *_: None,
+        lambda: now[0],
+        lambda: logged[0],
+    )
+    pump.checkpoint(META, cast(Snapshot, Frozen()))
+
+    def written() -> int:
+        for _ in range(10):
+            pump.pump(spread=True)
+        return len(thread.chunks)
+
+    assert (written(), pump.due) == (1, SPREAD_PER_BYTE)
+    now[0] = pump.due
+    assert written() == 2
+    logged[0] = 1
+    assert written() == SPREAD_LEAD
+    pump.pump()
+    assert written() == SPREAD_LEAD + 1
+
+
+def test_checkpoint_soon_after_the_last_needs_more_log() -> None:
+    checkpoints = Checkpoints(CheckpointPolicy(checkpoint_bytes=100, checkpoint_interval=0), 0, 0)
+    checkpoints.end(0, 7, size_bytes=50)
+    checkpoints.bytes_since = BUSY_FACTOR * 100 - 1
+    assert not checkpoints.wanted(50 * SPACING_PER_BYTE - 1, 8)
+    assert checkpoints.wanted(50 * SPACING_PER_BYTE, 8)
+    checkpoints.bytes_since += 1
+    assert checkpoints.wanted(1, 8)
 
 
 def test_large_state_waits_for_as_large_a_log_after_a_restart() -> None:
