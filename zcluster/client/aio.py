@@ -291,7 +291,7 @@ class LoopConnection(Connection):
     def write(self, op: Op, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
-        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
+        future: asyncio.Future[Any] = self.loop.create_future()
         self.session.write(op, future, _monotonic_ns() + self._timeout_ns, size_bytes)
         self._queued += 1
         if not self._flush_due:
@@ -311,7 +311,7 @@ class LoopConnection(Connection):
         code, bound_ms = consistency_code(consistency)
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
-        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
+        future: asyncio.Future[Any] = self.loop.create_future()
         self.session.read(op, future, _monotonic_ns() + self._timeout_ns, code, bound_ms)
         self._queued += 1
         if not self._flush_due:
@@ -323,7 +323,7 @@ class LoopConnection(Connection):
         return future
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
-        future: asyncio.Future[Any] = asyncio.Future(loop=self.loop)
+        future: asyncio.Future[Any] = self.loop.create_future()
         deadline = _monotonic_ns() + timeout_ns(timeout)
         if only_reads(ops):
             self.session.read_all(ops, future, deadline)

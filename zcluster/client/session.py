@@ -76,7 +76,6 @@ ASK_NS: Final = 25 * MS
 ASK_NS_MAX: Final = 400 * MS
 NEWS_MAX: Final = 100
 
-CLOSED: Final = "this client is closed; make a new one with zcluster.connect()"
 TIMEOUT: Final = "no answer in time; nothing was changed"
 NO_QUORUM: Final = "nobody took the write in time; it was certainly not applied"
 UNKNOWN: Final = (
@@ -311,8 +310,7 @@ class ClientSession:
     # -- operations ---------------------------------------------------------------------------------------------------
     def write(self, op: Op, token: Any, deadline: Nanoseconds, size_bytes: int) -> None:
         """Queue one operation for the log. Its result comes with `token`. Raises: Busy, Closed."""
-        if self._closed:
-            raise Closed(CLOSED)
+        self._check_open()
         self._writes.add(op, token, deadline, size_bytes)
         if deadline < self._next_deadline:
             self._next_deadline = deadline
@@ -327,8 +325,7 @@ class ClientSession:
         self, op: Op, token: Any, deadline: Nanoseconds, consistency: int = wire.LINEARIZABLE, bound_ms: int = 0
     ) -> None:
         """Queue one operation that only reads. Raises: Busy, Closed."""
-        if self._closed:
-            raise Closed(CLOSED)
+        self._check_open()
         queue = self._reads.get((consistency, bound_ms)) or self._queues.for_reads((consistency, bound_ms))
         queue.add(op, token, deadline, 16 + len(op[1]) if len(op) > 1 else 16)
         if deadline < self._next_deadline:
@@ -357,7 +354,7 @@ class ClientSession:
 
     def _check_open(self) -> None:
         if self._closed:
-            raise Closed(CLOSED)
+            raise Closed("this client is closed; make a new one with zcluster.connect()")
 
     # -- time ---------------------------------------------------------------------------------------------------------
     def next_deadline(self) -> Nanoseconds:

@@ -69,7 +69,7 @@ from zcluster.types import (
 APPLY_BYTES: Final = 1 << 20
 APPLY_DELAY: Final[Nanoseconds] = 20 * MS
 """While entries keep coming, a follower applies them this much later at most, many in one go: that spares it a turn
-for each. A heartbeat ends the wait, and so does any request of a client."""
+for each. A heartbeat that commits more ends the wait, and so does any request of a client."""
 WATCHERS_MAX: Final = 10_000
 WATCHES_SINCE: Final = 3
 """The cluster version that begins leases and watches."""
