@@ -411,8 +411,8 @@ def die_in_part(number: int) -> int:
     return number
 
 
-def wait_for_file(path: str) -> None:
-    while not os.path.exists(path):
+def hold_while_exists(path: str) -> None:
+    while os.path.exists(path):
         time.sleep(0.01)
 
 
@@ -469,11 +469,10 @@ def waiting(client: zcluster.Client) -> None:
     assert (len(done), len(waiting)) == (10, 0)
     with tempfile.TemporaryDirectory() as directory:
         many = [client.submit(add, number) for number in range(100)]
-        held = client.submit(wait_for_file, f"{directory}/go")
+        held = client.submit(hold_while_exists, directory)
         assert client.gather(many[:50]) == list(range(1, 51))
         assert client.wait([held], 0.2)[1] == {held}
-        os.mkdir(f"{directory}/go")
-        assert len(list(client.as_completed([held, *many], 60))) == 101
+    assert len(list(client.as_completed([held, *many], 60))) == 101
 
 
 @promise("`scatter`", POOLS, notes={"dask": "shared by the tasks of a worker", "ray": "arrays cannot be changed"})

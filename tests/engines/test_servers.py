@@ -6,7 +6,6 @@ Server and client are this module, each in a process of its own: a program has o
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ import pytest
 
 import zcluster
 from tests.engines.conftest import missing
+from tests.engines.etcd_nodes import free_ports
 from tests.engines.promises import PROMISES
 
 ROOT = Path(__file__).parents[2]
@@ -48,8 +48,7 @@ def run(*arguments: str) -> None:
 
 
 def serve(engine: str) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    (port,) = free_ports(1)
     with {"dask": dask_server, "ray": ray_server}[engine](port):
         run(engine, f"{engine}://127.0.0.1:{port}")
 
