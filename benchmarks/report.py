@@ -122,10 +122,16 @@ def big_data(measured: dict[str, Any]) -> Rows:
 
 
 def backup(measured: dict[str, Any]) -> Rows:
-    yield ["meanwhile", "p99 of writes, 16 callers", ""]
-    titles = {"without": "nothing", "checkpoint": "all nodes write a checkpoint", "with": "a backup is made"}
+    yield ["a million keys of 256 B; meanwhile", "which takes", "p99 of writes, 16 callers", ""]
+    titles = {
+        "without": "nothing",
+        "checkpoint": "all nodes write a routine checkpoint",
+        "asked": "all nodes are asked for one",
+        "with": "a backup is made",
+    }
     for kind, title in titles.items():
-        yield [title, f"{measured['p99_ms'][kind]:.1f} ms", f"{measured['p99_ratios'][kind]:.2f} ×"]
+        lasts = "" if kind == "without" else f"{middle(measured[f'{kind}_s']):.0f} s"
+        yield [title, lasts, f"{measured['p99_ms'][kind]:.1f} ms", f"{measured['p99_ratios'][kind]:.2f} ×"]
 
 
 def failover(measured: dict[str, Any]) -> Rows:
