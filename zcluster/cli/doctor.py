@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from zcluster import syscalls
 from zcluster.cli.app import CHECK_FAILED, App, pass_app
 from zcluster.cli.main import verb
 from zcluster.cli.table import size_text
@@ -59,8 +60,8 @@ def check_system() -> Finding:
 
 def check_pidfd() -> Finding:
     try:
-        os.close(os.pidfd_open(os.getpid()))
-    except (AttributeError, OSError) as error:
+        os.close(syscalls.pidfd_open(os.getpid()))
+    except OSError as error:
         return Finding(
             "pidfd", WARN, f"not available ({error}): a killed leader is noticed by timeouts only, not at once"
         )

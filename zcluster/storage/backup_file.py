@@ -24,6 +24,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from zcluster import syscalls
 from zcluster.checksum import crc32
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, FormatTooNew, InvalidInput, StorageError
 from zcluster.storage.checkpoint import CheckpointReader
@@ -157,7 +158,7 @@ def remove_leftovers(target: Path) -> None:
             pid = name.removeprefix(front).removesuffix(end)
             if name == f"{front}{pid}{end}" and pid.isdigit():
                 try:
-                    os.close(os.pidfd_open(int(pid)))  # fails for a thread's id, which kill(2) would find
+                    os.close(syscalls.pidfd_open(int(pid)))  # fails for a thread's id, which kill(2) would find
                 except OSError as error:
                     if error.errno in (errno.ESRCH, errno.ENOENT, errno.EINVAL):
                         (target.parent / name).unlink(missing_ok=True)

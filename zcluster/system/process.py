@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from zcluster import syscalls
 from zcluster.errors import Error
 from zcluster.transport.limits import check_closable
 from zcluster.transport.liveness import DEAD_STATES, NO_PROCESS, read_stat_fields, works_in
@@ -37,7 +38,7 @@ SETTLE_S: Final = 3.0
 
 def require_linux() -> None:
     """Raises: Error, in one clear line, where zcluster cannot run."""
-    if sys.platform.startswith("linux") and hasattr(os, "pidfd_open") and os.path.isdir("/proc/self"):
+    if sys.platform.startswith("linux") and os.path.isdir("/proc/self"):
         return
     if sys.platform in ("win32", "cygwin"):
         raise Error("zcluster runs on Linux; on Windows use it inside WSL2")
@@ -200,7 +201,7 @@ def open_owner(text: str) -> int | None:
 def _open_pidfd(pid: int, start_ticks: int) -> int | None:
     """A pidfd that certainly belongs to the process meant: opened first, verified after that."""
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = syscalls.pidfd_open(pid)
     except OSError as error:
         if error.errno in NO_PROCESS:
             return None
@@ -313,14 +314,10 @@ def spawn(
     check_closable(inherited)
     actions += [(os.POSIX_SPAWN_CLOSE, descriptor) for descriptor in inherited]
     try:
-        pid = os.posix_spawn(
-            sys.executable,
+        pid = syscalls.spawn_session(
             [sys.executable, "-P", *arguments],  # -P: never import from the directory that happens to be current
             {**environment, "ZCLUSTER_RUN_ID": run_id},
-            file_actions=actions,
-            setsid=True,
-            setsigmask=[],
-            setsigdef=[s for s in signal.valid_signals() if s not in (signal.SIGKILL, signal.SIGSTOP)],
+            actions,
         )
     except FileNotFoundError:
         if os.path.exists(sys.executable):
@@ -331,7 +328,7 @@ def spawn(
         ) from None
     stat = read_stat(pid)
     assert stat is not None, "a child that nobody has collected has an entry in /proc"
-    process = Process(_identity(pid, stat, name, kind, run_id), os.pidfd_open(pid), own=True)
+    process = Process(_identity(pid, stat, name, kind, run_id), syscalls.pidfd_open(pid), own=True)
     _wait_recognizable(process)
     return process
 
@@ -430,9 +427,9 @@ def kill_pid(pid: int) -> None:
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
     with suppress(OSError):  # by pidfd: kill(2) would end a stranger, one of whose threads has got this id meanwhile
-        descriptor = os.pidfd_open(pid)
+        descriptor = syscalls.pidfd_open(pid)
         try:
-            signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+            syscalls.pidfd_send_signal(descriptor, signal.SIGKILL)
         finally:
             os.close(descriptor)
 

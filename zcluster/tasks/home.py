@@ -43,6 +43,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from zcluster import syscalls
 from zcluster.tasks.direct import Answers
 from zcluster.tasks.loan import MESSAGE_BYTES_MAX, decode_task
 from zcluster.tasks.protocol import ANSWERED, CLAIM, DIRECT, RETURNED, SHARED_FILES, Context, Definition, pack
@@ -134,7 +135,7 @@ def send(link: socket.socket, data: bytes, segments: Sequence[bytes | memoryview
     if segments is None and len(data) <= INLINE_MAX:
         link.send(PLAIN + data, flags)
         return
-    file = os.memfd_create("zcluster-task", os.MFD_CLOEXEC)
+    file = syscalls.memfd_create("zcluster-task")
     try:
         sizes = write_parts(file, [data, *(segments or ())])
         os.ftruncate(file, places(sizes)[-1])

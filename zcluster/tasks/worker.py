@@ -30,6 +30,7 @@ from typing import Final, NoReturn, cast
 import msgspec
 import zmq
 
+from zcluster import syscalls
 from zcluster.config import WORKER, ClusterSpec, command, ipc_endpoint, load_spec
 from zcluster.entry import check_arguments
 from zcluster.tasks import home, loan, zygote
@@ -157,7 +158,7 @@ class HomeProcess:
     def start(self, connection: socket.socket, record: RunningTask, marks: dict[str, str], sockets: str) -> None:
         """Raises: OSError."""
         self._record = record
-        program = os.memfd_create("zcluster-program", os.MFD_CLOEXEC)
+        program = syscalls.memfd_create("zcluster-program")
         passed = [program, self._theirs.fileno(), self._library, self._board_file, record.fd]
         opened = [program]
         try:
@@ -353,7 +354,7 @@ class HomeProcess:
                 if isinstance(notice, home.Ready):
                     self.pid, self.loans = notice.pid, notice.loans
                     with suppress(ProcessLookupError):
-                        self.parent = os.pidfd_open(notice.parent)
+                        self.parent = syscalls.pidfd_open(notice.parent)
                     if self.reason is not None:  # it was to be killed before we knew whom
                         self.kill(*self.reason)
                 else:
@@ -473,7 +474,7 @@ def _uncount(record: RunningTask, result: home.ResultFields) -> home.ResultField
 
 def _memory(name: str, opened: ExitStack) -> int:
     """An empty file in memory."""
-    file = os.memfd_create(name, os.MFD_CLOEXEC)
+    file = syscalls.memfd_create(name)
     opened.callback(os.close, file)
     return file
 

@@ -35,6 +35,7 @@ from typing import Final
 
 import msgspec
 
+from zcluster import syscalls
 from zcluster.tasks import home
 
 IDLE_S: Final = 60.0
@@ -88,7 +89,7 @@ def fork_child(run: Callable[[], None]) -> tuple[int, int]:
     parent = os.getpid()
     pid = os.fork()
     if pid:
-        return pid, os.pidfd_open(pid)
+        return pid, syscalls.pidfd_open(pid)
     code = 1
     try:
         _die_with_parent(parent)
@@ -414,14 +415,10 @@ def _try(path: str) -> socket.socket | None:
 def _start(path: str) -> None:
     """Start a zygote that serves `path`. Requests may be sent at once: they wait until it is there."""
     with _listen(path) as listener:
-        os.posix_spawn(
-            sys.executable,
+        syscalls.spawn_session(
             [sys.executable, "-P", "-m", "zcluster.tasks.zygote"],
             os.environ,
-            file_actions=[(os.POSIX_SPAWN_DUP2, listener.fileno(), 3)],
-            setsid=True,
-            setsigmask=[],
-            setsigdef=[s for s in signal.valid_signals() if s not in (signal.SIGKILL, signal.SIGSTOP)],
+            [(os.POSIX_SPAWN_DUP2, listener.fileno(), 3)],
         )
 
 

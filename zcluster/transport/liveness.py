@@ -14,6 +14,8 @@ import sys
 import threading
 from typing import Final
 
+from zcluster import syscalls
+
 forks = 0
 """How many forks lie between this process and the one that imported this module: a cheap way to notice one."""
 
@@ -74,11 +76,9 @@ class ProcessWatch:
         self.dead = False
         self.fd = -1
         try:
-            self.fd = os.pidfd_open(pid)
+            self.fd = syscalls.pidfd_open(pid)
         except OSError as error:
             self.dead = error.errno in NO_PROCESS
-            return
-        except AttributeError:
             return
         if start_ticks(pid) != ticks:
             self.dead = True

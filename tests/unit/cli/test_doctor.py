@@ -40,7 +40,7 @@ def test_without_pidfds_there_are_only_timeouts(monkeypatch: pytest.MonkeyPatch)
     def refuse(pid: int) -> int:
         raise OSError(38, "Function not implemented")
 
-    monkeypatch.setattr(os, "pidfd_open", refuse)
+    monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
     assert doctor.check_pidfd().verdict == WARN
 
 

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from zcluster import syscalls
 from zcluster.errors import Conflict
 from zcluster.system import process as system
 from zcluster.system import run_files
@@ -135,7 +136,7 @@ def test_kill_reaches_stopped_group(tmp_path: Path) -> None:
     )
     child = spawn(tmp_path, "-c", code)
     grandchild_pid = int(until((tmp_path / "log").read_text))
-    grandchild = os.pidfd_open(grandchild_pid)
+    grandchild = syscalls.pidfd_open(grandchild_pid)
     child.signal(signal.SIGSTOP)
     system.wait_paused(child, paused=True)
     assert end(child) == -signal.SIGKILL
@@ -152,7 +153,7 @@ def test_crash_of_the_leader_takes_its_group_along(tmp_path: Path) -> None:
     )
     child = spawn(tmp_path, "-c", code)
     assert child.exited(10)
-    grandchild = os.pidfd_open(int((tmp_path / "log").read_text()))
+    grandchild = syscalls.pidfd_open(int((tmp_path / "log").read_text()))
     assert child.reap() == 3
     assert system.readable(grandchild, 10)
     os.close(grandchild)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from zcluster import syscalls
 from zcluster.tasks import home, worker
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
@@ -113,7 +114,7 @@ class Witness:
 def test_home_leaves_the_record_alone_once_it_has_ended_its_batch(numbers: tuple[int, ...]) -> None:
     """Another home of the worker may be writing into it by then."""
     witness: Any = Witness(home.Batch(1, 0, 0, [task(number)[0] for number in numbers]))
-    file = os.memfd_create("board")
+    file = syscalls.memfd_create("board")
     os.ftruncate(file, home.BOARD_BYTES)
     board = home.Board(file)
     os.close(file)
@@ -124,7 +125,7 @@ def test_home_leaves_the_record_alone_once_it_has_ended_its_batch(numbers: tuple
 
 
 def test_results_that_are_just_being_counted_are_found_at_the_next_look() -> None:
-    file = os.memfd_create("board")
+    file = syscalls.memfd_create("board")
     os.ftruncate(file, home.BOARD_BYTES)
     board = home.Board(file)
     os.close(file)

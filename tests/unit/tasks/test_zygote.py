@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.tasks.processes import TIMEOUT_S, Processes
+from zcluster import syscalls
 from zcluster.tasks import home, zygote
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
@@ -36,7 +37,7 @@ def test_exit_of_a_home_is_told_when_its_worker_has_room_for_it(tmp_path: Path) 
                 break
             results += 1
         pid = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 3"], {})
-        template._ended(pid, os.pidfd_open(pid), end)
+        template._ended(pid, syscalls.pidfd_open(pid), end)
         for _ in range(results):
             worker.recv(10_000)
         assert template._watch.wait(TIMEOUT_S)
@@ -154,7 +155,7 @@ def test_program_whose_template_fails_is_given_up(short_directory: str) -> None:
         found = zygote.Zygote(listener)
         worker, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         reading, writing = os.pipe()
-        nonsense = os.memfd_create("program")
+        nonsense = syscalls.memfd_create("program")
         zygote.ask(worker, zygote.Request(PROGRAM.key, {}, ""), [nonsense] * 6 + [writing])
         os.close(nonsense)
         os.close(writing)
@@ -173,12 +174,12 @@ def test_requests_outlive_their_template(short_directory: str, monkeypatch: pyte
     monkeypatch.setattr(zygote.Zygote, "_fork", lambda self, key, template: forks.append(template.imports))
     with zygote._listen(f"{short_directory}/y") as listener:
         found = zygote.Zygote(listener)
-        template = found._templates[PROGRAM.key] = zygote._TemplateOf(os.memfd_create("program"))
+        template = found._templates[PROGRAM.key] = zygote._TemplateOf(syscalls.memfd_create("program"))
         template.ours.send(b"a request")
         for code in (zygote.EXIT_IDLE, 1, zygote.EXIT_IDLE, 1):
             assert PROGRAM.key in found._templates
             template.pid = os.posix_spawn("/bin/sh", ["sh", "-c", f"exit {code}"], {})
-            template.pidfd = os.pidfd_open(template.pid)
+            template.pidfd = syscalls.pidfd_open(template.pid)
             found._ended(PROGRAM.key, template)
     assert forks == [True, False, False]
     assert not found._templates
