@@ -10,8 +10,9 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -21,7 +22,7 @@ from zcluster.admin.access import Access
 from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
 from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy
 from zcluster.config import make_settings
-from zcluster.errors import InvalidInput, NoQuorum
+from zcluster.errors import InvalidInput, NoQuorum, Timeout
 from zcluster.status import ChangeStep, text
 from zcluster.system import process as system
 from zcluster.system import run_files
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
     from zcluster.api import Client
     from zcluster.notebook import Live
 
+RESTART_S: Final = 30.0
+RESTART_LOOK_S: Final = 2.0
 
 OnSteps = Callable[[tuple[ChangeStep, ...]], None]
 
@@ -236,6 +239,7 @@ class Cluster(Access):
             timeout: seconds for a clean stop of each.
             progress: called with each name: before (None), and after, with the seconds that it took.
         Returns: the names.
+        Raises: Timeout, when a node does not come back; the next ones are left running.
         """
         names = []
         for name in self.resolve(selector):
@@ -246,11 +250,23 @@ class Cluster(Access):
             progress(name, None)
             self.control.call("restart", targets=[name], timeout_s=timeout, timeout=timeout + 10)
             if name in self.nodes:
-                self.wait(name, timeout=30)
+                self._wait_restarted(name)
                 if self.status()["quorum"]:
                     self.wait_leader(30)
             progress(name, time.monotonic() - began)
         return names
+
+    def _wait_restarted(self, node: str) -> None:
+        """Until it answers. Raises: Timeout; without waiting it out, and with its reason, if it refuses to start."""
+        give_up = time.monotonic() + RESTART_S
+        see = f"See: {config.command(self.directory)} logs {node}"
+        while time.monotonic() < give_up:
+            with suppress(Timeout):
+                return self.wait(node, timeout=RESTART_LOOK_S)
+            for found in self.status()["nodes"]:
+                if found["name"] == node and found["failure"] and not found.get("disk_full"):
+                    raise Timeout(f"{node} does not start again: {found['failure']}. {see}")
+        raise Timeout(f"{node} did not answer within {RESTART_S:g} s. {see}")
 
     def scale(
         self,
