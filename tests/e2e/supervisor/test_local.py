@@ -93,12 +93,12 @@ def test_data_dir_is_kept(home: Path, tmp_path: Path) -> None:
     assert started_below(tmp_path) == []
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_only_the_creator_can_close(home: Path) -> None:
     cluster = LocalCluster(nodes=1)
     try:
         before = pids(cluster)
-        with pytest.warns(DeprecationWarning) if sys.version_info >= (3, 12) else _nothing():
-            child = os.fork()
+        child = os.fork()
         if child == 0:
             try:
                 cluster.__exit__(None, None, None)
@@ -110,12 +110,6 @@ def test_only_the_creator_can_close(home: Path) -> None:
     finally:
         cluster.close()
     assert_nothing_left(home)
-
-
-class _nothing:  # noqa: N801 a context manager in the place of another
-    def __enter__(self) -> None: ...
-
-    def __exit__(self, *_: object) -> None: ...
 
 
 def test_made_and_closed_in_a_thread(home: Path) -> None:

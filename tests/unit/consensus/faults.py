@@ -333,7 +333,7 @@ class WeakFaults(Faults):
 class SlotFaults(Faults):
     """Flexible quorums, too."""
 
-    new_network = partial(Network, engine=PAXOS)
+    new_network = staticmethod(partial(Network, engine=PAXOS))
 
     def draw_quorum(self) -> int:
         return int(self.rng.choice([0, 0, 0, 1, 2, 4]))

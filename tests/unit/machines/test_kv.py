@@ -315,7 +315,8 @@ def test_map_is_invisible_to_garbage_collector() -> None:
     store = make_store()
     store.apply([[OP_PUT, f"k{i}", b"v"] for i in range(1000)])
     gc.collect()
-    assert not gc.is_tracked(store._base)
+    assert not any(map(gc.is_tracked, [*store._base, *store._base.values()]))
+    assert gc.is_tracked(store._base) == gc.is_tracked({})  # since Python 3.14 every dict is
 
 
 # -- listings of large maps ------------------------------------------------------------------------------------------
