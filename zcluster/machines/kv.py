@@ -216,7 +216,7 @@ class KvStore:
         self._count_merged = 0  # at the last slice of `_drain`
         self._applied: defaultdict[int, int] = defaultdict(int)  # by code: those of them that took `_run`
         self._queried: defaultdict[int, int] = defaultdict(int)
-        self.replace({}, 0, [], Leases(), self.new_history(0))
+        self.replace(new_map(), 0, [], Leases(), self.new_history(0))
 
     def understand(self, version: int) -> None:
         """From now on apply what that cluster version knows, and nothing newer: that is unknown, as to older code."""
