@@ -32,6 +32,10 @@ DATAGRAM_BYTES_MAX: Final = 64 << 10
 """What can be received."""
 SMALL_BYTES_MAX: Final = 60 << 10
 """What is sent, besides an envelope."""
+BATCH_BYTES_MAX: Final = 384 << 10
+"""The same among replicas that say so: room for the entries that were held back from a follower."""
+BATCHES_UNREAD: Final = 8
+"""So many must fit into their sender's buffer."""
 UNREAD_BYTES: Final = 2 << 20
 """Datagrams count against their sender's buffer until they are read, and the usual one has room for three large ones.
 The system may grant less (net.core.wmem_max); who finds no room changes to the connection."""
@@ -78,6 +82,13 @@ class DatagramReceiver(_Datagrams):
         """One message that is already here, or None."""
         try:
             return self._socket.recv(DATAGRAM_BYTES_MAX)
+        except OSError:
+            return None
+
+    def receive_into(self, buffer: memoryview) -> memoryview | None:
+        """The same, as the first part of `buffer`."""
+        try:
+            return buffer[: self._socket.recv_into(buffer)]
         except OSError:
             return None
 
@@ -181,6 +192,10 @@ def open_receiver(endpoint: str) -> DatagramReceiver | None:
 
 class DatagramSender(_Datagrams):
     """Sends to any number of endpoints. Raises: OSError (no descriptor)."""
+
+    def batch_bytes_max(self) -> int:
+        """How large messages may be, by the buffer that the system has granted."""
+        return max(SMALL_BYTES_MAX, self._socket.getsockopt(SOL_SOCKET, SO_SNDBUF) // BATCHES_UNREAD)
 
     def send(self, endpoint: str, message: bytes) -> bool:
         """False: not sent. Nobody receives there, or has room for it."""

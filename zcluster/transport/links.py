@@ -1,7 +1,7 @@
 """The sockets of a replica: links to its peers, and the one that it offers to clients.
 
     peers     PUSH -> PULL, one direction each: one socket to receive on, one to each peer
-              frame 1   envelope: msgpack [protocol, cluster id, from, incarnation, to, pid, start ticks, version]
+              frame 1   envelope: msgpack, the fields of `Envelope` as an array
               frame 2   body: the message, encoded by consensus
               beside it datagrams, if both are reached by ipc: [bytes of the envelope u16][envelope][body]
     clients   DEALER -> ROUTER: [kind, request][body], which stays opaque; or both as one datagram
@@ -25,7 +25,14 @@ import msgspec
 import zmq
 
 from zcluster import wire
-from zcluster.transport.datagrams import DIRECT, KEEP_ORDER, SMALL_BYTES_MAX, DatagramSender, open_receiver
+from zcluster.transport.datagrams import (
+    BATCH_BYTES_MAX,
+    DIRECT,
+    KEEP_ORDER,
+    SMALL_BYTES_MAX,
+    DatagramSender,
+    open_receiver,
+)
 from zcluster.transport.limits import Admission
 from zcluster.transport.sockets import Inbox, Security, make_socket, send_multipart
 from zcluster.types import Nanoseconds
@@ -33,6 +40,7 @@ from zcluster.types import Nanoseconds
 MessageT = TypeVar("MessageT")
 
 ENVELOPES_MAX: Final = 1024
+ENVELOPE_BYTES_MAX: Final = 1024
 PEER_MESSAGES_MAX: Final = 2_000
 CLIENTS_MAX: Final = 10_000
 
@@ -53,6 +61,8 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True):
     start_ticks: int
     version: int = 1
     """The newest cluster version that the sender knows; those who do not say know the first."""
+    datagram_bytes: int = SMALL_BYTES_MAX
+    """The largest body that the sender can receive as a datagram."""
 
     def is_for(self, me: Envelope) -> bool:
         """Whether it names the protocol, the cluster and the replica of `me`."""
@@ -74,11 +84,10 @@ class _PeerLink:
         self._datagrams = datagrams
         self._keep_until: Nanoseconds = 0
 
-    def send(self, body: bytes) -> None:
-        """Raises: zmq.Again."""
+    def send(self, body: bytes, datagram_bytes: int) -> None:
+        """As a datagram, up to that size. Raises: zmq.Again."""
         if self._datagrams is not None and (not self._keep_until or time.monotonic_ns() >= self._keep_until):
-            small = len(body) <= SMALL_BYTES_MAX
-            if small and self._datagrams.send(self._endpoint, self._head + body):
+            if len(body) <= datagram_bytes and self._datagrams.send(self._endpoint, self._head + body):
                 self._keep_until = 0
                 return
             self._keep_until = time.monotonic_ns() + KEEP_ORDER
@@ -94,17 +103,20 @@ class PeerLinks(Generic[MessageT]):
         *,
         bind: str,
         me: Envelope,
-        decode: Callable[[bytes], MessageT],
+        decode: Callable[[bytes | memoryview], MessageT],
         security: Security | None = None,
     ) -> None:
+        """`decode`: copies what it keeps."""
         self._context = context
-        self._me = me
+        self._me = msgspec.structs.replace(me, datagram_bytes=BATCH_BYTES_MAX)
         self._decode = decode
         self._security = security
         self.inbound = make_socket(context, zmq.PULL, bind=bind, security=security, high_water=PEER_MESSAGES_MAX)
         self.inbox = Inbox(self.inbound)
         self.datagrams = open_receiver(bind + DIRECT)
         self._sender = DatagramSender() if self.datagrams is not None else None
+        self._buffer = memoryview(bytearray(2 + ENVELOPE_BYTES_MAX + BATCH_BYTES_MAX))
+        self._datagram_bytes: dict[int, int] = {}  # by replica, as the last process heard of it has said
         self._outbound: dict[int, _PeerLink] = {}
         self._known: dict[bytes, Envelope | None] = {}
         self.dropped = 0  # received, refused
@@ -127,7 +139,7 @@ class PeerLinks(Generic[MessageT]):
         if link is None:
             return False
         try:
-            link.send(body)
+            link.send(body, self._datagram_bytes.get(replica, SMALL_BYTES_MAX))
         except zmq.Again:
             self.unsent += 1
             return False
@@ -135,35 +147,34 @@ class PeerLinks(Generic[MessageT]):
 
     def receive(self, limit: int) -> list[tuple[Envelope, MessageT]]:
         """At most `limit` messages that are already here, in order of arrival."""
-        return self._open(self.inbox.receive(limit))
+        received: list[tuple[Envelope, MessageT]] = []
+        for parts in self.inbox.receive(limit):
+            if len(parts) != 2:
+                self.dropped += 1
+            elif opened := self._open(*parts):
+                received.append(opened)
+        return received
 
     def receive_datagrams(self, limit: int) -> list[tuple[Envelope, MessageT]]:
         """The same for those that came as datagrams."""
-        messages: list[list[bytes]] = []
-        while self.datagrams is not None and len(messages) < limit and (message := self.datagrams.receive()):
-            end = 2 + int.from_bytes(message[:2], "little")
-            messages.append([message[2:end], message[end:]])
-        return self._open(messages)
-
-    def _open(self, messages: list[list[bytes]]) -> list[tuple[Envelope, MessageT]]:
         received: list[tuple[Envelope, MessageT]] = []
-        known = self._known
-        for parts in messages:
-            if len(parts) != 2:
-                self.dropped += 1
-                continue
-            try:
-                envelope = known[parts[0]]
-            except KeyError:
-                envelope = self._admit(parts[0])
-            if envelope is None:
-                self.dropped += 1
-                continue
-            try:
-                received.append((envelope, self._decode(parts[1])))
-            except wire.DecodeError:
-                self.dropped += 1
+        while limit and self.datagrams is not None and (message := self.datagrams.receive_into(self._buffer)):
+            limit -= 1
+            end = 2 + int.from_bytes(message[:2], "little")
+            if opened := self._open(message[2:end].tobytes(), message[end:]):
+                received.append(opened)
         return received
+
+    def _open(self, raw: bytes, body: bytes | memoryview) -> tuple[Envelope, MessageT] | None:
+        """None: it is dropped."""
+        envelope = self._known[raw] if raw in self._known else self._admit(raw)
+        try:
+            if envelope is not None:
+                return envelope, self._decode(body)
+        except wire.DecodeError:
+            pass
+        self.dropped += 1
+        return None
 
     def _admit(self, raw: bytes) -> Envelope | None:
         """Judge an envelope seen for the first time and remember the verdict."""
@@ -176,7 +187,10 @@ class PeerLinks(Generic[MessageT]):
             envelope = None
         if len(self._known) >= ENVELOPES_MAX:
             self._known.clear()
-        if len(raw) <= ENVELOPES_MAX:
+            self._datagram_bytes.clear()
+        if envelope is not None and self._sender is not None:
+            self._datagram_bytes[envelope.sender] = min(envelope.datagram_bytes, self._sender.batch_bytes_max())
+        if len(raw) <= ENVELOPE_BYTES_MAX:
             self._known[raw] = envelope
         return envelope
 

@@ -15,7 +15,7 @@ import zmq
 from zcluster import wire
 from zcluster.config import ipc_endpoint
 from zcluster.errors import PathTooLong
-from zcluster.transport.datagrams import DATAGRAM_BYTES_MAX, DIRECT, DatagramSender
+from zcluster.transport.datagrams import BATCH_BYTES_MAX, DATAGRAM_BYTES_MAX, DIRECT, DatagramSender
 from zcluster.transport.links import KEEP_ORDER, ClientSocket, Envelope, PeerLinks
 from zcluster.transport.liveness import start_ticks
 from zcluster.transport.sockets import make_socket
@@ -68,6 +68,28 @@ def test_messages_arrive_with_their_sender(context: zmq.Context[zmq.Socket[bytes
     assert readable(b.datagrams.fileno())
     [(who, message)] = b.receive_datagrams(10)
     assert (who.sender, who.incarnation, who.receiver, message) == (1, 1, 2, 42)
+
+
+def test_batches_are_datagrams_only_for_peers_that_take_them(
+    context: zmq.Context[zmq.Socket[bytes]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An older peer would cut them off, each time that they are sent again."""
+    monkeypatch.setattr(DatagramSender, "batch_bytes_max", lambda _: BATCH_BYTES_MAX)
+    a, b = (PeerLinks(context, bind=f"ipc://{tmp_path}/p{me}", me=envelope(me), decode=bytes) for me in (1, 2))
+    opened.extend((a, b))
+    a.connect({2: f"ipc://{tmp_path}/p2"})
+    b.connect({1: f"ipc://{tmp_path}/p1"})
+    assert b.send(1, b"here") and a.receive_datagrams(1)
+    batches = [os.urandom(size) for size in (100, BATCH_BYTES_MAX)]
+    assert all(a.send(2, batch) for batch in batches)
+    assert [message for _, message in b.receive_datagrams(10)] == batches
+
+    older = wire.encode(msgspec.structs.astuple(envelope(2, receiver=1))[:8])
+    assert DatagramSender().send(f"ipc://{tmp_path}/p1{DIRECT}", len(older).to_bytes(2, "little") + older + b"here")
+    assert a.receive_datagrams(1)
+    send_when_connected(a, 2, batches[1])
+    assert b.receive_datagrams(10) == [] and b.inbound.poll(WATCHDOG_MS)
+    assert [message for _, message in b.receive(10)] == batches[1:]
 
 
 def test_peer_without_datagrams_is_sent_to_over_connection(
