@@ -82,7 +82,8 @@ _SPARE: Final = re.compile(r"(\d{10,})\.spare")
 DEFAULT_SEGMENT_BYTES: Final = 8 << 20
 SEGMENT_BYTES_MIN: Final = 4096
 ZERO_FILL_BYTES: Final = 256 << 10
-FILL_BYTES_MAX: Final = 4 << 20
+FILL_BYTES_MAX: Final = 1 << 20
+"""Writes wait for a filling: with 4 MiB the 99th percentile of 256 callers is a third higher, at the same rate."""
 LARGE_FRAME_BYTES: Final = 768 << 10
 """Behind such a frame nothing is filled: to write its bytes twice costs more than to let the file grow."""
 SPARES_MAX: Final = 4
