@@ -1,6 +1,6 @@
 """Puts of clusters with more nodes, and of larger values: what is left of three nodes' throughput, and of the disk's.
 
-python benchmarks/shapes.py [--rounds 5] [--quick] [--json FILE]
+python benchmarks/shapes.py [--rounds 5] [--seconds 20] [--quick] [--json FILE]
 """
 
 from __future__ import annotations
@@ -60,9 +60,11 @@ def copies(seconds: float) -> float:
 
 
 def main() -> None:
-    arguments = options("Node counts and value sizes.", rounds=5).parse_args()
-    rounds, seconds = (1, 1.0) if arguments.quick else (arguments.rounds, 4.0)
-    known = facts(rounds=rounds)
+    parser = options("Node counts and value sizes.", rounds=5)
+    parser.add_argument("--seconds", type=float, default=20.0, help="of a round; it should span several checkpoints")
+    arguments = parser.parse_args()
+    rounds, seconds = (1, 1.0) if arguments.quick else (arguments.rounds, arguments.seconds)
+    known = facts(rounds=rounds, seconds=seconds)
     say_header("Node counts and value sizes", known, FAIRNESS)
     by_nodes = alternate(
         rounds, {f"{nodes} nodes": partial(puts, nodes, VALUE_SIZE, CALLERS, seconds) for nodes in NODES}
