@@ -1,0 +1,74 @@
+"""The rule of the differential test: which runs a program gets, and whether their outcomes break the promise."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+REFERENCES = ("fork", "spawn", "loky")
+_DIRECTIVE = re.compile(r"^# (python|modes|cluster|refused(?: in \w+)?): (.+)$", re.MULTILINE)
+
+
+class Outcome(NamedTuple):
+    """One run of a program. `code` is None if the run exceeded its time limit."""
+
+    code: int | None
+    stdout: str
+    stderr: str
+
+
+@dataclass(frozen=True)
+class Program:
+    """A file of the corpus, with the directives of its header."""
+
+    path: Path
+    python: tuple[int, ...]
+    modes: tuple[str, ...]
+    private: bool
+    remedies: dict[str, str]
+
+    @classmethod
+    def parse(cls, path: Path, source: str) -> Program:
+        directives = dict(_DIRECTIVE.findall(source))
+        usual = "loky joblib" if re.search(r"\bbackend\(", source) else "fork spawn default forked"
+        modes = tuple(directives.get("modes", usual).split())
+        ours = set(modes) - set(REFERENCES)
+        if not ours or ours == set(modes) or ours - {"default", "forked", "joblib"}:
+            raise ValueError(f"{path.name}: modes needs one of {REFERENCES} and one of default, forked, joblib")
+        return cls(
+            path,
+            tuple(map(int, directives.get("python", "3.11").split("."))),
+            modes,
+            directives.get("cluster") == "private",
+            {mode: text for mode in ours if (text := directives.get(f"refused in {mode}", directives.get("refused")))},
+        )
+
+
+def judge(program: Program, outcomes: dict[str, Outcome]) -> list[str]:
+    """Describe each breach of the rule, and each reason why the program proves nothing."""
+    references = [mode for mode in program.modes if mode in REFERENCES]
+    first = references[0]
+    expected = outcomes[first]
+    if expected.code != 0 or not expected.stdout.strip():
+        return [f"the program must print its answer and exit with 0 under {first}\n{_describe(expected)}"]
+    problems = []
+    for mode in program.modes:
+        outcome = outcomes[mode]
+        remedy = program.remedies.get(mode)
+        if remedy is not None:
+            if outcome.code is None or remedy not in outcome.stderr:
+                problems.append(f"{mode} does not name the remedy {remedy!r}\n{_describe(outcome)}")
+        elif (outcome.code, outcome.stdout) != (0, expected.stdout):
+            lines = difflib.unified_diff(
+                expected.stdout.splitlines(), outcome.stdout.splitlines(), first, mode, lineterm=""
+            )
+            problems.append("\n".join([f"{mode} differs from {first}", *lines, _describe(outcome)]))
+    return problems
+
+
+def _describe(outcome: Outcome) -> str:
+    ending = "exceeded its time limit" if outcome.code is None else f"exit code {outcome.code}"
+    return f"({ending})\n{outcome.stderr[-2500:]}".rstrip()
