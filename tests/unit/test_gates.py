@@ -120,6 +120,10 @@ def test_ci_runs_the_tests_last_and_fails_with_any(
     for name in (".ci", "bin"):
         (tmp_path / name).mkdir()
     shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci" / "run")
+    (tmp_path / ".ci" / "install").write_text(
+        f"#!/bin/sh\necho '{sys.executable}'\n"
+    )  # the real one changes the machine
+    (tmp_path / ".ci" / "install").chmod(0o755)
     (tmp_path / "bin" / "check-packages").write_text(f"print('packages')\nraise SystemExit({packages})\n")
     (tmp_path / "bin" / "docs").write_text(f"print('docs')\nraise SystemExit({docs})\n")
     (tmp_path / "bin" / "test").write_text(f"import sys\nprint('tests', *sys.argv[1:])\nraise SystemExit({tests})\n")
@@ -127,6 +131,34 @@ def test_ci_runs_the_tests_last_and_fails_with_any(
     assert (done.returncode, done.stdout) == (code, "packages\ndocs\ntests\n")
     done = subprocess.run([str(tmp_path / ".ci" / "run"), "-k", "x"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (tests, "tests -k x\n")
+
+
+def test_ci_installs_system_packages_in_one_script_only() -> None:
+    """A test runs `.ci/run`, with a stand-in for `.ci/install`."""
+    assert "apt-get" not in (ROOT / ".ci" / "run").read_text()
+    assert "export ZCLUSTER_TEST_SKIPS=fail\n" in (ROOT / ".ci" / "run").read_text()
+
+
+@pytest.mark.parametrize(
+    ("source", "code"),
+    [
+        ("def test_a(): pytest.importorskip('no_such_library')", 1),
+        ("@pytest.mark.skipif(True, reason='no browser')\ndef test_a(): pass", 1),
+        ("pytest.skip('etcd is not installed', allow_module_level=True)", 2),
+        ("def test_a(): pytest.skip('ray is not installed: bin/test --engines')", 0),
+    ],
+    ids=["in a test", "by a mark", "a whole module", "for Ray"],
+)
+def test_skips_fail_a_run_that_forbids_them(tmp_path: Path, source: str, code: int) -> None:
+    (tmp_path / "test_planted.py").write_text(f"import pytest\n{source}\n")
+    environment = os.environ | {
+        "ZCLUSTER_TEST_SKIPS": "fail",
+        "PYTHONPATH": str(ROOT),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    }
+    command = [sys.executable, "-m", "pytest", "-p", "tests.skips", "-p", "no:cacheprovider"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == code, done.stdout
 
 
 def test_leftover_processes_of_a_test_run_are_found_and_killed(capsys: pytest.CaptureFixture[str]) -> None:

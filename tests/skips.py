@@ -1,0 +1,31 @@
+"""A pytest plugin: with ZCLUSTER_TEST_SKIPS=fail, as in CI, a skipped test fails.
+
+CI installs everything that the tests need except Ray, so any other skip means that a promise went unchecked.
+"""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+ALLOWED_REASON = "ray is not installed"
+
+
+def fail_if_skipped(report):
+    if report.skipped and os.environ.get("ZCLUSTER_TEST_SKIPS") == "fail":
+        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
+        if ALLOWED_REASON not in reason:
+            report.outcome = "failed"
+            report.longrepr = f"{reason}; with ZCLUSTER_TEST_SKIPS=fail no test may be skipped"
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    return fail_if_skipped((yield))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    return fail_if_skipped((yield))
