@@ -6,7 +6,7 @@ A history is a text file of one JSON object a line, one for each operation:
      "status": "ok"}
 
     client   whole number; its operations may overlap
-    op       put, get, delete, cas, append, increment, transact
+    op       put, get, delete, cas, append, increment, transact, list, count, delete_prefix
     value    what put stores, append and increment add (increment: a whole number), and cas stores (null: cas deletes)
     expect   of cas: what must be stored (null: the key must be absent)
     output   get: the value or null; cas: whether it was swapped; increment: the new number; all of these are required
@@ -28,6 +28,14 @@ A transaction has no key and value of its own, but several operations that take 
     then, else which operations are applied, in order, if all comparisons hold, if not: put, get, delete, append and
                increment
     output     whether all comparisons held; the outputs of the branch that was applied stand in its operations
+
+`list`, `count` and `delete_prefix` have a `prefix` in place of a key, and take effect on all its keys at one moment:
+
+    {"client": 2, "op": "list", "prefix": "a/", "after": null, "limit": 10, "output": {"a/1": "x"}, "call": 70,
+     "return": 80, "status": "ok"}
+
+    after, limit   of list, optional: only keys after this one; at most this many
+    output         list: the keys and their values; count: the number of keys; delete_prefix: the number of keys deleted
 
 Fields with other names are ignored, and operations with other names refused: so whatever changes what an operation
 means needs a name of its own. The output of an operation that is not "ok" is ignored, too, for it tells nothing.
@@ -51,13 +59,14 @@ from zcluster.errors import Busy, InvalidInput, NoQuorum, NotSupported
 if TYPE_CHECKING:
     from zcluster.client.requests import Strong, Versioned
 
-Kind = Literal["put", "get", "delete", "cas", "append", "increment", "transact"]
+Kind = Literal["put", "get", "delete", "cas", "append", "increment", "transact", "list", "count", "delete_prefix"]
 Status = Literal["ok", "fail", "unknown"]
 Output = str | bool | None
 Comparison = tuple[str, str | int | None]
 """(key, its value; None: it is absent; or the revision of its value)"""
 
-KINDS: Final = ("put", "get", "delete", "cas", "append", "increment", "transact")
+PREFIX_KINDS: Final = ("list", "count", "delete_prefix")
+KINDS: Final = ("put", "get", "delete", "cas", "append", "increment", "transact", *PREFIX_KINDS)
 PARTS: Final = ("put", "get", "delete", "append", "increment")
 """Operations that may be part of a transaction."""
 STATUSES: Final = ("ok", "fail", "unknown")
@@ -75,6 +84,20 @@ class BadHistory(InvalidInput):
         return BadHistory, (self.line, self.what)
 
 
+class KeyRange(NamedTuple):
+    """The arguments and the answer of a list, count or delete_prefix.
+
+    pairs: the keys and values that a list returned. size: the number of keys that a count or delete_prefix returned.
+    """
+
+    kind: Kind
+    prefix: str
+    after: str | None = None
+    limit: int | None = None
+    pairs: tuple[tuple[str, str], ...] = ()
+    size: int | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class Operation:
     """One operation of one client.
@@ -82,7 +105,8 @@ class Operation:
     `value` and `output` of an increment are numbers as text, as the store keeps them.
     `call` and `returned` are ns; `returned` is None while (or if) no answer came. `line` is where the operation stands
     in its file, from 1; 0 if it came from none. `compare`, `then` and `otherwise` are those of a transaction; its
-    operations have its times, and its status if they were applied, else they are "fail".
+    operations have its times, and its status if they were applied, else they are "fail". `key_range` is set for a list,
+    count or delete_prefix, and for the transaction that stands for it in a search (`prefixes`).
     """
 
     client: int
@@ -99,10 +123,13 @@ class Operation:
     compare: tuple[Comparison, ...] = ()
     then: tuple[Operation, ...] = ()
     otherwise: tuple[Operation, ...] = ()
+    key_range: KeyRange | None = None
 
     @property
     def keys(self) -> tuple[str, ...]:
-        """All keys that it may look at or change."""
+        """All keys that it names."""
+        if self.kind in PREFIX_KINDS and self.key_range is not None:
+            return tuple(key for key, _ in self.key_range.pairs)
         if self.kind != "transact":
             return (self.key,)
         named = [*(key for key, _ in self.compare), *(part.key for part in (*self.then, *self.otherwise))]
@@ -166,6 +193,9 @@ class _Fields:
         if returned is not None and returned < call:
             self._refuse("return", f"is {returned}, before call, {call}")
         about = (client, kind, call, returned, status)
+        if kind in PREFIX_KINDS:
+            key_range = self._key_range(kind, answered=status == "ok")
+            return Operation(client, kind, "", call, returned, status, line=self._line, key_range=key_range)
         return self._transaction(*about) if kind == "transact" else self._one(*about)
 
     def _one(self, client: int, kind: Kind, call: int, returned: int | None, status: Status) -> Operation:
@@ -193,9 +223,32 @@ class _Fields:
             kinds = [cast(Kind, part._one_of("op", PARTS)) for part in parts]
             branches.append(tuple(p._one(client, k, call, returned, known) for p, k in zip(parts, kinds, strict=True)))
         compare = tuple(self._comparison(pair) for pair in self._list("compare"))
+        then, otherwise = branches
         return Operation(
-            client, kind, "", call, returned, status, None, None, output, self._line, None, compare, *branches
+            client, kind, "", call, returned, status, None, None, output, self._line, None, compare, then, otherwise
         )
+
+    def _key_range(self, kind: Kind, *, answered: bool) -> KeyRange:
+        prefix = self._text("prefix")
+        if kind != "list":
+            return KeyRange(kind, prefix, size=self._size("output") if answered else None)
+        after = None if self._fields.get("after") is None else self._text("after")
+        limit = None if self._fields.get("limit") is None else self._size("limit")
+        listed = self._typed("output", "an object of keys and values", dict) if answered else {}
+        for key, value in listed.items():
+            if not isinstance(value, str):
+                self._refuse("output", f"has strings as values, not {_shown(value)}")
+            if not key.startswith(prefix) or (after is not None and key <= after):
+                self._refuse("output", f"has the key {_shown(key)}, which the listing did not ask for")
+        if limit is not None and len(listed) > limit:
+            self._refuse("output", f"has {len(listed)} keys, more than the limit of {limit}")
+        return KeyRange(kind, prefix, after, limit, tuple(sorted(listed.items())))
+
+    def _size(self, name: str) -> int:
+        size: int = self._typed(name, "a whole number", int)
+        if size < 0:
+            self._refuse(name, f"is a number of keys, not {size}")
+        return size
 
     def _list(self, name: str) -> list[Any]:
         found: list[Any] = self._typed(name, "a list", list)
@@ -287,6 +340,8 @@ def encode_operation(operation: Operation) -> str:
 
 def _about(operation: Operation) -> dict[str, Any]:
     """What was asked and answered."""
+    if operation.key_range is not None:
+        return _about_range(operation.key_range, answered=operation.status == "ok")
     fields: dict[str, Any] = {"op": operation.kind}
     if operation.kind == "transact":
         fields["compare"] = operation.compare
@@ -303,6 +358,15 @@ def _about(operation: Operation) -> dict[str, Any]:
         fields |= {name: int(fields[name]) for name in ("value", "output") if name in fields}
     if operation.revision is not None:
         fields["revision"] = operation.revision
+    return fields
+
+
+def _about_range(key_range: KeyRange, *, answered: bool) -> dict[str, Any]:
+    fields: dict[str, Any] = {"op": key_range.kind, "prefix": key_range.prefix}
+    if key_range.kind == "list":
+        fields |= {"after": key_range.after, "limit": key_range.limit}
+    if answered:
+        fields["output"] = dict(key_range.pairs) if key_range.kind == "list" else key_range.size
     return fields
 
 

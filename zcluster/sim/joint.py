@@ -230,6 +230,10 @@ class TransactionStep(Step):
             if value is not ANY:
                 needs = (PERHAPS, NOT) if self.optional and o.otherwise else (NOT,) if failed else (EXACTLY,)
                 self.looks += [Look(place, value, need) for need in needs]
+        self._size = None if self.optional or o.key_range is None else o.key_range.size
+        if self._size is not None:
+            self.together = True
+            self.looks += [Look(place, None, need) for place in sorted(self.keys) for need in (PERHAPS, NOT)]
         for branch in (o.then, o.otherwise) if self.optional else (o.applied,):
             self._look_at_parts(branch)
 
@@ -252,6 +256,10 @@ class TransactionStep(Step):
             return self._run_either(before, held)
         if False in held if o.output else all(held):
             raise Impossible
+        if self._size is not None:
+            counted = [before[place] for place in self.keys if before[place] is not None]
+            if not len(counted) - counted.count(ANY) <= self._size <= len(counted):
+                raise Impossible
         if o.output:
             for place, key, operand in self._compare:
                 if before[place] is ANY:

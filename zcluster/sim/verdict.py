@@ -25,9 +25,10 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Final, Literal
 
-from zcluster.sim.history import Comparison, Operation, by_component
+from zcluster.sim.history import Comparison, KeyRange, Operation, by_component
 from zcluster.sim.joint import JointSearch, is_odd_number
 from zcluster.sim.linearize import OutOfTime, Search, SearchResult
+from zcluster.sim.prefixes import expand_prefixes
 from zcluster.sim.revisions import Contradiction, find_contradiction
 from zcluster.sim.timeline import NEVER, before_increment
 
@@ -68,6 +69,7 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
     """
     began = time.monotonic()
     deadline = began + timeout_s
+    operations = expand_prefixes(operations)
     groups = dict(by_component(operations))
     contradiction = find_contradiction(operations)
     if contradiction is not None:
@@ -554,7 +556,7 @@ def _executed(operation: Operation, values: dict[str, str | _Any | None]) -> Seq
 def _after(operation: Operation, before: str | _Any | None) -> str | _Any | None:
     known = operation.status == "ok"
     match operation.kind:
-        case "transact":
+        case "transact" | "list" | "count" | "delete_prefix":
             raise AssertionError("its operations are executed one by one")
         case "get":
             assert not isinstance(operation.output, bool)
@@ -577,6 +579,8 @@ def _after(operation: Operation, before: str | _Any | None) -> str | _Any | None
 
 def describe(operation: Operation, *, named: bool = False) -> str:
     """What was asked and answered: `cas "1" → "2": true`. `named`: with the key."""
+    if operation.key_range is not None:
+        return _describe_range(operation.key_range, answered=operation.status == "ok")
     if operation.kind == "transact":
         return _describe_transaction(operation)
     text: str = f"{operation.kind} {operation.key}" if named else operation.kind
@@ -593,6 +597,17 @@ def describe(operation: Operation, *, named: bool = False) -> str:
     if operation.output is None and operation.kind in ("append", "delete"):
         return text
     return f"{text}: {quoted(operation.output)}"
+
+
+def _describe_range(key_range: KeyRange, *, answered: bool) -> str:
+    """`list "a/": a/1 = "x"`, `count "a/": 1`."""
+    text = f"{key_range.kind} {quoted(key_range.prefix)}"
+    text += "" if key_range.after is None else f" after {quoted(key_range.after)}"
+    text += "" if key_range.limit is None else f" limit {key_range.limit}"
+    if not answered:
+        return text
+    listed = ", ".join(f"{key} = {quoted(value)}" for key, value in key_range.pairs) or "nothing"
+    return f"{text}: {listed if key_range.kind == 'list' else key_range.size}"
 
 
 def _describe_transaction(operation: Operation) -> str:
@@ -615,6 +630,8 @@ def _comparison_text(comparison: Comparison) -> str:
 
 def needs(operation: Operation) -> str:
     """What an operation's outcome says about the value that it met."""
+    if operation.status == "ok" and operation.key_range is not None and operation.key_range.size is not None:
+        return f"needs exactly {operation.key_range.size} of its keys to exist"
     if operation.kind == "transact":
         compared = " and ".join(map(_comparison_text, operation.compare))
         told = [f"{part.key}: {needs(part)}" for part in operation.applied if part.output is not None]

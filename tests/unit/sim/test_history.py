@@ -114,7 +114,10 @@ def test_bad_transaction_is_named_with_its_field(change: dict[str, Any], complai
         ("[1]", "an operation is an object, not [1]"),
         (line(client="a"), '"client" is a whole number, not "a"'),
         (line(client=True), '"client" is a whole number, not true'),
-        (line(op="swap"), '"op" is one of put, get, delete, cas, append, increment, transact, not "swap"'),
+        (
+            line(op="swap"),
+            '"op" is one of put, get, delete, cas, append, increment, transact, list, count, delete_prefix, not "swap"',
+        ),
         (line(key=1), '"key" is a string, not 1'),
         (line(call=1.5), '"call" is a whole number of ns, not 1.5'),
         (line(**{"return": 30}), '"return" is 30, before call, 31'),
