@@ -109,28 +109,26 @@ def test_help_of_the_tests_needs_no_set_up_and_lists_every_setting(tmp_path: Pat
     assert settings <= set(re.findall(r"^    (ZCLUSTER_TEST_[A-Z]+)=", done.stdout, re.MULTILINE))
 
 
-@pytest.mark.parametrize(
-    ("packages", "docs", "tests", "code"),
-    [(0, 0, 0, 0), (1, 0, 0, 1), (0, 1, 0, 1), (0, 0, 3, 3), (1, 1, 3, 3)],
-    ids=["all pass", "packages fail", "docs fail", "tests fail", "all fail"],
-)
-def test_ci_runs_the_tests_last_and_fails_with_any(
-    tmp_path: Path, packages: int, docs: int, tests: int, code: int
-) -> None:
+CI_STEPS = ("setup-venv", "check-packages", "docs", "differential", "test")
+
+
+@pytest.mark.parametrize("failing", [(), *((step,) for step in CI_STEPS), CI_STEPS], ids=" ".join)
+def test_ci_runs_the_tests_last_and_fails_with_any(tmp_path: Path, failing: tuple[str, ...]) -> None:
     for name in (".ci", "bin"):
         (tmp_path / name).mkdir()
     shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci" / "run")
-    (tmp_path / ".ci" / "install").write_text(
-        f"#!/bin/sh\necho '{sys.executable}'\n"
-    )  # the real one changes the machine
-    (tmp_path / ".ci" / "install").chmod(0o755)
-    (tmp_path / "bin" / "check-packages").write_text(f"print('packages')\nraise SystemExit({packages})\n")
-    (tmp_path / "bin" / "docs").write_text(f"print('docs')\nraise SystemExit({docs})\n")
-    (tmp_path / "bin" / "test").write_text(f"import sys\nprint('tests', *sys.argv[1:])\nraise SystemExit({tests})\n")
+    install = tmp_path / ".ci" / "install"  # the real one changes the machine
+    install.write_text(f"#!/bin/sh\necho '{sys.executable}'\n")
+    install.chmod(0o755)
+    for step in CI_STEPS:
+        script = f"import sys\nprint({step!r}, *sys.argv[1:])\nsys.exit({3 if step in failing else 0})\n"
+        (tmp_path / "bin" / step).write_text(script)
+    tests_code = 3 if "test" in failing else 0
     done = subprocess.run([str(tmp_path / ".ci" / "run")], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (code, "packages\ndocs\ntests\n")
+    assert done.stdout == "check-packages\ndocs\ndifferential\ntest\n"
+    assert done.returncode == (tests_code or int(bool(failing)))
     done = subprocess.run([str(tmp_path / ".ci" / "run"), "-k", "x"], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (tests, "tests -k x\n")
+    assert (done.returncode, done.stdout) == (tests_code, "test -k x\n")
 
 
 def test_ci_installs_system_packages_in_one_script_only() -> None:
