@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice, pairwise
+from itertools import islice, pairwise, zip_longest
 from pathlib import Path
 from typing import Any, Final
 
@@ -87,7 +87,9 @@ class TaskSampler:
 
         Returns: {"next", "bars": [[worker, function, program, outcome, attempt, began ms, ended ms, count], ...],
             "now_ms", "since_ms": of the router's clock, since when it records; "running": {worker: task}, "workers",
-            "functions": [{"name", "returned", "failed", "running", "waiting", "mean_ms"}, ...], "problem"}.
+            "functions": [{"name", "returned", "failed", "running", "waiting", "mean_ms"}, ...], "problem",
+            "failures": [failures.FailureGroup, with "at" in ms, ...]}.
+            A failed bar has two more items: the id of its group of failures, and the exception.
         """
         with self._lock:
             if time.monotonic() - self._asked > FRESH_S:
@@ -111,10 +113,11 @@ class TaskSampler:
             why = "The router runs an older zcluster, which keeps no record of tasks: restart the cluster to see them."
             return {"problem": why, "workers": workers, "running": running, "functions": []}
         now_ms = timeline["now"] / MS
-        for worker, function, program, status, attempt, began, ended, count in timeline["bars"]:
+        for bar, cause in zip_longest(timeline["bars"], timeline.get("causes", ())):  # an older router has no causes
+            worker, function, program, status, attempt, began, ended, count = bar
             outcome = OUTCOMES.get(status, "failed")
             times = (round(began / MS, 2), round(ended / MS, 2))
-            self._add([worker, function, self._program(program), outcome, attempt, *times, count])
+            self._add([worker, function, self._program(program), outcome, attempt, *times, count, *(cause or ())])
         self._known = timeline["next"]
         self._add_loaned(timeline["loaned"], now_ms)
         while self._bars and self._bars[0][6] < now_ms - KEPT_NS / MS:
@@ -125,6 +128,7 @@ class TaskSampler:
             "workers": workers,
             "running": running,
             "functions": describe_functions(timeline, list(running.values()), self._lent),
+            "failures": [group | {"at": group["at"] / MS} for group in timeline.get("failures", ())],
             "problem": None,
         }
 

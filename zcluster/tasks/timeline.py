@@ -20,7 +20,8 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.tasks.dispatcher import Dispatcher, Task
-from zcluster.tasks.protocol import ANSWERED, DIED, RETURNED, TaskId
+from zcluster.tasks.failures import FailedRun, FailureGroup
+from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, TaskId
 from zcluster.types import MS, Nanoseconds
 
 _kind = attrgetter("function", "context.options.name")
@@ -43,6 +44,13 @@ class Bar(msgspec.Struct, array_like=True, gc=False):
     count: int = 1
 
 
+class Cause(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The exception of a bar, and the id of the `FailureGroup` that has its traceback."""
+
+    group: int
+    exception: str
+
+
 class Timeline:
     """What has happened since `since`.
 
@@ -53,6 +61,7 @@ class Timeline:
     BARS_MAX: Final = 20_000
     ANSWER_MAX: Final = 4_000
     FUNCTIONS_MAX: Final = 1_000
+    PENDING_CAUSES_MAX: Final = 4_096
     SHARED_NS: Final = 10 * MS
     """A bar of several runs is as long as this, and has no gap of half of it."""
     COUNT_NS: Final = 5_000
@@ -69,8 +78,25 @@ class Timeline:
         self._ended: dict[str, list[int]] = {}  # function -> [returned, otherwise, nanoseconds]
         self._unfinished: dict[str, int] = {}
         self._count_at: Nanoseconds = 0
+        self._pending_causes: dict[TaskId, Cause] = {}  # a failure may arrive before its task's result
+        self._causes: deque[Cause | None] = deque(maxlen=self.BARS_MAX)  # one for each of `_bars`
 
     # -- what has happened --------------------------------------------------------------------------------------------
+    def failed(
+        self, dispatcher: Dispatcher, key: int, failures: Iterable[tuple[FailedRun, FailureGroup]], now: Nanoseconds
+    ) -> None:
+        """Note a worker's failures; call it before `done`. A loaned task has no result here, so it gets its bar now."""
+        worker = dispatcher.workers[key]
+        for run, group in failures:
+            cause = Cause(group.id, run.exception)
+            if (run.client, run.number) in worker.assigned:
+                self._pending_causes[run.client, run.number] = cause
+                if len(self._pending_causes) > self.PENDING_CAUSES_MAX:
+                    del self._pending_causes[next(iter(self._pending_causes))]
+            else:
+                program = self.programs.get(run.client, 0)
+                self._draw(Bar(worker.name, group.function, program, RAISED, 1, now, now), cause)
+
     def done(
         self,
         dispatcher: Dispatcher,
@@ -85,10 +111,14 @@ class Timeline:
             task = worker.assigned.get((client, number))
             if task is not None:
                 began = ended - nanoseconds if nanoseconds else self._began.get((client, number), ended)
-                bars.append(self._bar(dispatcher, worker.name, client, task, status & ~ANSWERED, began, ended))
+                bar = self._bar(dispatcher, worker.name, client, task, status & ~ANSWERED, began, ended)
+                cause = self._pending_causes.pop((client, number), None)
+                if cause is not None and bar.status == RETURNED:  # a chunk, of which a call has failed
+                    bar.status = RAISED
+                bars.append((bar, cause))
                 ended = min(ended, began)
-        for bar in reversed(bars):
-            self._add(bar)
+        for bar, cause in reversed(bars):
+            self._add(bar, cause)
 
     def worker_died(
         self, dispatcher: Dispatcher, key: int, running: TaskId | None, began: Nanoseconds, ended: Nanoseconds
@@ -112,7 +142,7 @@ class Timeline:
         name = dispatcher.library.name(task) or self._names.get(task.function)
         return Bar(worker, name, self.programs.get(client, 0), status, task.attempt, began, ended)
 
-    def _add(self, bar: Bar) -> None:
+    def _add(self, bar: Bar, cause: Cause | None = None) -> None:
         sums = self._ended.get(bar.function or "")
         if sums is None:
             if len(self._ended) >= self.FUNCTIONS_MAX:
@@ -120,6 +150,10 @@ class Timeline:
             sums = self._ended[bar.function or ""] = [0, 0, 0]
         sums[bar.status != RETURNED] += 1
         sums[2] += bar.ended - bar.began
+        self._draw(bar, cause)
+
+    def _draw(self, bar: Bar, cause: Cause | None) -> None:
+        """Append the bar, or extend the worker's last one, which then keeps the cause of its first run."""
         last = self._open.get(bar.worker)
         if (
             last is not None
@@ -133,6 +167,7 @@ class Timeline:
             return
         self._open[bar.worker] = bar
         self._bars.append(bar)
+        self._causes.append(cause)
         self._number += 1
 
     # -- who asks -----------------------------------------------------------------------------------------------------
@@ -164,6 +199,7 @@ class Timeline:
             "since": self._since,
             "next": self._number,
             "bars": list(islice(reversed(self._bars), count))[::-1],
+            "causes": list(islice(reversed(self._causes), count))[::-1],
             "ended": self._ended,
             "unfinished": self._unfinished,
         }

@@ -1,0 +1,101 @@
+"""Failed tasks as text, for the workers' logs and the dashboard. Pure.
+
+    home --FailedRun--> worker: writes `log_entry` --Failure, in DONE--> router: RecentFailures --> timeline
+
+Workers and the router unpickle nothing, so the exception and its traceback travel as text, apart from the result. That
+also covers the failures that no result shows them: calls inside a chunk of `map`, and loaned tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import msgspec
+
+from zcluster.types import Nanoseconds
+
+EXCEPTION_CHARS_MAX: Final = 300
+TRACEBACK_CHARS_MAX: Final = 8_000
+
+
+class FailedRun(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A failed run of a task. `calls`: how many calls of a chunk failed; the texts are those of the first."""
+
+    client: int
+    number: int
+    exception: str
+    traceback: str = ""
+    calls: int = 1
+
+
+class Failure(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A failed run, with the display name of its function."""
+
+    function: str
+    run: FailedRun
+
+
+def failed_run(client: int, number: int, exception: str, traceback: str = "", calls: int = 1) -> FailedRun:
+    """Build a `FailedRun` whose texts have a bounded length."""
+    exception, traceback = _shorten(exception, EXCEPTION_CHARS_MAX), _shorten(traceback, TRACEBACK_CHARS_MAX)
+    return FailedRun(client, number, exception, traceback, calls)
+
+
+def _shorten(text: str, limit: int) -> str:
+    """Cut out the middle: both ends of a traceback matter."""
+    if len(text) <= limit:
+        return text
+    half = limit // 2
+    return f"{text[:half]} [... {len(text) - 2 * half:,} characters left out ...] {text[-half:]}"
+
+
+def log_entry(failure: Failure, timestamp: str) -> bytes:
+    """Format a failure for a worker's log. Later lines are indented, so that none can pass for an entry of its own."""
+    run = failure.run
+    calls = f" in {run.calls:,} calls, first" if run.calls > 1 else ""
+    text = f"{timestamp} task {failure.function or '(unknown)'} failed{calls}: {run.exception}\n{run.traceback}"
+    return ("\n    ".join(text.splitlines()) + "\n").encode()
+
+
+class FailureGroup(msgspec.Struct, gc=False):
+    """Failures of one function with the same traceback. `worker` and `at` are those of the latest."""
+
+    id: int
+    function: str
+    exception: str
+    traceback: str
+    worker: str = ""
+    at: Nanoseconds = 0
+    count: int = 0
+
+
+class RecentFailures:
+    """The latest distinct failures. Unlike the timeline, they are recorded even while no dashboard is open."""
+
+    GROUPS_MAX: Final = 30
+
+    def __init__(self) -> None:
+        self._groups: dict[tuple[str, str, str], FailureGroup] = {}  # the latest last
+        self._last_id = 0
+
+    def add(self, worker: str, failures: Iterable[Failure], now: Nanoseconds) -> list[tuple[FailedRun, FailureGroup]]:
+        """Record a worker's failures, and return each with its group."""
+        added = []
+        for failure in failures:
+            run = failure.run
+            key = (failure.function, run.exception, run.traceback)
+            group = self._groups.pop(key, None)
+            if group is None:
+                self._last_id = max(now // 1000, self._last_id + 1)  # microseconds: a later router repeats no id
+                group = FailureGroup(self._last_id, *key)
+            self._groups[key] = group
+            group.worker, group.at, group.count = worker, now, group.count + run.calls
+            if len(self._groups) > self.GROUPS_MAX:
+                del self._groups[next(iter(self._groups))]
+            added.append((run, group))
+        return added
+
+    def describe(self) -> list[dict[str, Any]]:
+        """Return the groups, the latest first."""
+        return [msgspec.structs.asdict(group) for group in reversed(self._groups.values())]
