@@ -45,6 +45,8 @@ MEMBERSHIP: Final = 7  # body: [action, replica id] (node.requests); RESULT [ind
 KEEP_ALIVE: Final = 8  # body: [lease, ...]; RESULT [bool, ...]: alive, its ttl begins anew; false: it is gone
 WATCH: Final = 9  # body: [number, prefix, revision]; see `node.watches`
 DATAGRAMS: Final = 10  # body: the client's name for `transport.datagrams`; RESULT [true]: they may be used from now on
+WATCH_PREVIOUS: Final = 11  # as WATCH, and the answer has the previous values too; since cluster version 4
+UNWATCH: Final = 12  # body: [[number, its last request], ...]: these watches are closed; not answered
 FAULTS: Final = 16  # body: an order for the replica's network (transport.faults); RESULT: the rules in force
 VERIFY: Final = 20  # body: [index of a mark]; RESULT [index, digest of the state there, or nil: none was made]
 
@@ -56,6 +58,7 @@ NOT_LEADER: Final = 34  # body: [leader replica id or 0, term]; the request was 
 BUSY: Final = 35  # body: [text] or [text, code, nodes, facts] (status.ChangeStep); not applied, retry
 FAILED: Final = 36  # body: [code, text]; the request itself is wrong. Of a change: as BUSY after the code
 LEADER: Final = 37  # body: [leader replica id or 0, term]; an announcement, request 0
+PROGRESS: Final = 38  # body: [revision, [request, ...]]: these WATCHes have missed nothing up to there; request 0
 
 # -- consistency of a READ --------------------------------------------------------------------------------------------
 LINEARIZABLE: Final = 0
