@@ -164,6 +164,7 @@ class Program:
     Args:
         initializer: called once in each home, before its first task, with `initargs`.
         tasks_max: a home ends after so many tasks.
+        seeds: a seed that the top of the script gives to `numpy.random` holds in the homes, as with `multiprocessing`.
     """
 
     _current: Program | None = None
@@ -174,7 +175,9 @@ class Program:
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
         tasks_max: int | None = None,
+        seeds: bool = True,
     ) -> None:
+        self._seeds = seeds
         self._initializer = initializer
         self._initargs = initargs
         self._tasks_max = tasks_max
@@ -187,6 +190,7 @@ class Program:
     def _begin(self) -> None:
         """Know nothing yet. Also after a fork: the child is a program of its own."""
         self._variables = Variables()
+        self._fork_address = ""
         self._definition: Definition | None = None
         self._common: list[Definition] = []  # in every context: the initializer
         self._surroundings = Surroundings()
@@ -213,6 +217,14 @@ class Program:
         program = cls()
         program._shared = True
         return program
+
+    def before_fork(self, address: str) -> None:
+        """Note the program's state just before the fork from which its homes will descend.
+
+        Args:
+            address: where the forked process takes requests for homes.
+        """
+        self._fork_address = address
 
     # -- what callers use ---------------------------------------------------------------------------------------------
     def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> Ready:
