@@ -186,7 +186,8 @@ def dump_exception(error: BaseException, by_value: DumpByValue = dump_by_value) 
                 break
         except Exception:
             continue
-    return _encode_failure((pickled, shown[:10_000], text[-100_000:]))
+    shown, text = (part.encode(errors="backslashreplace").decode() for part in (shown[:10_000], text[-100_000:]))
+    return _encode_failure((pickled, shown, text))
 
 
 def _chain(error: BaseException) -> tuple[list[BaseException], Links]:
@@ -206,6 +207,11 @@ def _chain(error: BaseException) -> tuple[list[BaseException], Links]:
     for one in found:  # which grows meanwhile
         links.append((place(one.__cause__), place(one.__context__), one.__suppress_context__))
     return found, links
+
+
+def exception_texts(payload: bytes) -> tuple[str, str]:
+    """Return the repr and the traceback that `dump_exception` has stored, without unpickling anything."""
+    return _decode_failure(payload)[1:]
 
 
 def load_exception(payload: bytes) -> BaseException:
@@ -243,16 +249,20 @@ def run_call(
     flags: int,
     dump_by_value: DumpByValue = dump_by_value,
     files: HomeFiles | None = None,
+    chunk_failures: list[bytes] | None = None,
 ) -> tuple[int, bytes, Segments]:
     """Call it. Returns: (status, payload, segments). Never raises.
 
     Args:
         files: where arguments may be, and the result may go.
+        chunk_failures: receives the failures of a chunk's calls, which the status does not show.
     """
     try:
         arguments = _load_arguments(data, segments, files)
         if flags & CHUNK:
             value: Any = run_chunk(function, arguments[0], dump_by_value)
+            if chunk_failures is not None:
+                chunk_failures += value[2].values()
         elif flags & KEYWORDS:
             value = function(*arguments[0], **arguments[1])
         else:
