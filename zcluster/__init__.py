@@ -51,6 +51,7 @@ if TYPE_CHECKING:  # what `__getattr__` finds, for editors and type checkers
         WrongCluster,
         WrongType,
     )
+    from zcluster.tasks.futures import TaskFuture
     from zcluster.tasks.progress import progress
 
 __all__ = [
@@ -80,6 +81,7 @@ __all__ = [
     "PathTooLong",
     "QuorumChanged",
     "StorageError",
+    "TaskFuture",
     "TaskTimeout",
     "Timeout",
     "TooLarge",
@@ -103,6 +105,7 @@ _MODULES = {
     "Executor": "zcluster.admin.executor",
     "Lease": "zcluster.client.lease",
     "LocalCluster": "zcluster.admin.local",
+    "TaskFuture": "zcluster.tasks.futures",
     "Versioned": "zcluster.client.requests",
     "bounded": "zcluster.client.kv",
     "connect": "zcluster.api",

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from concurrent.futures import Future
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
 from zcluster.config import ClusterSpec, cluster_directory, command, load_spec
 from zcluster.errors import Closed, InvalidInput, NotRunning
@@ -30,15 +30,44 @@ if TYPE_CHECKING:
     from zcluster.client.lease import AsyncLease, Lease
     from zcluster.coordination.services import Registration, Services
     from zcluster.tasks.aio import AsyncTasks
+    from zcluster.tasks.futures import TaskFuture
     from zcluster.tasks.pool import TaskPool
 
 P = ParamSpec("P")
 T = TypeVar("T")
 A = TypeVar("A")
 B = TypeVar("B")
+C = TypeVar("C")
+D = TypeVar("D")
+F = TypeVar("F", bound=Future[Any])
 
 DIRECTORY_VARIABLE = "ZCLUSTER_DIRECTORY"
 NAME_VARIABLE = "ZCLUSTER_NAME"
+
+
+class TaskOptions(TypedDict, total=False):
+    """The keywords of `Client.options`, for type checkers."""
+
+    timeout: float | None
+    retries: int | None
+    backoff: float | None
+    priority: int | None
+    name: str | None
+    output: Literal["lines", "prefix", "log"] | None
+
+
+class AsyncMapOptions(TypedDict, total=False):
+    """The keywords of `AsyncClient.map`, for type checkers."""
+
+    timeout: float | None
+    chunksize: int | None
+
+
+class MapOptions(AsyncMapOptions, total=False):
+    """The keywords of `Client.map`, for type checkers."""
+
+    buffersize: int | None
+    progress: bool
 
 
 def _outdated(spec: ClusterSpec, version: int) -> str:
@@ -123,47 +152,58 @@ class Client:
                 self._pool = TaskPool(self.spec)
         return self._pool
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    @overload  # a ParamSpec allows no further keyword, so the arguments are not checked here
+    def submit(self, function: Callable[..., T], /, *args: Any, rerun: bool, **kwargs: Any) -> TaskFuture[T]: ...
+    @overload
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> TaskFuture[T]: ...
+    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> TaskFuture[T]:
         """Run `function(*args, **kwargs)` on a worker, at least once. Blocks while the cluster's queue is full.
+
+        The keyword `rerun=False` is not passed to the function: the task is then started at most once.
 
         Raises: Unpicklable. The future raises what the function raised, or WorkerDied.
         """
         return self.pool.submit(function, *args, **kwargs)
 
-    @overload  # those of `map` say what a lambda is given
+    @overload
+    def map(self, function: Callable[[A], T], first: Iterable[A], /, **options: Unpack[MapOptions]) -> Iterator[T]: ...
+    @overload
     def map(
-        self,
-        function: Callable[[A], T],
-        items: Iterable[A],
-        /,
-        *,
-        timeout: float | None = ...,
-        chunksize: int | None = ...,
-        buffersize: int | None = ...,
-        progress: bool = ...,
+        self, function: Callable[[A, B], T], first: Iterable[A], second: Iterable[B], /, **options: Unpack[MapOptions]
     ) -> Iterator[T]: ...
     @overload
     def map(
         self,
-        function: Callable[[A, B], T],
-        items: Iterable[A],
-        others: Iterable[B],
+        function: Callable[[A, B, C], T],
+        first: Iterable[A],
+        second: Iterable[B],
+        third: Iterable[C],
         /,
-        *,
-        timeout: float | None = ...,
-        chunksize: int | None = ...,
-        buffersize: int | None = ...,
-        progress: bool = ...,
+        **options: Unpack[MapOptions],
+    ) -> Iterator[T]: ...
+    @overload
+    def map(
+        self,
+        function: Callable[[A, B, C, D], T],
+        first: Iterable[A],
+        second: Iterable[B],
+        third: Iterable[C],
+        fourth: Iterable[D],
+        /,
+        **options: Unpack[MapOptions],
     ) -> Iterator[T]: ...
     @overload
     def map(
         self,
         function: Callable[..., T],
-        *iterables: Iterable[Any],
-        timeout: float | None = ...,
-        chunksize: int | None = ...,
-        buffersize: int | None = ...,
-        progress: bool = ...,
+        first: Iterable[Any],
+        second: Iterable[Any],
+        third: Iterable[Any],
+        fourth: Iterable[Any],
+        fifth: Iterable[Any],
+        /,
+        *more: Iterable[Any],
+        **options: Unpack[MapOptions],
     ) -> Iterator[T]: ...
     def map(
         self,
@@ -237,15 +277,15 @@ class Client:
 
         return gather(futures)
 
-    def as_completed(self, futures: Iterable[Future[T]], timeout: float | None = None) -> Iterator[Future[T]]:
+    def as_completed(self, futures: Iterable[F], timeout: float | None = None) -> Iterator[F]:
         """The futures in the order in which they are done. Raises: TimeoutError."""
-        return concurrent.futures.as_completed(futures, timeout)
+        return cast("Iterator[F]", concurrent.futures.as_completed(futures, timeout))
 
     def wait(
-        self, futures: Iterable[Future[T]], timeout: float | None = None, return_when: str = "ALL_COMPLETED"
-    ) -> tuple[set[Future[T]], set[Future[T]]]:
+        self, futures: Iterable[F], timeout: float | None = None, return_when: str = "ALL_COMPLETED"
+    ) -> tuple[set[F], set[F]]:
         """(done, not done), when all are done, or with FIRST_COMPLETED or FIRST_EXCEPTION sooner."""
-        return concurrent.futures.wait(futures, timeout, return_when)
+        return cast("tuple[set[F], set[F]]", concurrent.futures.wait(futures, timeout, return_when))
 
     def close(self) -> None:
         """Close the connections. Idempotent; silent."""
@@ -326,46 +366,68 @@ class AsyncClient:
                 self._tasks = AsyncTasks(self._spec)
         return self._tasks
 
-    def options(self, **options: Any) -> AsyncClient:
+    def options(self, **options: Unpack[TaskOptions]) -> AsyncClient:
         """As `Client.options`."""
         found = AsyncClient(self._spec)
         found._origin = self
-        found._options = options
+        found._options = dict(options)
         assert found.tasks  # bad ones are told here
         return found
 
-    async def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    @overload
+    async def submit(self, function: Callable[..., T], /, *args: Any, rerun: bool, **kwargs: Any) -> T: ...
+    @overload
+    async def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Run `function` on a worker and give its result, or raise what it raised."""
         return await self.tasks.submit(function, *args, **kwargs)
 
-    @overload  # those of `map` say what a lambda is given
+    @overload
     def map(
-        self,
-        function: Callable[[A], T],
-        items: Iterable[A],
-        /,
-        *,
-        timeout: float | None = ...,
-        chunksize: int | None = ...,
+        self, function: Callable[[A], T], first: Iterable[A], /, **options: Unpack[AsyncMapOptions]
     ) -> AsyncGenerator[T, None]: ...
     @overload
     def map(
         self,
         function: Callable[[A, B], T],
-        items: Iterable[A],
-        others: Iterable[B],
+        first: Iterable[A],
+        second: Iterable[B],
         /,
-        *,
-        timeout: float | None = ...,
-        chunksize: int | None = ...,
+        **options: Unpack[AsyncMapOptions],
+    ) -> AsyncGenerator[T, None]: ...
+    @overload
+    def map(
+        self,
+        function: Callable[[A, B, C], T],
+        first: Iterable[A],
+        second: Iterable[B],
+        third: Iterable[C],
+        /,
+        **options: Unpack[AsyncMapOptions],
+    ) -> AsyncGenerator[T, None]: ...
+    @overload
+    def map(
+        self,
+        function: Callable[[A, B, C, D], T],
+        first: Iterable[A],
+        second: Iterable[B],
+        third: Iterable[C],
+        fourth: Iterable[D],
+        /,
+        **options: Unpack[AsyncMapOptions],
     ) -> AsyncGenerator[T, None]: ...
     @overload
     def map(
         self,
         function: Callable[..., T],
-        *iterables: Iterable[Any],
-        timeout: float | None = ...,
-        chunksize: int | None = ...,
+        first: Iterable[Any],
+        second: Iterable[Any],
+        third: Iterable[Any],
+        fourth: Iterable[Any],
+        fifth: Iterable[Any],
+        /,
+        *more: Iterable[Any],
+        **options: Unpack[AsyncMapOptions],
     ) -> AsyncGenerator[T, None]: ...
     def map(
         self,

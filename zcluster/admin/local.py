@@ -16,7 +16,7 @@ import threading
 import weakref
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final
+from typing import Any, Final, Self, TypedDict, Unpack
 
 import msgspec
 
@@ -34,6 +34,31 @@ from zcluster.system.control import collect_supervisors
 READY_S: Final = 60.0
 STOP_S: Final = 5.0
 """For a clean stop of a cluster whose data are kept; then SIGKILL, which loses nothing acknowledged either."""
+
+
+class OtherSettings(TypedDict, total=False):
+    """The fields of `config.Settings` that are not named parameters of `LocalCluster`, for type checkers."""
+
+    accept_quorum: int
+    preferred_leader: str
+    election_timeout_ms: int
+    heartbeat_ms: int
+    key_bytes_max: int
+    value_bytes_max: int
+    checkpoint_bytes: int
+    checkpoint_seconds: int
+    verify_seconds: int
+    segment_bytes: int
+    sessions_max: int
+    transaction_ops_max: int
+    leases_max: int
+    lease_keys_max: int
+    history_changes: int
+    watchers_max: int
+    queue_max: int
+    attempts_max: int
+    worker_memory_bytes: int
+    quota_bytes: int
 
 
 class LocalCluster(Cluster):
@@ -67,10 +92,10 @@ class LocalCluster(Cluster):
         transport: Transport = "ipc",
         data_dir: str | os.PathLike[str] | None = None,
         restore: str | os.PathLike[str] | None = None,
-        **settings: Any,
+        **settings: Unpack[OtherSettings],
     ) -> None:
         system.require_linux()
-        given = {
+        given: dict[str, Any] = {
             "nodes": nodes,
             "workers": workers,
             "engine": engine,
@@ -143,7 +168,7 @@ class LocalCluster(Cluster):
             run_files.remove_cluster(self.directory)
         return ran
 
-    def __enter__(self) -> LocalCluster:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(

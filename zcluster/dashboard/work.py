@@ -10,7 +10,7 @@ import time
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from itertools import cycle
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from zcluster.api import Client, connect
 from zcluster.errors import Error
@@ -79,7 +79,7 @@ class Work:
     def _submit(self, client: Client) -> None:
         careful, job = client.options(retries=1, output="log"), cycle(JOB)
         spec = client.spec
-        pending: set[Future[Any]] = set()
+        pending: set[Future[float]] = set()
         while not self._stopping.is_set():
             while len(pending) < A_WORKER * max(1, len(spec.nodes) * spec.settings.workers):
                 function, seconds = next(job)
