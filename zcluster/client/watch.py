@@ -2,21 +2,23 @@
 
     reader takes an answer  -->  the next one is asked for  -->  waits here, at most one ahead of the reader
 
-The cluster keeps a history of changes and nothing for a reader, who may be as slow as he likes; whoever falls behind
-the history is told by `Compacted`.
+A reader may be as slow as it likes. If it falls further behind than the cluster's history reaches, it gets `Compacted`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Generator, Iterator
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zcluster import wire
-from zcluster.errors import Closed, NotSupported
+from zcluster.client.requests import TIMEOUT_S_MAX
+from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -25,14 +27,47 @@ if TYPE_CHECKING:
 
 SINCE: Final = wire.SINCE[wire.OP_GET_META]
 """The cluster version that came with watches."""
+ENDED: Final = "this watch is closed; begin another one with kv.watch()"
 
 
-class Change(NamedTuple):
-    """`value` None: the key was deleted, or expired. `revision`: of the store; it rises by one with each change."""
-
+class _ChangeFields(NamedTuple):
     key: str
     value: bytes | None
     revision: int
+
+
+class Change(_ChangeFields):
+    """One change of a key. It unpacks to `key, value, revision`.
+
+    Attributes:
+        value: None if the key was deleted, or expired.
+        revision: of the store; it rises by one with each change.
+        previous: the value before the change, or None if the key was new. Always None without `previous=True`.
+    """
+
+    previous: bytes | None = None
+
+    def with_previous(self, previous: bytes | None) -> Change:
+        """Return the same change with its previous value."""
+        change = Change(*self)
+        change.previous = previous
+        return change
+
+
+def wait_seconds(timeout: float | None) -> float | None:
+    """Check the timeout of a watch's `next`. Raises: InvalidInput."""
+    if timeout is None:
+        return None
+    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout >= 0:
+        raise InvalidInput(f"timeout: seconds, a number from 0 on, or None to wait without a limit; not {timeout!r}")
+    return min(timeout, TIMEOUT_S_MAX)
+
+
+def no_change(prefix: str, timeout: float | None) -> Timeout:
+    """Make the error of a watch's `next` whose time is over."""
+    return Timeout(
+        f"no change of a key with the prefix {prefix!r} arrived within {timeout:g} s; the watch is still open"
+    )
 
 
 class Reader(ABC):
@@ -106,12 +141,34 @@ class Watch(Reader):
         return self
 
     def __next__(self) -> Change:
+        change = next(self._changes, None) or self._wait(None)
+        if change is None:
+            raise StopIteration
+        return change
+
+    def next(self, timeout: float | None = None) -> Change:
+        """Return the next change, waiting at most `timeout` seconds (None: without a limit, 0: not at all).
+
+        Raises: Timeout, after which the watch goes on and has lost nothing; Closed, if the watch is closed; else as
+            the iteration.
+        """
+        change = self._wait(wait_seconds(timeout))
+        if change is None:
+            raise Closed(ENDED)
+        return change
+
+    def _wait(self, timeout: float | None) -> Change | None:
+        """Returns: None if the watch is closed."""
+        give_up = None if timeout is None else time.monotonic() + timeout
         while (change := next(self._changes, None)) is None:
             if self._forks != liveness.forks:
                 raise Closed("this watch belongs to the parent process; a forked child begins its own")
+            rest_s = None if give_up is None else max(0, give_up - time.monotonic())
             try:
-                if self.closed or not self._open(self._answers.get()):
-                    raise StopIteration
+                if self.closed or not self._open(self._answers.get(timeout=rest_s)):
+                    return None
+            except Empty:
+                raise no_change(self.prefix, timeout) from None
             except NotSupported as error:
                 raise self._kv._advised(error, SINCE) from None
             self._ask()
@@ -136,7 +193,8 @@ class AsyncWatch(Reader):
     def __init__(self, kv: AsyncKV, connection: LoopConnection, prefix: str, since: int | None, timeout: float) -> None:
         super().__init__(connection, prefix, since or 0)
         self._kv = kv  # a client that is dropped is closed
-        self._answers: asyncio.Queue[Any] = asyncio.Queue()
+        self._answers: deque[Any] = deque()
+        self._arrived = asyncio.Event()
         self._beginning: asyncio.Future[Any] | None = None
         if since is None:
             self._beginning = connection.read((wire.OP_INDEX,), "linearizable", timeout)
@@ -152,7 +210,8 @@ class AsyncWatch(Reader):
             self._ask()
 
     def receive(self, answer: Any) -> None:
-        self._answers.put_nowait(answer)
+        self._answers.append(answer)
+        self._arrived.set()
 
     def __await__(self) -> Generator[Any, None, AsyncWatch]:
         return self._begun().__await__()
@@ -166,14 +225,39 @@ class AsyncWatch(Reader):
         return self
 
     async def __anext__(self) -> Change:
-        while (change := next(self._changes, None)) is None:
-            try:
-                if self.closed or not self._open(await self._answers.get()):
-                    raise StopAsyncIteration
-            except NotSupported as error:
-                raise await self._kv._advised(error, SINCE) from None
-            self._ask()
+        change = next(self._changes, None) or await self._wait(None)
+        if change is None:
+            raise StopAsyncIteration
         return change
+
+    async def next(self, timeout: float | None = None) -> Change:
+        """See Watch.next. A read that is cancelled loses nothing."""
+        change = await self._wait(wait_seconds(timeout))
+        if change is None:
+            raise Closed(ENDED)
+        return change
+
+    async def _wait(self, timeout: float | None) -> Change | None:
+        """Returns: None if the watch is closed. No `await` lies between taking a change and returning it."""
+        give_up = None if timeout is None else asyncio.get_running_loop().time() + timeout
+        while (change := next(self._changes, None)) is None and not self.closed:
+            if not self._answers:
+                await self._await_answer(give_up, timeout)
+                continue
+            if isinstance(self._answers[0], NotSupported):
+                self._answers[0] = await self._kv._advised(self._answers[0], SINCE)
+            if self._open(self._answers.popleft()):
+                self._ask()
+        return change
+
+    async def _await_answer(self, give_up: float | None, timeout: float | None) -> None:
+        self._arrived.clear()
+        try:
+            async with asyncio.timeout_at(give_up):
+                await self._arrived.wait()
+        except TimeoutError:
+            if not self._arrived.is_set():
+                raise no_change(self.prefix, timeout) from None
 
     async def __aenter__(self) -> AsyncWatch:
         return await self

@@ -123,7 +123,10 @@ class Watches:
 
     def ask(self, watch: Watch) -> bool:
         """Returns: whether there was room."""
-        former = self.asked.pop(watch.key, None)
+        former = self.asked.get(watch.key)
+        if former is not None and watch.waiter[1] < former.waiter[1]:
+            return True  # overtaken on the way: datagrams and the connection keep no order between them
+        self.asked.pop(watch.key, None)
         if former is not None and (former.prefix, former.revision) == (watch.prefix, watch.revision):
             former.waiter, former.asked_at = watch.waiter, watch.asked_at
             watch = former  # it keeps its place

@@ -177,6 +177,16 @@ def test_repeated_question_takes_the_place_of_the_first(prefix: str) -> None:
     assert [request for _, request, _, _ in leader.turn()] == [2]
 
 
+def test_overtaken_request_does_not_replace_a_newer_one() -> None:
+    """A closed watch's request takes the connection, and its successor's, with the same number, a datagram."""
+    leader = Leader()
+    leader.replica.client_message(A, wire.WATCH, 8, wire.encode([1, "new", 0]), 0)
+    leader.replica.client_message(A, wire.WATCH, 7, wire.encode([1, "closed", 0]), 0)
+    leader.turn()
+    leader.apply(put("new"))
+    assert leader.turn() == [(A, 8, wire.RESULT, [1, [1, "new", b"v"]])]
+
+
 def test_new_leader_is_asked_next() -> None:
     leader = Leader()
     watch(leader, "k")
