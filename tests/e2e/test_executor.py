@@ -147,7 +147,7 @@ def test_a_forked_child_neither_waits_for_nor_ends_its_parents_tasks(files: Path
 def test_a_forgotten_executor_finishes_its_tasks_and_goes(files: Path, private_home: Path) -> None:
     executor = Executor(1)
     executor.submit(touch_later, str(files / "saved"))
-    directory = executor._resources.pool.spec.path
+    directory = executor._pool.spec.path
     del executor
     gc.collect()
     wait_for(files / "saved")

@@ -1,7 +1,8 @@
 """`Executor`: a drop-in for `concurrent.futures.Executor` whose workers are a cluster's.
 
 With a name it uses a running cluster; without one it owns a private cluster of one node and `max_workers` workers,
-which ends with it. It lives here, above the facade, because it may start a cluster.
+which ends with it. In a worker process that cluster starts with the first call, because workers import modules that
+create an executor and never use it there. The class lives here, above the facade, because it may start a cluster.
 
 What was submitted is finished, as with every executor, also when nobody waits for it: after `shutdown(wait=False)`,
 when the executor is forgotten, and when the program comes to its end. Only Ctrl-C ends the program at once.
@@ -17,6 +18,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from copy import copy
+from functools import cached_property
 from operator import index
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, SupportsIndex, TypeVar, cast
@@ -25,6 +27,9 @@ from zcluster.admin.local import LocalCluster
 from zcluster.api import Client, connect
 from zcluster.config import WORKERS_MAX, ClusterSpec
 from zcluster.errors import Closed, InvalidInput, NotSupported, Unpicklable, WrongType
+from zcluster.system.processors import usable_processors
+from zcluster.tasks import home
+from zcluster.tasks.chunks import check_arguments
 from zcluster.tasks.pool import TaskPool
 from zcluster.tasks.program import Program
 from zcluster.tasks.protocol import Options
@@ -44,7 +49,8 @@ class Executor(concurrent.futures.Executor):
             workers and options are used then. Or `max_workers`.
         mp_context: not needed here, and not used: tasks always run in clean processes, which start quickly.
         initializer: called with `initargs` in each process that runs these calls, before the first of them.
-        max_workers: of the private cluster, which has WORKERS_MAX at most; default: one per processor.
+        max_workers: of the private cluster, which has WORKERS_MAX at most; default: one per processor that the
+            affinity mask and the cgroup quota allow.
         max_tasks_per_child: a process makes room for a new one after so many calls.
     Raises: NotRunning, InvalidInput.
     """
@@ -71,15 +77,18 @@ class Executor(concurrent.futures.Executor):
             if max_workers is not None:
                 raise InvalidInput("max_workers is for a private cluster; a named one has the workers it has")
             pool, self._max_workers = _open_pool(name, program)
-            self._resources = _Resources(pool, None)
+            self._resources = _Resources(pool, program, 0)
         else:
-            cluster = LocalCluster(nodes=1, workers=_worker_count(max_workers))
-            self._resources = _Resources(TaskPool(cluster.spec, program), cluster)
-            self._max_workers = _size(cluster.spec)  # other libraries ask for it
-        self._pool = self._resources.pool
+            self._max_workers = _worker_count(max_workers)  # other libraries ask for it
+            self._resources = _Resources(None, program, self._max_workers)
         self._forgotten = weakref.finalize(self, self._resources.finish_later)
         self._forgotten.atexit = False
-        self._pool.get_ready()
+        if name is not None or not _in_worker():
+            self._pool.get_ready()
+
+    @cached_property
+    def _pool(self) -> TaskPool:
+        return self._resources.open()
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
         """As in concurrent.futures: every keyword is the function's, `rerun` too; what cannot be pickled is said by
@@ -102,26 +111,31 @@ class Executor(concurrent.futures.Executor):
         fn: Callable[..., T],
         *iterables: Iterable[Any],
         timeout: float | None = None,
-        chunksize: int = 1,
+        chunksize: int | None = None,
         buffersize: int | None = None,
+        progress: bool = False,
     ) -> Iterator[T]:
         """As in concurrent.futures: every call is made, whether or not somebody takes the results.
 
         Args:
             timeout: seconds from now for all results; then TimeoutError is raised.
-            chunksize: 1, the default there, means "chosen automatically" here.
+            chunksize: calls in one task; None: chosen by the time they take. Each call has its own arguments anyway.
             buffersize: read at most so many items ahead of the results that were taken; None: all of them, now.
+            progress: show a progress bar while results are taken.
         """
         self._check_open()
         if not iterables:
             return iter(())
+        check_arguments(iterables, chunksize, buffersize)
+        _, _, calls_per_process = self._prepares
         return self._pool.map(
             fn,
             *iterables,
             timeout=timeout,
-            chunksize=None if chunksize == 1 else chunksize,
+            chunksize=chunksize if calls_per_process is None else 1,  # a worker counts tasks
             buffersize=buffersize,
             every=True,
+            progress=progress,
         )
 
     def scatter(self, value: T) -> T:
@@ -131,7 +145,7 @@ class Executor(concurrent.futures.Executor):
 
     def cancel(self, running: bool = False) -> None:
         """Cancel all calls that have not been started, or with `running` all."""
-        self._resources.pool.cancel(running)
+        self._resources.cancel(running)
 
     def options(self, **options: Any) -> Executor:
         """The same executor with other options for its calls: `executor.options(timeout=5, retries=2).submit(...)`.
@@ -153,16 +167,26 @@ class Executor(concurrent.futures.Executor):
         """
         self._shut = True
         if cancel_futures:
-            self._resources.pool.cancel()
+            self._resources.cancel()
         if self._origin is not None:
             if wait:
-                self._resources.pool.finish()
+                self._resources.open().finish()
             return
         self._forgotten.detach()
         if wait:
             self._resources.finish()
         else:
             self._resources.finish_later()
+
+    def terminate_workers(self) -> None:
+        """Shut down at once: cancel all calls, the running ones too."""
+        self._shut = True
+        self._forgotten.detach()
+        with suppress(Closed):
+            self._resources.cancel(running=True)
+        self._resources.end()
+
+    kill_workers = terminate_workers
 
     def __reduce__(self) -> tuple[Callable[..., Executor], tuple[Any, ...]]:
         """In another process: an executor of its own for the same workers."""
@@ -213,9 +237,17 @@ def _open_pool(name: str | os.PathLike[str] | Client, program: Program | None) -
     return pool, _size(client.spec)
 
 
+def _in_worker() -> bool:
+    """Whether this process runs tasks, imports modules for one that will, or is a child of `multiprocessing`."""
+    if home.inside or "ZCLUSTER_PROCESS" in os.environ:
+        return True
+    process = sys.modules.get("multiprocessing.process")
+    return process is not None and bool(process.parent_process() or hasattr(process.current_process(), "_inheriting"))
+
+
 def _worker_count(wanted: SupportsIndex | None) -> int:
     if wanted is None:
-        return min(WORKERS_MAX, os.cpu_count() or 1)
+        return min(WORKERS_MAX, usable_processors())
     with suppress(TypeError):
         if not isinstance(wanted, bool) and index(wanted) >= 1:
             return min(WORKERS_MAX, index(wanted))
@@ -238,18 +270,40 @@ def _make_program(
 
 
 class _Resources:
-    """What an executor's calls need: kept until all are done, also without the executor."""
+    """What an executor's calls need: kept until all are done, also without the executor.
 
-    def __init__(self, pool: TaskPool, cluster: LocalCluster | None) -> None:
-        self.pool = pool
-        self._cluster = cluster
-        _in_use.add(self)
+    Args:
+        pool: of a running cluster. None: `open` starts a private cluster with `workers` workers for `program`.
+    """
+
+    def __init__(self, pool: TaskPool | None, program: Program | None, workers: int) -> None:
+        self._pool = pool
+        self._program = program
+        self._workers = workers
+        self._cluster: LocalCluster | None = None
+        self._opening = threading.Lock()
+        if pool is not None:
+            _in_use.add(self)
+
+    def open(self) -> TaskPool:
+        if self._pool is None:
+            with self._opening:
+                if self._pool is None:
+                    self._cluster = LocalCluster(nodes=1, workers=self._workers)
+                    self._pool = TaskPool(self._cluster.spec, self._program)
+                    _in_use.add(self)
+        return self._pool
+
+    def cancel(self, running: bool = False) -> None:
+        if self._pool is not None:
+            self._pool.cancel(running)
 
     def finish(self) -> None:
         """Wait for all calls, then release the workers. Ctrl-C ends both."""
         try:
             with suppress(Closed):  # by another thread, which is through
-                self.pool.shutdown()
+                if self._pool is not None:
+                    self._pool.shutdown()
         except KeyboardInterrupt:
             self.interrupt()
             raise
@@ -265,12 +319,13 @@ class _Resources:
         """End all calls, and release the workers."""
         if self._cluster is None:  # others use it too: it will not end with us
             with suppress(Closed):
-                self.pool.cancel(running=True)
+                self.cancel(running=True)
         self.end()
 
     def end(self) -> None:
         """Release the workers now, whatever they do."""
-        self.pool.close()
+        if self._pool is not None:
+            self._pool.close()
         if self._cluster is not None:
             self._cluster.close()
         _in_use.discard(self)
