@@ -21,15 +21,16 @@ from copy import copy
 from functools import cached_property
 from operator import index
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, SupportsIndex, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ParamSpec, SupportsIndex, TypeVar, Unpack, cast, overload
 
 from zcluster.admin.local import LocalCluster
-from zcluster.api import Client, connect
+from zcluster.api import Client, MapOptions, TaskOptions, connect
 from zcluster.config import WORKERS_MAX, ClusterSpec
 from zcluster.errors import Closed, InvalidInput, NotSupported, Unpicklable, WrongType
 from zcluster.system.processors import usable_processors
 from zcluster.tasks import home
 from zcluster.tasks.chunks import check_arguments
+from zcluster.tasks.futures import TaskFuture
 from zcluster.tasks.pool import TaskPool
 from zcluster.tasks.program import Program
 from zcluster.tasks.protocol import Options
@@ -39,6 +40,10 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+A = TypeVar("A")
+B = TypeVar("B")
+C = TypeVar("C")
+D = TypeVar("D")
 
 
 class Executor(concurrent.futures.Executor):
@@ -90,7 +95,7 @@ class Executor(concurrent.futures.Executor):
     def _pool(self) -> TaskPool:
         return self._resources.open()
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> TaskFuture[T]:
         """As in concurrent.futures: every keyword is the function's, `rerun` too; what cannot be pickled is said by
         the future, so that a loop of submits goes on."""
         self._check_open()
@@ -106,6 +111,46 @@ class Executor(concurrent.futures.Executor):
         if _program_ends:
             raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
+    @overload  # type: ignore[override]  # stricter than the base class, which accepts any argument types
+    def map(self, fn: Callable[[A], T], first: Iterable[A], /, **options: Unpack[MapOptions]) -> Iterator[T]: ...
+    @overload
+    def map(
+        self, fn: Callable[[A, B], T], first: Iterable[A], second: Iterable[B], /, **options: Unpack[MapOptions]
+    ) -> Iterator[T]: ...
+    @overload
+    def map(
+        self,
+        fn: Callable[[A, B, C], T],
+        first: Iterable[A],
+        second: Iterable[B],
+        third: Iterable[C],
+        /,
+        **options: Unpack[MapOptions],
+    ) -> Iterator[T]: ...
+    @overload
+    def map(
+        self,
+        fn: Callable[[A, B, C, D], T],
+        first: Iterable[A],
+        second: Iterable[B],
+        third: Iterable[C],
+        fourth: Iterable[D],
+        /,
+        **options: Unpack[MapOptions],
+    ) -> Iterator[T]: ...
+    @overload
+    def map(
+        self,
+        fn: Callable[..., T],
+        first: Iterable[Any],
+        second: Iterable[Any],
+        third: Iterable[Any],
+        fourth: Iterable[Any],
+        fifth: Iterable[Any],
+        /,
+        *more: Iterable[Any],
+        **options: Unpack[MapOptions],
+    ) -> Iterator[T]: ...
     def map(
         self,
         fn: Callable[..., T],
@@ -147,7 +192,7 @@ class Executor(concurrent.futures.Executor):
         """Cancel all calls that have not been started, or with `running` all."""
         self._resources.cancel(running)
 
-    def options(self, **options: Any) -> Executor:
+    def options(self, **options: Unpack[TaskOptions]) -> Executor:
         """The same executor with other options for its calls: `executor.options(timeout=5, retries=2).submit(...)`.
 
         See `Client.options`. Only the executor itself releases the workers.
