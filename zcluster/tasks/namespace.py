@@ -63,12 +63,14 @@ class Namespace:
     Attributes:
         finished: the home must end: it has run as many tasks as it may, or could not be prepared.
         on_prepare, on_ready: called before and after everything is made or imported that a function needs.
+        chunk_failures: the failed calls of the last chunk; the caller of `run` reports and removes them.
     """
 
     def __init__(self, program: bytes) -> None:
         self.finished = False
         self.on_prepare: Callable[[], None] = lambda: None
         self.on_ready: Callable[[], None] = lambda: None
+        self.chunk_failures: list[bytes] = []
         self._program = pickle.loads(program)
         self._definitions: dict[bytes, Unpacked] = {}
         self._contexts: dict[bytes, Context] = {}
@@ -254,7 +256,7 @@ class Namespace:
                 self.finished = True
                 return UNPREPARED, self._failure, None
             self.on_ready()
-        result = values.run_call(found, payload, segments, flags, self._dump_by_value, files)
+        result = values.run_call(found, payload, segments, flags, self._dump_by_value, files, self.chunk_failures)
         self._modules.note_new()
         if self._left is not None:
             self._left -= 1

@@ -39,7 +39,7 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.errors import Unpicklable
-from zcluster.tasks import byvalue, payload
+from zcluster.tasks import byvalue, payload, startup
 from zcluster.tasks.byvalue import Name
 from zcluster.tasks.payload import Segments
 from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Context, Definition, Options
@@ -516,6 +516,7 @@ class Program:
         main = vars(sys.modules["__main__"])
         spec = main.get("__spec__")
         described = {
+            **startup.describe(fork_address=self._fork_address, keep=self is not Program._current, shared=self._shared),
             "main": {name: main[name] for name in ("__name__", "__file__", "__doc__", "__package__") if name in main},
             "spec": getattr(spec, "name", None),
             "surroundings": self._surroundings.described(),
