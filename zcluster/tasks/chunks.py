@@ -13,8 +13,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import CancelledError
-from itertools import islice, repeat
-from typing import Any, Final
+from itertools import chain, islice, repeat
+from typing import Any, Final, cast
 
 from zcluster.errors import Error, InvalidInput, Unpicklable, WrongType
 from zcluster.tasks import payload
@@ -27,6 +27,9 @@ from zcluster.types import MS
 
 CHUNK_NS: Final = 8 * MS
 ITEMS_MAX: Final = 8192
+CHUNK_BYTES: Final = 4 << 20
+FIXED_CHUNK_BYTES: Final = 256 << 20
+"""A chunk ends early when its arguments exceed this: each call has its own copy, also of what `repeat` gives to all."""
 CHUNK_COST_NS: Final = 20_000
 """What a chunk costs beside its items, about."""
 GROWTH: Final = 16
@@ -60,7 +63,11 @@ class Singles:
 
 class Chunk:
     """Some consecutive items of a map. Each of its calls fails for itself alone; should workers die under it, the calls
-    are made again one by one, so that only the guilty one is lost."""
+    are made again one by one, so that only the guilty one is lost.
+
+    Attributes:
+        count: how many of the items it has taken; fewer than all only if they are large.
+    """
 
     number = 0
     sent = False
@@ -80,12 +87,13 @@ class Chunk:
         self.payload: bytes = b""
         self.segments: payload.Segments = None
         try:
-            arguments: tuple[Any, ...] = items[0]
-            if owner.together:
-                arguments = (Singles(items) if owner.single else items,)
+            arguments = owner.arguments_for(items)
             self.ready, self.payload, self.segments = owner.program.add_arguments(
                 owner.ready, arguments, {}, owner.files
             )
+            if arguments and type(arguments[0]) is payload.Separate:
+                self.count = arguments[0].count
+                self.items = items[: self.count]
         except Unpicklable as error:
             if len(items) > 1:
                 raise
@@ -207,6 +215,7 @@ class Map:
         self._eager = plain and wake is None and buffersize is None
         self._left = min(map(len, iterables)) if plain else None  # type: ignore[arg-type]
         self._exhausted = False
+        self._put_back: list[Any] = []  # read, but too large for the chunk that they were read for
         self._chunks: deque[Chunk] = deque()
         self._unread = 0  # items in them
         self._on_the_way = 0
@@ -232,6 +241,19 @@ class Map:
             if items is not None:
                 size = min(size, max(1, items // (2 * self._link.workers)))
         return size
+
+    def arguments_for(self, items: list[Any]) -> tuple[Any, ...]:
+        """The arguments of the task that makes the calls for these items; see `payload.run_call`."""
+        if not self.together:
+            return cast(tuple[Any, ...], items[0])
+        if len(items) == 1:
+            return [payload.set_apart((items[0],) if self.single else items[0])], payload.ALONE
+        calls: Any = Singles(items) if self.single else items
+        if not payload.ATOMS.issuperset(map(type, items if self.single else chain.from_iterable(items))):
+            bytes_max = CHUNK_BYTES if self._fixed is None else FIXED_CHUNK_BYTES
+            calls = payload.Separate(list(zip(items)) if self.single else items, bytes_max)
+        # With `chunksize` a callable is unpickled once for each chunk, as in concurrent.futures: it may be large.
+        return (calls,) if self._fixed is None else (calls, payload.ONE_CALLABLE)
 
     def _enough(self) -> int:
         """Chunks that should be on the way."""
@@ -261,14 +283,19 @@ class Map:
 
     def _read(self, size: int) -> None:
         """Put the next items; if there are none, or fewer because the user's iterable fails, that was all."""
-        items: list[Any] = []
+        items = self._put_back[:size]
+        del self._put_back[:size]
         try:
-            items.extend(islice(self._items, size))  # what came before a failure stays in the list
-            self._exhausted = not items
+            items.extend(islice(self._items, size - len(items)))  # what came before a failure stays in the list
         except Exception as error:
-            self._exhausted, self._failure = True, error
+            self._items, self._failure = iter(()), error
+        self._exhausted = not items
         try:
-            for chunk in self._pickled(items):
+            chunks = self._pickled(items)
+            taken = sum(chunk.count for chunk in chunks)
+            self._put_back[:0] = items[taken:]
+            del items[taken:]
+            for chunk in chunks:
                 if not chunk.done():
                     self._link.put(chunk, gather=True)
                     self._on_the_way += 1

@@ -10,22 +10,30 @@ Whatever a task raises is its result, `SystemExit` and `MemoryError` included; s
 Buffers of 64 KiB and more (of NumPy arrays, for example) are carried beside the pickle, as segments or in a file (see
 `shared_files`), and so are large `bytes` that are themselves an argument or the result. Buffers arrive writable.
 
+Calls that travel in one chunk share nothing: their arguments are pickled separately (`Separate`), and each result is
+pickled before the next call begins (`Pickled`). Immutable values need neither.
+
 Not here: functions and what they need (see `program`), messages and sockets.
 """
 
 from __future__ import annotations
 
 import io
+import operator
 import pickle
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import CancelledError
+from functools import partial
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from zcluster import errors
 from zcluster.errors import Unpicklable
+from zcluster.tasks import coroutines, reducers
+from zcluster.tasks.interrupt import Interrupted
 from zcluster.tasks.protocol import (
     CHUNK,
     ENDED,
@@ -45,9 +53,13 @@ if TYPE_CHECKING:
 _loads = pickle.loads
 _dumps = pickle.dumps
 Segments = list[bytes] | None
-_SMALL: Final = frozenset((type(None), bool, float))
-"""Values of these types need none of the precautions."""
+ATOMS: Final = frozenset((type(None), bool, int, float, str, bytes))
+"""Immutable types that refer to nothing else."""
 NO_ARGUMENTS: Final = _dumps((), 5)
+ALONE: Final = "alone"
+"""Follows the items of a chunk that has one call."""
+ONE_CALLABLE: Final = "one callable"
+"""Follows the items of a chunk whose calls share one copy of a callable that carries data."""
 
 
 # -- values -----------------------------------------------------------------------------------------------------------
@@ -81,12 +93,16 @@ def dump_parts(
     """(pickle, its buffers where they lie); None: it is small. Raises: whatever pickling raises.
 
     Args:
-        names: the receiver has what the pickle names of `__main__`.
+        names: the value is a call's arguments, and the receiver has what the pickle names of `__main__`.
     """
-    if type(value) in _SMALL:
-        return _dumps(value, 5), None
-    if type(value) is bytes:
+    kind = type(value)
+    if kind is bytes:
         (value,) = set_apart((value,))
+    if type(value) in ATOMS or (kind is tuple and ATOMS.issuperset(map(type, value))):
+        data = _dumps(value, 5)
+        return data, None if len(data) < INLINE_BYTES_MAX else []
+    if kind is tuple and type(value[0]) is Separate:
+        value[0].pickle_items(by_value)
     buffers: list[pickle.PickleBuffer] = []
 
     def keep_inline(buffer: pickle.PickleBuffer) -> bool:
@@ -96,7 +112,7 @@ def dump_parts(
         return False
 
     try:
-        data = _dumps(value, 5, buffer_callback=keep_inline)
+        data = _dump_plain(value, keep_inline, "argument" if names else "result")
         whole = (names or BY_NAME not in data) and _CONNECTION not in data
     except Exception:
         whole = False
@@ -106,6 +122,74 @@ def dump_parts(
     if not buffers and len(data) < INLINE_BYTES_MAX:
         return data, None
     return data, [buffer.raw() for buffer in buffers]
+
+
+def _dump_plain(value: Any, keep: Keep, use: reducers.Use) -> bytes:
+    table = reducers.tables().plain[use]
+    if table is None:
+        return _dumps(value, 5, buffer_callback=keep)
+    file = io.BytesIO()
+    pickler = pickle.Pickler(file, 5, buffer_callback=keep)
+    pickler.dispatch_table = table
+    pickler.dump(value)
+    return file.getvalue()
+
+
+class Separate:
+    """The arguments of a chunk's calls, each call's in a pickle of its own. Must be the task's first argument.
+
+    Arrives as an iterator that unpickles one call's arguments at a time, and goes on after a failure.
+
+    Args:
+        bytes_max: the items behind the one that exceeds this size are left out; `count` tells how many were taken.
+        beside: lists with a value for each call, which are pickled together and zipped in front of the items.
+    """
+
+    def __init__(self, items: list[Any], bytes_max: float, beside: Sequence[list[Any]] = ()) -> None:
+        self.count = 0
+        self._items = items
+        self._bytes_max = bytes_max
+        self._beside = beside
+        self._pickles: list[bytes] = []
+        self._buffers: dict[int, list[pickle.PickleBuffer]] = {}
+
+    def pickle_items(self, by_value: DumpByValue) -> None:
+        self._pickles, self._buffers, size = [], {}, 0
+        for item in self._items:
+            data, buffers = dump_parts(item, by_value, True)
+            size += len(data)
+            if buffers:
+                self._buffers[len(self._pickles)] = list(map(pickle.PickleBuffer, buffers))
+                size += sum(map(len, buffers))
+            self._pickles.append(data)
+            if size > self._bytes_max:
+                break
+        self.count = len(self._pickles)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _load_separately, (self._pickles, self._buffers, self._beside)
+
+
+def _load_separately(pickles: list[bytes], buffers: dict[int, list[Any]], beside: Sequence[list[Any]]) -> Iterable[Any]:
+    items: Iterable[Any] = map(_loads, pickles)
+    if buffers:
+        items = map(lambda data, at: _loads(data, buffers=buffers.get(at)), pickles, range(len(pickles)))
+    return zip(*beside, items, strict=False) if beside else items
+
+
+class Pickled:
+    """A result as it was when its call returned. Unpickles as that value, with the standard library alone."""
+
+    __slots__ = ("_buffers", "_data")
+
+    def __init__(self, value: Any, by_value: DumpByValue) -> None:
+        self._data, buffers = dump_parts(value, by_value)
+        self._buffers = [pickle.PickleBuffer(bytearray(buffer)) for buffer in buffers] if buffers else None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self._buffers:
+            return operator.call, (partial(_loads, self._data, buffers=self._buffers),)
+        return _loads, (self._data,)
 
 
 def set_apart(args: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -250,23 +334,29 @@ def run_call(
     dump_by_value: DumpByValue = dump_by_value,
     files: HomeFiles | None = None,
     chunk_failures: list[bytes] | None = None,
+    reload: Callable[[], Any] | None = None,
 ) -> tuple[int, bytes, Segments]:
     """Call it. Returns: (status, payload, segments). Never raises.
 
     Args:
         files: where arguments may be, and the result may go.
         chunk_failures: receives the failures of a chunk's calls, which the status does not show.
+        reload: unpickles `function` again, if it carries data as a `partial` or a bound method does.
     """
     try:
         arguments = _load_arguments(data, segments, files)
         if flags & CHUNK:
-            value: Any = run_chunk(function, arguments[0], dump_by_value)
+            if reload is not None and len(arguments) == 1:  # neither ALONE nor ONE_CALLABLE
+                function = partial(_call_reloaded, reload)
+            value: Any = run_chunk(function, arguments[0], dump_by_value, ALONE in arguments[1:])
             if chunk_failures is not None:
                 chunk_failures += value[2].values()
         elif flags & KEYWORDS:
             value = function(*arguments[0], **arguments[1])
         else:
             value = function(*arguments)
+        if type(value) is CoroutineType:
+            value = coroutines.complete(value)
     except BaseException as error:
         return failed_call(error, dump_by_value)
     del arguments  # their memory may be needed for the result
@@ -282,11 +372,14 @@ def run_call(
         return failed_call(_unpicklable(value, error))
 
 
+def _call_reloaded(reload: Callable[[], Any], *arguments: Any) -> Any:
+    return reload()(*arguments)
+
+
 def _load_arguments(data: bytes, segments: Segments, files: HomeFiles | None) -> Any:
-    found: Sequence[Any] | None = segments
     if files is not None and data.startswith(REFERENCE):
-        found = files.take(data)
-    return _loads(data) if found is None else _loads(found[0], buffers=found[1:])
+        segments = files.take(data)
+    return _loads(data) if segments is None else load(data, segments)
 
 
 def failed_call(error: BaseException, dump_by_value: DumpByValue = dump_by_value) -> tuple[int, bytes, Segments]:
@@ -295,19 +388,39 @@ def failed_call(error: BaseException, dump_by_value: DumpByValue = dump_by_value
 
 
 def run_chunk(
-    function: Callable[..., Any], items: list[tuple[Any, ...]], dump_by_value: DumpByValue
+    function: Callable[..., Any], items: Iterable[tuple[Any, ...]], dump_by_value: DumpByValue, alone: bool = False
 ) -> tuple[int, list[Any], dict[int, bytes]]:
-    """(nanoseconds, results, {place: failure}); None stands at the places of failures."""
+    """(nanoseconds, results, {place: failure}); None stands at the places of failures.
+
+    Args:
+        alone: there is only one call, so no other can change its result.
+    """
     results: list[Any] = []
     failures: dict[int, bytes] = {}
-    began = time.monotonic_ns()
-    for arguments in items:
+    began, remaining, atoms = time.monotonic_ns(), iter(items), ATOMS
+    while True:
         try:
-            results.append(function(*arguments))
+            for arguments in remaining:  # may unpickle them, which is part of the call
+                value = function(*arguments)
+                results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone))
+            return time.monotonic_ns() - began, results, failures
+        except Interrupted:
+            raise
         except BaseException as error:
             failures[len(results)] = _failure(error, dump_by_value)
             results.append(None)
-    return time.monotonic_ns() - began, results, failures
+
+
+def _preserve(value: Any, dump_by_value: DumpByValue, alone: bool) -> Any:
+    """A result that later calls of the chunk cannot change. Raises: Unpicklable; what a coroutine raises."""
+    if type(value) is CoroutineType:
+        value = coroutines.complete(value)
+    if alone or (type(value) is tuple and ATOMS.issuperset(map(type, value))):
+        return value
+    try:
+        return Pickled(value, dump_by_value)
+    except Exception as error:
+        raise _unpicklable(value, error) from error
 
 
 def _without_unpicklable(

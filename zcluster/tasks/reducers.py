@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import copyreg
 import pickle
+import socket
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 Table = dict[type, Callable[[Any], Any]]
@@ -62,18 +64,29 @@ def _is_foreign(reducer: Callable[[Any], Any]) -> bool:
 
 
 def _needs_by_value(value: Any) -> Any:
-    """Only the by-value pickler can pass on the descriptors that a reducer of `multiprocessing` may ask for."""
+    """Reducers of `multiprocessing` may hand out descriptors, so they are not tried in a pickle that may be dropped."""
     raise pickle.PicklingError(f"a {type(value).__name__} needs the reducers of multiprocessing")
+
+
+def _reduce_for_task(reducer: Callable[[Any], Any], value: Any) -> Any:
+    from zcluster.tasks import sharing
+
+    with sharing.sending():
+        return reducer(value)
 
 
 def _make_tables(of_copyreg: Table, of_multiprocessing: Table, has_numpy: bool) -> Tables:
     foreign = {kind: reducer for kind, reducer in of_multiprocessing.items() if _is_foreign(reducer)}
+    handed_over = {kind: reducer for kind, reducer in of_multiprocessing.items() if kind is socket.socket} | foreign
+    additions: dict[Use, Table] = {
+        "global": {},  # a child process inherits or recreates its globals: `multiprocessing` never reduces them
+        "argument": {kind: partial(_reduce_for_task, reducer) for kind, reducer in handed_over.items()},
+        "result": handed_over,
+    }
     made = Tables(of_copyreg, of_multiprocessing, has_numpy, {}, {})
-    use: Use
-    for use in ("global", "argument", "result"):
+    for use, added in additions.items():
         ours = {kind: reducer for kind, reducer in _array_reducers(use, has_numpy).items() if kind not in of_copyreg}
-        # A child process inherits or recreates its globals: `multiprocessing` never reduces them.
-        made.by_value[use] = ours | of_copyreg | (_NONE if use == "global" else foreign)
+        made.by_value[use] = ours | of_copyreg | added
         made.plain[use] = ours | of_copyreg | dict.fromkeys(foreign, _needs_by_value) if ours or foreign else None
     return made
 

@@ -58,6 +58,10 @@ SPARE_BYTES_MAX: Final = 256 << 20
 """Files from this size on are used again, if those that wait for it are no more than that together."""
 ALIGNMENT: Final = 64
 """Arrays are made of the parts of a file where they lie."""
+MAPPINGS_MAX: Final = 512
+"""A process that keeps this many files mapped reads further ones: the kernel limits its mappings (vm.max_map_count)."""
+
+_mappings: Final[set[int]] = set()  # their addresses
 
 Part = bytes | bytearray | memoryview
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -120,7 +124,7 @@ def _map(directory: str, reference: bytes, put_away: bool = False) -> list[memor
     found = places(sizes)
     file = os.open(f"{directory}/{name}", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        whole = _map_privately(file, found[-1], f"{directory}/{name}" if put_away else "")
+        whole = private_copy(file, found[-1], f"{directory}/{name}" if put_away else "")
         os.stat(f"{directory}/{name}")  # see `_use_again`
     finally:
         os.close(file)
@@ -182,6 +186,21 @@ def _library() -> Any:
     return found
 
 
+def private_copy(file: int, size: int, path: str = "") -> memoryview:
+    """A file's content, ours to change: mapped if possible, else read. Raises: OSError.
+
+    Args:
+        path: a mapped file is put away under this name once the mapping is dropped; `sweep` removes one that was read.
+    """
+    if len(_mappings) < MAPPINGS_MAX:
+        with suppress(OSError):
+            return _map_privately(file, size, path)
+    content, done = memoryview(bytearray(size)), 0
+    while done < size and (count := os.preadv(file, [content[done:]], done)):
+        done += count
+    return content
+
+
 def _map_privately(file: int, size: int, path: str) -> memoryview:
     """As `mmap.mmap`, which would keep a descriptor for as long as a program has the data. Raises: OSError."""
     import ctypes
@@ -190,12 +209,14 @@ def _map_privately(file: int, size: int, path: str) -> memoryview:
     address = library.mmap(None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE, file, 0)
     if address == ctypes.c_void_p(-1).value:
         raise OSError(ctypes.get_errno(), "cannot map a file")
+    _mappings.add(address)
     region = (ctypes.c_char * size).from_address(address)
     weakref.finalize(region, _unmap, address, size, path, os.getpid()).atexit = False
     return memoryview(region).cast("B")
 
 
 def _unmap(address: int, size: int, path: str, owner: int) -> None:
+    _mappings.discard(address)
     _library().munmap(address, size)
     if path:
         _put_away(path, owner)

@@ -8,6 +8,7 @@ of; queues, events, conditions, barriers and values are made of these three, and
                                 program to acquire and release it, which takes about 0.1 ms
     Connection                  the program sends its descriptor
     memory of values, arrays    the same
+    socket, `DupFd`             the same
 
 The program must keep the object as long as tasks use it. Mutexes that a home holds when it dies are released.
 
@@ -30,7 +31,7 @@ from contextlib import contextmanager, suppress
 from multiprocessing import context, heap, queues, reduction, synchronize
 from multiprocessing.connection import Connection
 from queue import Full
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -47,6 +48,8 @@ _FD_BYTES: Final = socket.CMSG_SPACE(array.array("i").itemsize)
 _PEER: Final = struct.Struct("3i")  # pid, uid, gid
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
+_BY_NUMBER: Final = 0  # in the place of an object's number: the request names a descriptor
+_GONE: Final = "the program has closed or dropped an object that it shares with this task: keep it until the task ends"
 
 Token = tuple[str, int]
 """(address of the process that has the object, its number there)"""
@@ -94,11 +97,9 @@ class _Owner:
         with peer, suppress(OSError):
             while request := peer.recv(MESSAGE_MAX):
                 number, operation, *arguments = _decode(request)
-                value = self.objects.get(number)
+                value: Any = _Descriptor(*arguments).if_open() if number == _BY_NUMBER else self.objects.get(number)
                 if value is None:
-                    peer.send(
-                        _encode(["LookupError", "the program does not have it any more: let it keep a reference"])
-                    )
+                    peer.send(_encode(["LookupError", _GONE]))
                 elif operation == "descriptor":
                     rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [_descriptor(value)]))
                     peer.sendmsg([_encode(["", 0])], [rights])
@@ -153,12 +154,44 @@ _own: _Owner | None = None
 _making = threading.Lock()
 
 
-def _token(value: Any) -> Token:
+def _owner() -> _Owner:
     global _own
     with _making:
         if _own is None:
             _own = _Owner()
-    return _own.token(value)
+        return _own
+
+
+def _token(value: Any) -> Token:
+    return _owner().token(value)
+
+
+class _Descriptor(NamedTuple):
+    """A descriptor of the program. Unlike `DupFd` it serves any number of processes, and keeps nothing open."""
+
+    address: str
+    number: int
+    device: int
+    inode: int
+
+    @classmethod
+    def of(cls, number: int) -> _Descriptor:
+        status = os.fstat(number)
+        return cls(_owner().address, number, status.st_dev, status.st_ino)
+
+    def if_open(self) -> _Descriptor | None:
+        """In the program: None if the number stands for another file by now, or for none."""
+        with suppress(OSError):
+            if self.of(self.number) == self:
+                return self
+        return None
+
+    def fileno(self) -> int:
+        return self.number
+
+    def detach(self) -> int:
+        """In the receiver: a duplicate of its own."""
+        return _ask((self.address, _BY_NUMBER), "descriptor", *self)[1]
 
 
 def _after_fork() -> None:
@@ -178,6 +211,11 @@ os.register_at_fork(after_in_child=_after_fork)
 class _Sending:
     """In the place of the child that `multiprocessing` would spawn."""
 
+    DupFd = staticmethod(_Descriptor.of)
+
+    def duplicate_for_child(self, descriptor: int) -> int:
+        return descriptor
+
 
 @contextmanager
 def sending() -> Iterator[None]:
@@ -190,9 +228,8 @@ def sending() -> Iterator[None]:
         context.set_spawning_popen(before)
 
 
-def _check_sending(value: Any) -> None:
-    if not isinstance(context.get_spawning_popen(), _Sending):
-        raise TypeError(f"a {type(value).__name__} can be given to tasks, but not come back from them")
+def _reduce_as_multiprocessing(value: Any) -> Any:
+    return reduction.ForkingPickler._extra_reducers[type(value)](value)  # type: ignore[attr-defined]
 
 
 def _reduce_semaphore(value: Any) -> Any:
@@ -207,7 +244,8 @@ def _reduce_semaphore(value: Any) -> Any:
 
 
 def _reduce_connection(value: Connection) -> Any:
-    _check_sending(value)
+    if not isinstance(context.get_spawning_popen(), _Sending):  # a result
+        return _reduce_as_multiprocessing(value)
     return _open_connection, (_token(value), value.readable, value.writable)
 
 
@@ -222,14 +260,14 @@ def _reduce_queue(value: queues.Queue[Any]) -> Any:
 def _reduce_shared(value: Any) -> Any:
     """Something of `ctypes`: only in shared memory it has a wrapper."""
     if hasattr(value, "_wrapper"):
-        return reduction.ForkingPickler._extra_reducers[type(value)](value)  # type: ignore[attr-defined]
+        return _reduce_as_multiprocessing(value)
     return value.__reduce_ex__(2)
 
 
 def reducers() -> Mapping[type, Callable[[Any], Any]]:
     """How to pickle them, as a `pickle.Pickler.dispatch_table`."""
     known = reduction.ForkingPickler._extra_reducers  # type: ignore[attr-defined]
-    shared = [kind for kind, reduce in known.items() if reduce.__name__ == "reduce_ctype"]
+    shared = [kind for kind, reduce in known.items() if getattr(reduce, "__name__", "") == "reduce_ctype"]
     return {
         **dict.fromkeys(shared, _reduce_shared),
         **dict.fromkeys(_SEMAPHORES, _reduce_semaphore),

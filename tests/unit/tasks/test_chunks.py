@@ -42,7 +42,7 @@ class QuickLink:
     def flush(self) -> None:
         while self._outbox:
             chunk = self._outbox.pop()
-            (items,) = payload.load(chunk.payload, None)
+            items, *_ = payload.load(chunk.payload, None)
             results = [n for (n,) in items]
             chunk.settle(RETURNED, *payload.dump((10**9 * len(results), results, None)))
 
