@@ -18,6 +18,8 @@ from zcluster import syscalls
 
 forks = 0
 """How many forks lie between this process and the one that imported this module: a cheap way to notice one."""
+pool_task: object = None
+"""Stands for the pool's task that this process is running, if any. A lock that a task holds ends with the task."""
 
 
 def _count_fork() -> None:
