@@ -196,7 +196,9 @@ class AsyncKV:
 
         return AsyncLease(self, ttl, timeout)
 
-    def watch(self, prefix: str = "", *, since: int | None = None, timeout: float = 10) -> AsyncWatch:
+    def watch(
+        self, prefix: str = "", *, since: int | None = None, previous: bool = False, timeout: float = 10
+    ) -> AsyncWatch:
         """See KV.watch: `async for key, value, revision in kv.watch(): ...`.
 
         Without `since` it begins soon after the call. To be sure that it has begun: `changes = await kv.watch()`, or
@@ -205,7 +207,7 @@ class AsyncKV:
         from zcluster.client.watch import AsyncWatch
 
         since = None if since is None else checked_revision(since)
-        return AsyncWatch(self, self._connected(), text(prefix, "a prefix"), since, timeout)
+        return AsyncWatch(self, self._connected(), text(prefix, "a prefix"), since, timeout, previous)
 
     async def _write_new(self, op: Op, size_bytes: int, timeout: float) -> Any:
         """See KV._write_new."""

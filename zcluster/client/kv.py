@@ -215,14 +215,17 @@ class KV:
 
         return Lease(self, ttl)
 
-    def watch(self, prefix: str = "", *, since: int | None = None, timeout: float = 10) -> Watch:
+    def watch(
+        self, prefix: str = "", *, since: int | None = None, previous: bool = False, timeout: float = 10
+    ) -> Watch:
         """Changes of the keys that start with `prefix`, as they happen: `for key, value, revision in kv.watch(): ...`.
 
         Each comes once and in order, whatever leaders do. `close` of the watch ends the iteration, from any thread.
 
         Args:
             since: begin after this revision of the store. None: with what changes after this call.
-            timeout: for the call; changes are waited for without end.
+            previous: each change also has the value before it, as `change.previous`.
+            timeout: for the call. Iteration waits without a limit; `watch.next(timeout)` has one.
         Raises: Timeout. While iterating Compacted: so old changes are gone; LimitReached: the cluster has
             `watchers_max`; NotSupported; Closed.
         """
@@ -231,7 +234,7 @@ class KV:
         prefix = text(prefix, "a prefix")
         if since is None:
             since = self.revision(timeout=timeout)
-        return Watch(self, self._connected(), prefix, checked_revision(since))
+        return Watch(self, self._connected(), prefix, checked_revision(since), previous)
 
     def _write_new(self, op: Op, size_bytes: int, timeout: float) -> Any:
         try:

@@ -36,6 +36,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from logging import DEBUG, INFO
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import msgspec
+
 from zcluster import wire
 from zcluster.client.requests import (
     GONE,
@@ -72,6 +74,8 @@ if TYPE_CHECKING:
 
 FRAMES_IN_FLIGHT: Final = 4
 NO_SESSION: Final = 0
+NO_REQUEST: Final = (1 << 64) - 2
+"""The number of a message that wants no answer; the refusal of an older node then matches no request."""
 ASK_NS: Final = 25 * MS
 ASK_NS_MAX: Final = 400 * MS
 NEWS_MAX: Final = 100
@@ -345,12 +349,24 @@ class ClientSession:
     def watch(self, reader: Reader, now: Nanoseconds) -> None:
         """Ask for the changes after the reader's revision; it is told once, however long it takes. Raises: Closed."""
         self._check_open()
+        if self.standing.closed:
+            self._unwatch()
         self._dispatch(self.standing.watch(reader, now), now)
 
     def end_watch(self, reader: Reader) -> None:
-        """Nobody needs an answer any more."""
-        for poll in self.standing.end_watch(reader):
-            self._attempts.drop(poll)
+        """End a reader's watch; the leader hears of it with the next `flush`."""
+        self.standing.end_watch(reader)
+
+    def _unwatch(self) -> None:
+        """Tell the leader which watches have ended. If that is lost, it drops them after some silence."""
+        ended = self.standing.take_closed()
+        for watch in ended:
+            if watch.poll is not None:
+                self._attempts.drop(watch.poll)
+                watch.poll = None
+        requests = [(watch.number, watch.request) for watch in ended if watch.request]
+        if requests and self.nodes.leader != NO_REPLICA:
+            self.sends.append((self.nodes.leader, _pack_head(wire.UNWATCH, NO_REQUEST), _encode(requests)))
 
     def _check_open(self) -> None:
         if self._closed:
@@ -385,6 +401,8 @@ class ClientSession:
         """Keep leases alive, and look after watches. Returns: whether nobody answers who should have by now."""
         standing = self.standing
         silent = False
+        if standing.closed:
+            self._unwatch()
         for request in standing.take_unwanted(now):
             self._attempts.drop(request)
         for request in standing.due(now):
@@ -406,6 +424,8 @@ class ClientSession:
         """Put all that waits into frames, as far as frames may be under way."""
         if self._closed:
             return
+        if self.standing.closed:
+            self._unwatch()
         if not self.nodes.ask_at:
             self._ask_who_leads(now)
         if self._writes.count:
@@ -595,8 +615,11 @@ class ClientSession:
                 self.standing.heard = True
                 self._learn(replica, content[0], content[1], now)
             return
-        if kind == wire.FAILED and number == 0:
-            self._complaint = str(content)
+        if number == 0:
+            if kind == wire.FAILED:
+                self._complaint = str(content)
+            elif kind == wire.PROGRESS:
+                self._take_progress(replica, content)
             return
         request = self._attempts.find(number, replica)
         if request is None or not makes_sense(kind, content, request):
@@ -642,12 +665,22 @@ class ClientSession:
             if again is not None:
                 self._dispatch(again, now)
 
+    def _take_progress(self, replica: ReplicaId, content: Any) -> None:
+        try:
+            revision, numbers = msgspec.convert(content, tuple[int, list[int]])
+        except msgspec.ValidationError:
+            return
+        for number in numbers:
+            if isinstance(poll := self._attempts.find(number, replica), LongPoll):
+                self.standing.progressed(poll, revision)
+
     def _take_standing_refusal(self, request: KeepAlive | LongPoll, code: int, text: str, now: Nanoseconds) -> None:
         if isinstance(request, KeepAlive) or (code == wire.E_BAD_REQUEST and now < request.begun_at + LEARN_NS):
             self._pause(request, now)
             return
         self._attempts.drop(request)
-        unknown = NotSupported("the cluster does not know watches yet")
+        feature = "watches" if request.kind == wire.WATCH else "watches with previous values"
+        unknown = NotSupported(f"the cluster does not know {feature} yet")
         self.standing.fail(request, unknown if code == wire.E_BAD_REQUEST else make_error(code, text))
 
     def _take_result(self, request: InFlightRequest, content: Any, now: Nanoseconds) -> None:

@@ -4,13 +4,14 @@
     Watch --watch--> a long poll, in flight for as long as it takes ----------> changes for its reader
 
 Both kinds are sent again, to whoever leads by then, until they are answered. Leases and readers are known by weak
-references: a dropped one ends what was asked for it.
+references: a dropped one ends what was asked for it. The leader is told of each watch that ends (`take_closed`).
 
 Does not live here: when something is sent, to whom, and what refusals mean (`session`).
 """
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 from weakref import ref
 
@@ -51,44 +52,60 @@ class KeepAlive(InFlightRequest):
         return type(answer) is list and len(answer) == len(self.leases) and set(map(type, answer)) <= {bool}
 
 
-class LongPoll(InFlightRequest):
-    """A question for the changes after a revision.
+class OpenWatch:
+    """A reader's place at the leader, from its first request until it is closed or dropped.
 
     Attributes:
-        number: at the leader it takes the place of the client's former question with this number.
+        number: names it at the leader, where each request replaces the one before.
+        request: the number of its last request; 0: none was sent.
+        poll: in flight.
+    """
+
+    __slots__ = ("number", "poll", "reader", "request")
+
+    def __init__(self, number: int, reader: ref[Reader]) -> None:
+        self.number = number
+        self.reader = reader
+        self.request = 0
+        self.poll: LongPoll | None = None
+
+
+class LongPoll(InFlightRequest):
+    """A request for the changes after the reader's revision, which progress may raise between two attempts.
+
+    Attributes:
         begun_at, asked_at: when it was sent first, and last.
     """
 
-    __slots__ = ("_reader", "asked_at", "begun_at", "number")
+    __slots__ = ("_fields", "asked_at", "begun_at", "watch")
 
-    def __init__(self, number: int, reader: Reader, now: Nanoseconds) -> None:
-        question = (number, reader.prefix, reader.revision)
-        super().__init__(wire.WATCH, wire.encode(question), None, None, to_leader=True)
-        self.number = number
-        self._reader = ref(reader)
+    def __init__(self, watch: OpenWatch, previous: bool, now: Nanoseconds) -> None:
+        super().__init__(wire.WATCH_PREVIOUS if previous else wire.WATCH, b"", None, None, to_leader=True)
+        self.watch = watch
         self.asked_at = self.begun_at = now
+        self._fields = 4 if previous else 3
 
     @property
     def reader(self) -> Reader | None:
-        """None: nobody needs the answer any more."""
-        reader = self._reader()
+        """None: the answer is not needed any more."""
+        reader = self.watch.reader()
         return None if reader is None or reader.closed else reader
-
-    def is_for(self, reader: Reader) -> bool:
-        return self._reader() is reader
 
     def sent(self, now: Nanoseconds) -> None:
         self.asked_at = now
         self.retry_at = NEVER  # see `StandingRequests.due`
+        self.watch.request = next(reversed(self.attempts))
+        if (reader := self.watch.reader()) is not None:
+            self.body = wire.encode((self.watch.number, reader.prefix, reader.revision, True))
 
     def nobody_to_ask(self, now: Nanoseconds) -> None:
         self.retry_at = NEVER  # a leader that is heard of gets it at once
 
     def makes_sense(self, answer: Any) -> bool:
-        """Whether it is [revision, nil] or [revision, [revision, key, value, ...]]."""
+        """Whether it is [revision, nil] or [revision, [revision, key, value, previous if asked for, ...]]."""
         if type(answer) is not list or len(answer) != 2 or type(answer[0]) is not int:
             return False
-        return answer[1] is None or (type(answer[1]) is list and len(answer[1]) % 3 == 0)
+        return answer[1] is None or (type(answer[1]) is list and len(answer[1]) % self._fields == 0)
 
 
 class StandingRequests:
@@ -99,9 +116,21 @@ class StandingRequests:
         told: (lease, None): it was lost; (reader, changes or an error). The session's driver hands them out.
         keep_alive, polls: in flight.
         heard: a node has said who leads since all were asked for it.
+        closed: readers that were closed or dropped, until `take_closed`. Garbage collection adds in any thread.
     """
 
-    __slots__ = ("_free_numbers", "_leases", "_look_at", "heard", "keep_alive", "next_at", "polls", "told")
+    __slots__ = (
+        "_free_numbers",
+        "_leases",
+        "_look_at",
+        "_watches",
+        "closed",
+        "heard",
+        "keep_alive",
+        "next_at",
+        "polls",
+        "told",
+    )
 
     def __init__(self) -> None:
         self.next_at: Nanoseconds = NEVER
@@ -111,7 +140,9 @@ class StandingRequests:
         self.heard = True
         self._leases: dict[int, ref[HeldLease]] = {}
         self._look_at: Nanoseconds = 0
-        self._free_numbers: list[int] = []  # of polls that have ended, so that the leader forgets those nobody wants
+        self.closed: deque[ref[Reader]] = deque()
+        self._watches: dict[ref[Reader], OpenWatch] = {}
+        self._free_numbers: list[int] = []  # used again, so that a leader that misses an UNWATCH forgets the watch too
 
     def keep(self, lease: HeldLease) -> None:
         """Keep a lease alive from now on."""
@@ -120,8 +151,12 @@ class StandingRequests:
 
     def watch(self, reader: Reader, now: Nanoseconds) -> LongPoll:
         """Ask for what comes after the reader's revision."""
-        number = self._free_numbers.pop() if self._free_numbers else len(self.polls) + 1
-        poll = LongPoll(number, reader, now)
+        watch = self._watches.get(ref(reader))
+        if watch is None:
+            number = self._free_numbers.pop() if self._free_numbers else len(self._watches) + 1
+            watch = OpenWatch(number, ref(reader, self.closed.append))
+            self._watches[watch.reader] = watch
+        poll = watch.poll = LongPoll(watch, reader.previous, now)
         if not self.polls:
             self._look_at = now + LOOK_NS
             self.heard = True
@@ -129,27 +164,31 @@ class StandingRequests:
         self.next_at = min(self.next_at, self._look_at)
         return poll
 
-    def end_watch(self, reader: Reader) -> list[LongPoll]:
-        """Returns: what was asked for it."""
-        ended = [poll for poll in self.polls if poll.is_for(reader)]
-        for poll in ended:
-            self._end(poll)
+    def end_watch(self, reader: Reader) -> None:
+        if (watch := self._watches.get(ref(reader))) is not None:
+            self.closed.append(watch.reader)
+
+    def take_closed(self) -> list[OpenWatch]:
+        """Forget the watches whose readers were closed or dropped, and return them."""
+        ended: list[OpenWatch] = []
+        while self.closed:
+            if (watch := self._watches.pop(self.closed.popleft(), None)) is not None:
+                self._free_numbers.append(watch.number)
+                if watch.poll is not None:
+                    self.polls.pop(watch.poll, None)
+                ended.append(watch)
         return ended
 
     def _end(self, poll: LongPoll) -> None:
-        if poll in self.polls:
-            del self.polls[poll]
-            self._free_numbers.append(poll.number)
+        self.polls.pop(poll, None)
+        poll.watch.poll = None
 
     def in_flight(self) -> list[InFlightRequest]:
         return [*self.polls] if self.keep_alive is None else [self.keep_alive, *self.polls]
 
     def take_unwanted(self, now: Nanoseconds) -> list[InFlightRequest]:
         """Forget the requests that nobody needs an answer to any more."""
-        dropped = [poll for poll in self.polls if poll.reader is None]
-        for poll in dropped:
-            self._end(poll)
-        unwanted: list[InFlightRequest] = [*dropped]
+        unwanted: list[InFlightRequest] = []
         if self.keep_alive is not None and not self._held(now):
             unwanted.append(self.keep_alive)
             self.keep_alive = None
@@ -207,11 +246,16 @@ class StandingRequests:
         if changes is None:
             self.told.append((reader, Compacted(up_to)))
             return None
-        reader.revision = up_to
+        reader.revision = max(reader.revision, up_to)
         if not changes:
             return self.watch(reader, now)
         self.told.append((reader, changes))
         return None
+
+    def progressed(self, poll: LongPoll, revision: int) -> None:
+        """The leader holds the request, and none of its keys has changed up to this revision."""
+        if (reader := poll.reader) is not None and reader.revision < revision:
+            reader.revision = revision
 
     def fail(self, poll: LongPoll, error: Error) -> None:
         """The reader gets an error in place of an answer."""

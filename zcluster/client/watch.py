@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from zcluster import wire
 from zcluster.client.requests import TIMEOUT_S_MAX
-from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout
+from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout, WrongType
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 SINCE: Final = wire.SINCE[wire.OP_GET_META]
 """The cluster version that came with watches."""
+PREVIOUS_SINCE: Final = 4
+"""The one that came with previous values."""
 ENDED: Final = "this watch is closed; begin another one with kv.watch()"
 
 
@@ -76,11 +78,16 @@ class Reader(ABC):
     Attributes:
         prefix: of the keys.
         revision: changes up to this one were received.
+        previous: changes come with the value before them.
         closed: it has ended.
     """
 
-    def __init__(self, connection: Connection, prefix: str, revision: int) -> None:
+    def __init__(self, connection: Connection, prefix: str, revision: int, previous: bool = False) -> None:
+        if type(previous) is not bool:
+            raise WrongType(f"previous must be True or False, not {previous!r}")
         self._connection = connection
+        self.previous = previous
+        self._version = PREVIOUS_SINCE if previous else SINCE
         self._forks = liveness.forks
         self.prefix = prefix
         self.revision = revision
@@ -94,7 +101,7 @@ class Reader(ABC):
     def _ask(self) -> None:
         """For the next answer."""
         try:
-            self._connection.tell_session(lambda session, now: session.watch(self, now))
+            self._connection.tell_session(lambda session, now: None if self.closed else session.watch(self, now))
         except Closed as error:  # told after the changes that are there
             self.receive(error)
 
@@ -105,7 +112,11 @@ class Reader(ABC):
         if isinstance(answer, Exception):
             self.close()
             raise answer
-        self._changes = map(Change, answer[1::3], answer[2::3], answer[::3])
+        if self.previous:
+            changes = map(Change, answer[1::4], answer[2::4], answer[::4])
+            self._changes = map(Change.with_previous, changes, answer[3::4])
+        else:
+            self._changes = map(Change, answer[1::3], answer[2::3], answer[::3])
         if self.closed:  # at this moment, by another thread
             self._changes = iter(())
         return not self.closed
@@ -128,8 +139,8 @@ class Watch(Reader):
     ...     print(key, value)
     """
 
-    def __init__(self, kv: KV, connection: Connection, prefix: str, revision: int) -> None:
-        super().__init__(connection, prefix, revision)
+    def __init__(self, kv: KV, connection: Connection, prefix: str, revision: int, previous: bool = False) -> None:
+        super().__init__(connection, prefix, revision, previous)
         self._kv = kv  # a client that is dropped is closed
         self._answers: SimpleQueue[Any] = SimpleQueue()
         self._ask()
@@ -170,7 +181,7 @@ class Watch(Reader):
             except Empty:
                 raise no_change(self.prefix, timeout) from None
             except NotSupported as error:
-                raise self._kv._advised(error, SINCE) from None
+                raise self._kv._advised(error, self._version) from None
             self._ask()
         return change
 
@@ -190,8 +201,16 @@ class AsyncWatch(Reader):
     ...     print(key, value)
     """
 
-    def __init__(self, kv: AsyncKV, connection: LoopConnection, prefix: str, since: int | None, timeout: float) -> None:
-        super().__init__(connection, prefix, since or 0)
+    def __init__(
+        self,
+        kv: AsyncKV,
+        connection: LoopConnection,
+        prefix: str,
+        since: int | None,
+        timeout: float,
+        previous: bool = False,
+    ) -> None:
+        super().__init__(connection, prefix, since or 0, previous)
         self._kv = kv  # a client that is dropped is closed
         self._answers: deque[Any] = deque()
         self._arrived = asyncio.Event()
@@ -245,7 +264,7 @@ class AsyncWatch(Reader):
                 await self._await_answer(give_up, timeout)
                 continue
             if isinstance(self._answers[0], NotSupported):
-                self._answers[0] = await self._kv._advised(self._answers[0], SINCE)
+                self._answers[0] = await self._kv._advised(self._answers[0], self._version)
             if self._open(self._answers.popleft()):
                 self._ask()
         return change

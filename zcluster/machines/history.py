@@ -1,17 +1,19 @@
-"""The last changes of the store, for those who watch it: bounded, one change a revision.
+"""The last changes of the store, for watchers: bounded, one change a revision.
 
-    blocks   [key, stored, key, stored, ...]   oldest first; `latest` is the one that is written to
+    blocks   changes  [key, stored, key, stored, ...]    oldest first; the store writes to the newest one
+             replaced [stored, stored, ...]              the value before each change
 
-A change's place tells its revision. `stored` is what the map holds (see `machines.kv`), and empty for a deleted key: so
-the history costs two references a change as long as the map has the value too.
+A change's place gives its revision. `stored` is what the map holds (see `machines.kv`), and empty where there is no
+such key: so the history costs three references a change as long as the map, or another change, has the value too. None
+stands for a value that is not known: checkpoints before cluster version 4 have no replaced values.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
-from itertools import islice
-from typing import Any, Final
+from collections.abc import Callable, Iterator
+from itertools import count
+from typing import Any, Final, NamedTuple
 
 CHANGES_MAX: Final = 100_000
 BYTES_MAX: Final = 32 << 20
@@ -20,120 +22,184 @@ BYTES_MIN: Final = 1 << 20
 holds it."""
 BLOCK_CHANGES: Final = 1_000
 BLOCK_BYTES: Final = 256 << 10
-ANSWER_CHANGES: Final = 2_500
-ANSWER_BYTES: Final = 1 << 20
 REVISION_BYTES: Final = 8
 """In front of every stored value."""
+PREVIOUS_SINCE: Final = 4
+"""The cluster version from which on checkpoints hold the replaced values."""
 
-Change = tuple[int, str, bytes | None]
-"""(revision, key, new value); None: the key was deleted."""
+Record = tuple[int, str, bytes | None, bytes | None]
+"""One change: (revision, key, stored, replaced)."""
+
+
+class Block(NamedTuple):
+    """The changes that follow revision `first`; see above."""
+
+    first: int
+    changes: list[Any]
+    replaced: list[bytes | None]
+
+    @property
+    def last(self) -> int:
+        return self.first + len(self.replaced)
+
+    def records(self, after: int) -> Iterator[Record]:
+        """Return the changes after a revision."""
+        start = max(after - self.first, 0)
+        keys, values = self.changes[2 * start :: 2], self.changes[2 * start + 1 :: 2]
+        return zip(count(self.first + start + 1), keys, values, self.replaced[start:], strict=False)
+
+
+def _size(values: list[Any]) -> int:
+    return sum(map(len, filter(None, values)))
+
+
+def _no_value(key: str) -> None:
+    return None
 
 
 class History:
     """The changes after revision `first`, up to `last`.
 
     Attributes:
-        latest: the newest block. The store adds `key, stored` for each change, then calls `settle`.
+        latest, replaced: the lists of the newest block. The store adds to both for each change, then calls `settle`.
+        evicted: if this is a list, blocks that leave the history are put there, with their sizes in bytes.
+        stored_now: looks a key up in the store's map.
     """
 
     __slots__ = (
         "_block_changes",
         "_blocks",
         "_bytes",
-        "_bytes_max",
-        "_changes_max",
-        "_counted",
         "_sizes",
+        "bytes_max",
+        "changes_max",
+        "evicted",
         "first",
         "last",
         "latest",
+        "replaced",
+        "stored_now",
     )
 
-    def __init__(self, first: int = 0, changes_max: int = CHANGES_MAX, bytes_max: int = BYTES_MAX) -> None:
+    def __init__(
+        self,
+        first: int = 0,
+        changes_max: int = CHANGES_MAX,
+        bytes_max: int = BYTES_MAX,
+        stored_now: Callable[[str], bytes | None] = _no_value,
+    ) -> None:
         self.first = self.last = first
-        self.latest: list[Any] = []
-        self._changes_max = changes_max
-        self._bytes_max = bytes_max
+        self.changes_max = changes_max
+        self.bytes_max = bytes_max
+        self.stored_now = stored_now
+        self.evicted: list[tuple[Block, int]] | None = None
         self._block_changes = min(BLOCK_CHANGES, max(1, changes_max // 4))
-        self._blocks: deque[list[Any]] = deque([self.latest])
-        self._sizes: deque[int] = deque([0])  # of the blocks, in bytes
-        self._counted = 0  # so much of `latest` is in its size
+        self._blocks: deque[Block] = deque()
+        self._sizes: deque[int] = deque()  # of the blocks, in bytes
         self._bytes = 0
+        self._begin_block()
 
     def settle(self) -> None:
-        """Count what was added; begin another block, and forget the oldest ones, where that is due."""
-        latest = self.latest
-        added = latest[self._counted :]
+        """Count what was added; begin another block, and forget the oldest ones, where that is due.
+
+        A change counts with its key and the larger of its two values: the other one is mostly counted elsewhere, as
+        the value of an earlier change or as part of the map.
+        """
+        latest, replaced = self.latest, self.replaced
+        counted = self.last - self._blocks[-1].first
+        added = latest[2 * counted :]
+        if 2 * len(replaced) < len(latest):
+            replaced += [None] * (len(latest) // 2 - len(replaced))
         size_bytes = sum(map(len, added))
+        replaced_bytes = sum(map(len, filter(None, replaced[counted:])))
+        if replaced_bytes > size_bytes:
+            if replaced_bytes > size_bytes + BLOCK_BYTES and len(added) > 2:
+                self._settle_singly(counted)
+                return
+            size_bytes = replaced_bytes + _size(added[::2])
         self.last += len(added) // 2
-        self._counted = len(latest)
         self._sizes[-1] += size_bytes
         self._bytes += size_bytes
-        if len(latest) < 2 * self._block_changes and self._sizes[-1] < BLOCK_BYTES:
-            return
-        self.latest = []
-        self._blocks.append(self.latest)
+        if len(replaced) >= self._block_changes or self._sizes[-1] >= BLOCK_BYTES:
+            self._begin_block()
+            self._evict()
+
+    def _settle_singly(self, counted: int) -> None:
+        """Spread the newest changes over several blocks: one small request can delete gigabytes."""
+        changes, replaced = self.latest[2 * counted :], self.replaced[counted:]
+        del self.latest[2 * counted :], self.replaced[counted:]
+        for key, stored, old in zip(changes[::2], changes[1::2], replaced, strict=True):
+            self.latest += (key, stored)
+            self.replaced.append(old)
+            self.settle()
+
+    def _begin_block(self) -> None:
+        self.latest: list[Any] = []
+        self.replaced: list[bytes | None] = []
+        self._blocks.append(Block(self.last, self.latest, self.replaced))
         self._sizes.append(0)
-        self._counted = 0
-        while len(self._blocks) > 2 and (self._bytes > self._bytes_max or self.last - self.first > self._changes_max):
-            self.first += len(self._blocks.popleft()) // 2
-            self._bytes -= self._sizes.popleft()
+
+    def _evict(self) -> None:
+        while len(self._blocks) > 2 and (self._bytes > self.bytes_max or self.last - self.first > self.changes_max):
+            block, size_bytes = self._blocks.popleft(), self._sizes.popleft()
+            self.first = block.last
+            self._bytes -= size_bytes
+            if self.evicted is not None:
+                self.evicted.append((block, size_bytes))
 
     # -- reading ------------------------------------------------------------------------------------------------------
-    def recent(self, revision: int) -> Iterator[Change]:
-        """All changes after a revision that is not below `first`."""
+    @property
+    def capacity(self) -> int:
+        """The number of changes that fit, if they are as large as the present ones."""
+        if not self._bytes:
+            return self.changes_max
+        return min(self.changes_max, (self.last - self.first) * self.bytes_max // self._bytes)
+
+    def blocks(self, after: int) -> list[Block]:
+        """Return the blocks that reach beyond a revision, oldest first."""
+        blocks: list[Block] = []
+        for block in reversed(self._blocks):
+            blocks.append(block)
+            if block.first <= after:
+                break
+        return blocks[::-1]
+
+    def recent(self, revision: int) -> Iterator[tuple[int, str, bytes | None]]:
+        """Yield (revision, key, new value or None) of all changes after a revision that is not below `first`."""
         assert revision >= self.first, f"changes after {revision} are gone; {self.first} is the oldest"
-        before = self.first
-        for block in self._blocks:
-            end = before + len(block) // 2
-            if end > revision:
-                start = max(revision - before, 0)
-                pairs = zip(islice(block, 2 * start, None, 2), islice(block, 2 * start + 1, None, 2), strict=True)
-                for number, (key, stored) in enumerate(pairs, before + start + 1):
-                    yield number, key, stored[REVISION_BYTES:] if stored else None
-            before = end
-
-    def after(self, revision: int, prefix: str, look_max: int) -> tuple[int, list[Any]]:
-        """Changes after a revision of keys with that prefix.
-
-        Returns: the revision up to which was looked, through at most `look_max` changes and until the answer is large
-        enough; [revision, key, value, revision, key, value, ...].
-        """
-        found: list[Any] = []
-        size_bytes = 0
-        for number, key, value in islice(self.recent(revision), look_max):
-            revision = number
-            if key.startswith(prefix):
-                found += (number, key, value)
-                size_bytes += len(key) + len(value or b"")
-                if size_bytes >= ANSWER_BYTES or len(found) >= 3 * ANSWER_CHANGES:
-                    break
-        return revision, found
+        for block in self.blocks(revision):
+            for number, key, stored, _ in block.records(revision):
+                yield number, key, stored[REVISION_BYTES:] if stored else None
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
-    def capture(self) -> Iterator[list[Any]]:
-        """What there is now, in lists that `load` takes; blocks only grow at their end."""
+    def capture(self, version: int) -> Iterator[list[Any]]:
+        """Return the present changes, in lists that `load` takes; blocks only grow at their end.
+
+        [first, key, stored, ...]      since cluster version 4: [first, key, stored, ..., [replaced, ...]]
+        """
         self.settle()
-        return _rows(self.first, [(block, len(block)) for block in self._blocks])
+        return _rows([(block, len(block.replaced)) for block in self._blocks], version >= PREVIOUS_SINCE)
 
     def load(self, rows: list[Any]) -> None:
         """Take one of `capture`'s lists; the first one says where the history begins. Raises: ValueError, TypeError."""
         first, *changes = rows
-        if len(changes) % 2 or type(first) is not int:
+        replaced = changes.pop() if changes and type(changes[-1]) is list else [None] * (len(changes) // 2)
+        if len(changes) != 2 * len(replaced) or type(first) is not int:
             raise ValueError("a change without its value")
-        if not any(self._blocks):
+        if self.first == self.last:
             self.first = self.last = first
+            self._blocks[-1] = Block(first, self.latest, self.replaced)
         if first != self.last or not {str}.issuperset(map(type, changes[::2])):
             raise ValueError(f"changes after {first} where those after {self.last} should be")
-        if {bytes}.issuperset(map(type, changes[1::2])):
-            self.latest += changes
-            self.settle()
-            return
-        raise ValueError("a change whose value is none")
+        if not {bytes}.issuperset(map(type, changes[1::2])) or not {bytes, type(None)}.issuperset(map(type, replaced)):
+            raise ValueError("a change whose value is none")
+        self.latest += changes
+        self.replaced += replaced
+        self.settle()
 
 
-def _rows(first: int, blocks: list[tuple[list[Any], int]]) -> Iterator[list[Any]]:
+def _rows(blocks: list[tuple[Block, int]], with_replaced: bool) -> Iterator[list[Any]]:
     for block, length in blocks:
         if length:
-            yield [first, *block[:length]]
-            first += length // 2
+            row = [block.first, *block.changes[: 2 * length]]
+            yield [*row, block.replaced[:length]] if with_replaced else row

@@ -269,7 +269,7 @@ class ClusterMachine(SessionMachine):
         leases: Iterator[list[Any]] = iter(())
         changes: Iterator[list[Any]] = iter(())
         if self.version >= REVISIONS_SINCE:
-            leases, changes = self.leases.capture(), self.changes.capture()
+            leases, changes = self.leases.capture(), self.changes.capture(self.version)
         return MachineSnapshot(header, self.kv.capture(), self.sessions.capture(), leases, changes)
 
     @property

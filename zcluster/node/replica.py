@@ -26,6 +26,7 @@ from zcluster.consensus.api import AnyMessage, AppendReply, Consensus, InstallSn
 from zcluster.consensus.log import ENTRY_OVERHEAD_BYTES
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader
 from zcluster.machines.api import Machine, Snapshot
+from zcluster.machines.history import PREVIOUS_SINCE
 from zcluster.node.handover import HandoverPolicy
 from zcluster.node.leases import LeaseClock
 from zcluster.node.requests import (
@@ -47,7 +48,7 @@ from zcluster.node.requests import (
     propose_change,
 )
 from zcluster.node.snapshots import CheckpointPolicy, Checkpoints, Digests
-from zcluster.node.watches import Watch, Watches, decode_watch
+from zcluster.node.watches import Watch, Watches, decode_unwatch, decode_watch
 from zcluster.status import ChangeStep, text
 from zcluster.types import (
     KIND_CONFIG,
@@ -324,6 +325,10 @@ def _decode_configuration(entry: Entry) -> Configuration:
     return msgspec.structs.replace(decoded, index=entry.index)
 
 
+def _version_for(watch: Watch) -> int:
+    return PREVIOUS_SINCE if watch.previous else WATCHES_SINCE
+
+
 def _too_new(entry: Entry, what: str) -> FormatTooNew:
     return FormatTooNew(f"entry {entry.index} {what}: written by a newer zcluster; upgrade")
 
@@ -375,7 +380,7 @@ class Replica:
         self._reads = Reads()
         self._changes: list[tuple[Waiter, MembershipRequest]] = []  # asked for, to be proposed in this turn
         self.leases = LeaseClock()
-        self.watches = Watches(watchers_max)
+        self.watches = Watches(watchers_max, machine.changes)
         self._writes_wait = False  # until the log is quiet, so that leases can end
         self._now = now  # of the turn
         self._after_persist = AfterPersistQueue()
@@ -407,8 +412,10 @@ class Replica:
                 self._take_membership(waiter, body)
             elif kind == wire.KEEP_ALIVE:
                 self._take_keep_alive(waiter, body, now)
-            elif kind == wire.WATCH:
-                self._take_watch(waiter, body, now)
+            elif kind in (wire.WATCH, wire.WATCH_PREVIOUS):
+                self._take_watch(waiter, kind, body, now)
+            elif kind == wire.UNWATCH:
+                self.watches.close(client, decode_unwatch(body))
             else:
                 raise InvalidInput(f"unknown request kind {kind}")
         except (NotLeader, Busy, InvalidInput) as error:
@@ -501,9 +508,11 @@ class Replica:
         return bool(self._reads.deferred)
 
     def next_deadline(self) -> Nanoseconds:
-        if self._reads.deferred or self.watches.behind or self.watches.answered:
+        if self._reads.deferred:
             return 0
         due = min(self.core.next_deadline(), self.checkpoints.due, self._apply_at if self._committed else NEVER)
+        if self.watches.active:
+            due = min(due, self.watches.next_deadline())
         if self.core.is_leader:
             due = min(due, self.digests.next_deadline(self.applied_total), self._handover.next_deadline(self.core))
             if self.leases.due < due and not self._writes_wait:  # else the next commit is awaited
@@ -544,7 +553,8 @@ class Replica:
         if digests.waiters:
             for waiter, index, digest in digests.answers(self.applied.index):
                 self._out.result(waiter, [index, digest])
-        if self.watches.asked or self.watches.answered:  # last: who made a change hears of it first
+        self.watches.follow(self.applied.machine.changes, now)
+        if self.watches.active:  # last: the client that made a change hears of it first
             self._answer_watches()
         if self.leases.counting:
             self.leases.expect(max(now, self.next_deadline()))
@@ -611,8 +621,8 @@ class Replica:
         if not self.core.is_leader:
             self._redirect(self.watches.clear())
             return
-        for waiter, body in self.watches.answers(self.applied.machine.changes):
-            self._out.reply(waiter, wire.RESULT, body)
+        for answer in self.watches.answers(self._now):
+            self._out.reply(*answer)
 
     def _propose_changes(self, now: Nanoseconds) -> None:
         changes, self._changes = self._changes, []
@@ -800,33 +810,33 @@ class Replica:
         else:
             self._out.result(waiter, alive)
 
-    def _take_watch(self, waiter: Waiter, body: bytes, now: Nanoseconds) -> None:
+    def _take_watch(self, waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> None:
         """What it asks after may not be applied here yet; a barrier tells."""
         try:
-            watch = decode_watch(waiter, body, now)
+            watch = decode_watch(waiter, kind, body, now)
         except InvalidInput as error:
             self._out.fail(waiter, str(error), wire.E_BAD_ARGUMENTS)
             return
         self._check_leader()
         machine = self.applied.machine
-        if machine.version >= WATCHES_SINCE and watch.revision <= machine.changes.last:
+        if machine.version >= _version_for(watch) and watch.revision <= machine.changes.last:
             self._begin_watch(watch)
         else:
             self._check_room_for_reads()
             self._reads.arrive(wire.LINEARIZABLE, (waiter, watch))
 
     def _begin_watch(self, watch: Watch) -> None:
-        if self._knows_watches(watch.waiter) and not self.watches.ask(watch):
+        if self._knows_watches(watch.waiter, _version_for(watch)) and not self.watches.ask(watch):
             count = len(self.watches.asked)
             text = f"there are {count} watches already; end some, or start the cluster with a higher watchers_max"
             self._out.fail(watch.waiter, text, wire.E_LIMIT)
 
-    def _knows_watches(self, waiter: Waiter) -> bool:
-        """Whether the cluster has leases and watches; the client is told if not."""
+    def _knows_watches(self, waiter: Waiter, since: int = WATCHES_SINCE) -> bool:
+        """Whether the cluster has leases and watches, as of version `since`; the client is told if not."""
         version = self.applied.machine.version
-        if version < WATCHES_SINCE:
+        if version < since:
             self._out.fail(waiter, f"unknown in cluster version {version}: some nodes run an older zcluster")
-        return version >= WATCHES_SINCE
+        return version >= since
 
     def _check_leader(self) -> None:
         if not self.core.is_leader:

@@ -1,24 +1,26 @@
 """Watches: clients that wait for changes of keys with a prefix. Long polls, served by the leader. Pure.
 
-    WATCH [number, prefix, revision]    "what has changed after this revision?"
+    WATCH [number, prefix, revision, progress]   "what has changed after this revision?"
       |
-      +-- there are changes already, or so many to look through that this takes more than one turn --+
-      |                                                                                              v
-      +--> waits --- a change, or its revision is about to leave the history ---> RESULT [up to, changes]
-      |                                                                           the client goes on from `up to`
-      +-- its revision has left the history, or was never reached ------------> RESULT [another revision, nil]
+      +-- its feed has such changes, now or later -----------------> RESULT [up to, changes]
+      |                                                              the client asks again from `up to`
+      +-- other keys change while it waits ------------------------> PROGRESS [revision, its client's waiting requests]
+      |
+      +-- its changes are gone, or the revision was never reached -> RESULT [another revision, nil]
 
 **Every change once, in order.** An answer holds all changes between the revision that was asked for and `up to`, which
 the client asks from next; whatever gets lost on the way is asked for again. No answer depends on what this server
-remembers of a client, so any leader can give the next one. What is told is committed. Who no longer leads sends all
-that wait to the new leader.
+remembers of a client, so any leader can give the next one. Only committed changes are reported. A deposed leader sends
+all waiting watches to the new one.
 
-**A reader costs nothing but its question.** Nothing is kept for a slow one: the history is the only buffer. Who waits
-has seen everything up to one common revision, so a turn's changes are matched once, by one look-up for each length of
-prefix, whatever the number of watchers, and all that wait for the same prefix get the same bytes.
+**Other keys do not matter.** Between its requests a watch stays open here, and the feed of its prefix (`node.feeds`)
+collects its changes. PROGRESS, one message a client, keeps the revisions of idle watches recent enough for the next
+leader, which fills their feeds from the history and its trail (`node.trail`).
 
-A question takes the place of the same client's earlier one with that number. Clients repeat theirs after some seconds
-of silence, so one that is older than SILENT_MAX belongs to nobody.
+A request replaces the same client's earlier one with that number, and UNWATCH ends it. Both may be overtaken on the
+way, so request numbers, which rise, decide which is newer. Clients repeat a request after some seconds of silence; a
+watch without one for SILENT_MAX is dropped. Older clients send neither UNWATCH nor `progress`, which says that PROGRESS
+is understood: each of their idle watches gets an answer without changes.
 
 Not here: the history (`machines`), and whether this replica leads.
 """
@@ -26,206 +28,370 @@ Not here: the history (`machines`), and whether this replica leads.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 import msgspec
 
 from zcluster import wire
 from zcluster.errors import InvalidInput
 from zcluster.machines.history import History
+from zcluster.node.feeds import Feed, FeedIndex, backfill
 from zcluster.node.requests import Waiter
-from zcluster.types import MS, Nanoseconds
+from zcluster.node.trail import Trail
+from zcluster.types import MS, NEVER, Nanoseconds
 
-ANSWER_CHANGES: Final = 2_500
-ANSWER_BYTES: Final = 1 << 20
-"""An answer ends with the change that reaches either."""
 LOOK_MAX: Final = 5_000
-"""Changes of the past that a turn looks through for those who are behind."""
+"""Past changes that a turn looks through, and changes that it encodes for watches that are behind."""
 ANSWERS_A_TURN: Final = 1_000
 SILENT_MAX: Final[Nanoseconds] = 30_000 * MS
-NEAR: Final = 8
-"""Changes that a quiet watcher may be behind, however short the history is."""
+FEEDS_BYTES_MAX: Final = 64 << 20
+"""Beyond this total the largest feeds lose the changes that have left the history."""
+MEASURE_EVERY: Final[Nanoseconds] = 100 * MS
+PAUSE_PER_WATCH: Final[Nanoseconds] = MS // 100
+PAUSE_PER_MESSAGE: Final[Nanoseconds] = MS // 2
+"""The pause after a round of progress, which keeps its share of the leader's time at about two percent."""
 
-Answer = tuple[Waiter, bytes]
+WatchKey = tuple[bytes, int]
+"""(client, its number for the watch)."""
+
+
+class Answer(NamedTuple):
+    waiter: Waiter
+    kind: int
+    body: bytes
 
 
 class _WatchRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     number: int
     prefix: str
     revision: int
+    progress: bool = False
 
 
 _decode = msgspec.msgpack.Decoder(_WatchRequest).decode
+_decode_closed = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
 
 
-class Watch:
-    """A question that waits for its answer. `key`: (client, its number for the watch)."""
+class Watch(msgspec.Struct, eq=False):
+    """The newest request of one watch. `revision`: its client has, or is being sent, all changes up to this one."""
 
-    __slots__ = ("asked_at", "key", "prefix", "revision", "waiter")
+    waiter: Waiter
+    number: int
+    prefix: str
+    revision: int
+    asked_at: Nanoseconds
+    progress: bool = False
+    previous: bool = False
 
-    def __init__(self, waiter: Waiter, number: int, prefix: str, revision: int, now: Nanoseconds) -> None:
-        self.waiter = waiter
-        self.key = waiter[0], number
-        self.prefix = prefix
-        self.revision = revision
-        self.asked_at = now
+    @property
+    def key(self) -> WatchKey:
+        return self.waiter[0], self.number
 
 
-def decode_watch(waiter: Waiter, body: bytes, now: Nanoseconds) -> Watch:
-    """The body of a WATCH request. Raises: InvalidInput."""
+def decode_watch(waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Watch:
+    """Decode the body of a WATCH or WATCH_PREVIOUS request. Raises: InvalidInput."""
     try:
         asked = _decode(body)
     except wire.DecodeError as error:
         raise InvalidInput(f"not a watch: {error}") from None
     if asked.revision < 0:
         raise InvalidInput(f"a watch begins after revision 0 or later, not {asked.revision}")
-    return Watch(waiter, asked.number, asked.prefix, asked.revision, now)
+    return Watch(waiter, asked.number, asked.prefix, asked.revision, now, asked.progress, kind == wire.WATCH_PREVIOUS)
 
 
-class _Found:
-    """Changes for one prefix, as an answer has them. `up_to`: set once the answer is large enough."""
+def decode_unwatch(body: bytes) -> list[tuple[int, int]]:
+    """Decode the body of an UNWATCH request: (number, its last request) of each watch. Raises: InvalidInput."""
+    try:
+        return _decode_closed(body)
+    except wire.DecodeError as error:
+        raise InvalidInput(f"not a list of closed watches: {error}") from None
 
-    __slots__ = ("changes", "size_bytes", "up_to")
+
+class _Audience:
+    """The watches of one feed. `waiting`: those that have read all of it. `requests`: since it was last trimmed."""
+
+    __slots__ = ("requests", "waiting", "watches")
 
     def __init__(self) -> None:
-        self.changes: list[Any] = []
-        self.size_bytes = 0
-        self.up_to = 0
+        self.watches: set[Watch] = set()
+        self.waiting: dict[Watch, None] = {}
+        self.requests = 0
 
-    def add(self, revision: int, key: str, value: bytes | None) -> None:
-        self.changes += (revision, key, value)
-        self.size_bytes += len(key) + len(value or b"")
-        if self.size_bytes >= ANSWER_BYTES or len(self.changes) >= 3 * ANSWER_CHANGES:
-            self.up_to = revision
+
+class _Backfill(NamedTuple):
+    watches: list[Watch]
+    steps: Iterator[int]
 
 
 class Watches:
-    """All questions that wait at one leader.
+    """All open watches at one replica. `follow` is called in every turn, then `answers` or `clear` if `active`.
 
     Attributes:
-        asked: by key, those that were asked first come first.
-        behind: to be compared with the history, also in the next turn; some may be answered or replaced already.
-        answered: their answers leave in this turn and the next ones.
+        asked: the open watches; the one that has been silent longest comes first.
     """
 
-    def __init__(self, watchers_max: int) -> None:
+    def __init__(self, watchers_max: int, history: History) -> None:
         self._watchers_max = watchers_max
+        self._trail = Trail(history)
+        self._closed: OrderedDict[WatchKey, int] = OrderedDict()  # the last request of recently closed watches
         self._reset()
 
     def _reset(self) -> None:
-        self.asked: OrderedDict[tuple[bytes, int], Watch] = OrderedDict()
-        self.behind: deque[Watch] = deque()
-        self.answered: deque[Answer] = deque()
-        self._waiting: dict[str, dict[Watch, None]] = {}  # by prefix: those that have seen everything up to `_seen`
-        self._lengths: dict[int, int] = {}  # length -> so many of these prefixes have it
-        self._seen = 0
-        self._oldest = 0  # nobody waits with an older revision
+        self.asked: OrderedDict[WatchKey, Watch] = OrderedDict()
+        self._unanswered: dict[Watch, None] = {}
+        self._feed_of: dict[Watch, Feed] = {}
+        self._audiences: dict[Feed, _Audience] = {}
+        self._index = FeedIndex()
+        self._arrived: deque[Watch] = deque()  # to be compared with their feeds
+        self._behind: list[Watch] = []  # their feeds begin too late; they wait for the next backfill
+        self._backfill: _Backfill | None = None
+        self._answers: deque[Answer] = deque()  # they leave in this turn and the next ones
+        self._seen = 0  # the feeds are complete up to this revision
+        self._oldest = 0  # no watch waits with an older revision
+        self._progress_at: Nanoseconds = 0  # not before
+        self._progress_wanted = False
+        self._measure_at: Nanoseconds = 0
 
+    @property
+    def active(self) -> bool:
+        return bool(self.asked or self._answers or self._arrived or self._behind or self._backfill)
+
+    @property
+    def full(self) -> bool:
+        return len(self.asked) >= self._watchers_max
+
+    def next_deadline(self) -> Nanoseconds:
+        if self._arrived or self._behind or self._backfill or self._answers:
+            return 0
+        return self._progress_at if self._progress_wanted and self.asked else NEVER
+
+    # -- opening and closing ------------------------------------------------------------------------------------------
     def ask(self, watch: Watch) -> bool:
-        """Returns: whether there was room."""
-        former = self.asked.get(watch.key)
-        if former is not None and watch.waiter[1] < former.waiter[1]:
+        """Take a request. Returns: whether there was room."""
+        key, request = watch.key, watch.waiter[1]
+        former = self.asked.get(key)
+        if request <= self._closed.get(key, -1) or (former is not None and request < former.waiter[1]):
             return True  # overtaken on the way: datagrams and the connection keep no order between them
-        self.asked.pop(watch.key, None)
-        if former is not None and (former.prefix, former.revision) == (watch.prefix, watch.revision):
-            former.waiter, former.asked_at = watch.waiter, watch.asked_at
-            watch = former  # it keeps its place
-        else:
-            if former is not None:
-                self._wait_no_more(former)
-            while self.asked and watch.asked_at - next(iter(self.asked.values())).asked_at >= SILENT_MAX:
-                self._wait_no_more(self.asked.popitem(last=False)[1])
-            if len(self.asked) >= self._watchers_max:
+        if former is None and self.full:
+            self.drop_silent(watch.asked_at)
+            if self.full:
                 return False
-            self.behind.append(watch)
-        self.asked[watch.key] = watch
+        if not self.asked:
+            self._seen = self._trail.history.last
+        feed = self._index.get(watch.prefix, watch.previous)
+        if feed is None:
+            feed = Feed(watch.prefix, watch.previous, self._seen)
+            self._index.add(feed)
+            self._audiences[feed] = _Audience()
+        self._audiences[feed].watches.add(watch)
+        if former is not None:
+            self._remove(former)
+        self.asked[key], self._feed_of[watch], self._unanswered[watch] = watch, feed, None
+        self._arrived.append(watch)
         return True
 
+    def close(self, client: bytes, closed: list[tuple[int, int]]) -> None:
+        """End watches of a client, each given by its number and its last request."""
+        for number, request in closed:
+            key = client, number
+            self._closed[key] = max(request, self._closed.pop(key, request))
+            if len(self._closed) > self._watchers_max:
+                self._closed.popitem(last=False)
+            watch = self.asked.get(key)
+            if watch is not None and watch.waiter[1] <= request:
+                self._remove(watch)
+
+    def clients(self) -> set[bytes]:
+        return {client for client, _ in self.asked}
+
+    def drop_clients(self, gone: set[bytes]) -> None:
+        """End the watches of clients that have disconnected."""
+        for watch in [watch for (client, _), watch in self.asked.items() if client in gone]:
+            self._remove(watch)
+
+    def drop_silent(self, now: Nanoseconds) -> None:
+        while self.asked and now - (oldest := next(iter(self.asked.values()))).asked_at >= SILENT_MAX:
+            self._remove(oldest)
+
     def clear(self) -> list[Waiter]:
-        """Forget everything. Returns: who waited."""
-        waiters = [watch.waiter for watch in self.asked.values()] + [waiter for waiter, _ in self.answered]
+        """Forget all watches. Returns: the requests that have had no answer."""
+        waiters = [watch.waiter for watch in self._unanswered]
+        waiters += [answer.waiter for answer in self._answers if answer.kind == wire.RESULT]
         self._reset()
         return waiters
 
-    def answers(self, history: History) -> list[Answer]:
-        """What can be said by now, as much as one turn should; to be asked in every turn."""
-        if self._waiting and self._seen < history.last:
-            if self._seen < history.first:  # more has changed in one turn than the history holds
-                self.behind += [watch for same in self._waiting.values() for watch in same]
-                self._waiting, self._lengths = {}, {}
-            else:
-                self._match(history)
-        self._seen = history.last
-        if self.behind:
-            self._look(history)
-        margin = max(NEAR, (history.last - history.first) // 2)
-        if self._waiting and self._oldest < history.last - margin:
-            self._tell_progress(history.last, history.last - margin)
-        return [self.answered.popleft() for _ in range(min(len(self.answered), ANSWERS_A_TURN))]
+    def _remove(self, watch: Watch) -> None:
+        del self.asked[watch.key]
+        self._unanswered.pop(watch, None)
+        feed = self._feed_of.pop(watch)
+        audience = self._audiences[feed]
+        audience.watches.remove(watch)
+        audience.waiting.pop(watch, None)
+        if not audience.watches:
+            del self._audiences[feed]
+            self._index.remove(feed)
+
+    # -- a turn -------------------------------------------------------------------------------------------------------
+    def follow(self, history: History, now: Nanoseconds) -> None:
+        """Take in the changes that were applied since the last turn."""
+        trail = self._trail
+        if history is not trail.history:  # a received checkpoint has replaced the state
+            self._trail = Trail(history)
+            unanswered = list(self._unanswered)
+            self._reset()
+            for watch in unanswered:
+                self.ask(watch)
+            return
+        if self.asked and self._seen < history.last:
+            self._match(history)
+        if trail.evicted or now >= trail.expires_at:
+            trail.extend(now)
+            if self.asked and now >= self._measure_at:
+                self._measure_at = now + MEASURE_EVERY
+                self._limit_memory(history)
+
+    def answers(self, now: Nanoseconds) -> list[Answer]:
+        """Return the messages that are due, as many as one turn should send."""
+        self.drop_silent(now)
+        if self._arrived:
+            self._serve_arrived()
+        if self._behind or self._backfill:
+            self._catch_up()
+        history = self._trail.history
+        self._progress_wanted = self._oldest < history.last - history.capacity // 4
+        if self._progress_wanted and now >= self._progress_at:
+            self._report_progress(now)
+        return [self._answers.popleft() for _ in range(min(len(self._answers), ANSWERS_A_TURN))]
 
     def _match(self, history: History) -> None:
-        """Answer those that wait for what has changed since the last turn."""
-        waiting, lengths = self._waiting, sorted(self._lengths)
-        found: dict[str, _Found] = {}
-        for revision, key, value in history.recent(self._seen):
-            for length in lengths:
-                if length > len(key):
-                    break
-                prefix = key[:length]
-                if prefix in waiting:
-                    if prefix not in found:
-                        found[prefix] = _Found()
-                    if not found[prefix].up_to:
-                        found[prefix].add(revision, key, value)
-        for prefix, changes in found.items():
-            body = wire.encode([changes.up_to or history.last, changes.changes])
-            for watch in list(waiting[prefix]):
-                self._answer(watch, body)
+        """Add the new changes to their feeds, and answer the watches that wait for them."""
+        starts: dict[Feed, int] = {}
+        for block in self._trail.blocks(self._seen):
+            for feed, record in self._index.match(block.records(self._seen)):
+                if feed not in starts:
+                    starts[feed] = len(feed.records)
+                feed.add(record)
+        self._seen = history.last
+        for feed, start in starts.items():
+            if waiting := list(self._audiences[feed].waiting):
+                body = wire.encode(feed.answer(start, self._seen))
+                for watch in waiting:
+                    if watch.revision >= feed.floor:
+                        self._answer(watch, body)
+                    else:
+                        self._refuse(watch, feed.floor)
+            feed.limit(history)
 
-    def _look(self, history: History) -> None:
-        """Look for what those that are behind have missed."""
-        first, last, room = history.first, history.last, LOOK_MAX
-        while self.behind and room > 0:
-            watch = self.behind.popleft()
-            if self.asked.get(watch.key) is not watch:
+    def _limit_memory(self, history: History) -> None:
+        feeds = [feed for feed in self._audiences if feed.puts]
+        excess = sum(feed.memory_bytes for feed in feeds) - FEEDS_BYTES_MAX
+        if excess <= 0:
+            return
+        for feed in sorted(feeds, key=lambda feed: feed.memory_bytes, reverse=True):
+            excess -= feed.memory_bytes
+            feed.drop(history.first)
+            excess += feed.memory_bytes
+            if excess <= 0:
+                return
+
+    def _serve_arrived(self) -> None:
+        """Answer new requests from their feeds, or let them wait."""
+        room = LOOK_MAX
+        bodies: dict[tuple[Feed, int], bytes] = {}  # by the first revision in them
+        while self._arrived and room > 0:
+            watch = self._arrived.popleft()
+            if watch not in self._unanswered:
                 continue
-            if not first <= watch.revision <= last:
-                self._answer(watch, wire.encode([first if watch.revision < first else last, None]))
-                continue
-            up_to, changes = history.after(watch.revision, watch.prefix, LOOK_MAX)
-            room -= up_to - watch.revision + 1
-            if changes or up_to < last:
-                self._answer(watch, wire.encode([up_to, changes]))
+            room -= 1
+            feed = self._feed_of[watch]
+            self._trim(feed)
+            start = feed.position(watch.revision)
+            if watch.revision > self._seen:
+                self._refuse(watch, self._seen)
+            elif watch.revision < feed.floor:
+                self._behind.append(watch)
+            elif start == len(feed.records):
+                self._audiences[feed].waiting[watch] = None
+                self._oldest = min(self._oldest, watch.revision)
             else:
-                self._wait(watch)
+                key = feed, feed.records[start][0]
+                if key not in bodies:
+                    up_to, changes = feed.answer(start, self._seen)
+                    bodies[key] = wire.encode((up_to, changes))
+                    room -= len(changes) // 3 + len(bodies[key]) // 1024
+                self._answer(watch, bodies[key])
 
-    def _tell_progress(self, last: int, until: int) -> None:
-        """Let those go on from `last` whose revision is before `until`: it would leave the history some day."""
-        body = wire.encode([last, []])
-        for watch in [watch for same in self._waiting.values() for watch in same if watch.revision < until]:
-            self._answer(watch, body)
-        self._oldest = min((watch.revision for same in self._waiting.values() for watch in same), default=last)
+    def _trim(self, feed: Feed) -> None:
+        """Drop the changes that all watches of a feed have read, once for as many requests as it has watches."""
+        audience = self._audiences[feed]
+        audience.requests += 1
+        if feed.records and audience.requests >= len(audience.watches):
+            audience.requests = 0
+            feed.drop(min(watch.revision for watch in audience.watches))
+
+    def _catch_up(self) -> None:
+        """Backfill feeds: at once for watches that are slightly behind, else over several turns."""
+        near = [watch for watch in self._behind if watch.revision >= self._seen - LOOK_MAX]
+        if near:
+            self._behind = [watch for watch in self._behind if watch.revision < self._seen - LOOK_MAX]
+            self._advance(self._begin_backfill(near), NEVER)
+        if self._backfill is None and self._behind:
+            self._backfill, self._behind = self._begin_backfill(self._behind), []
+        if self._backfill is not None and self._advance(self._backfill, LOOK_MAX):
+            self._backfill = None
+        self._serve_arrived()
+
+    def _begin_backfill(self, watches: list[Watch]) -> _Backfill:
+        wanted: dict[Feed, int] = {}
+        first = self._trail.first
+        for watch in watches:
+            if watch in self._unanswered and watch.revision >= first:
+                feed = self._feed_of[watch]
+                wanted[feed] = min(watch.revision, wanted.get(feed, watch.revision))
+        return _Backfill(watches, backfill(wanted, self._trail) if wanted else iter(()))
+
+    def _advance(self, running: _Backfill, room: int) -> bool:
+        """Look through about `room` changes. Returns: whether the backfill is complete."""
+        for looked in running.steps:
+            room -= looked
+            if room <= 0:
+                return False
+        for watch in running.watches:
+            if watch in self._unanswered:
+                floor = self._feed_of[watch].floor
+                if watch.revision >= floor:
+                    self._arrived.append(watch)
+                else:  # the history may reach further back than its replaced values do
+                    first = self._trail.history.first
+                    self._refuse(watch, first if watch.revision < first else floor)
+        return True
+
+    def _report_progress(self, now: Nanoseconds) -> None:
+        """Move all waiting watches on to the last revision."""
+        requests: dict[bytes, list[int]] = {}
+        waiting = [watch for audience in self._audiences.values() for watch in audience.waiting]
+        queued, body = len(self._answers), wire.encode([self._seen, []])
+        for watch in waiting:
+            if watch.revision == self._seen:
+                continue
+            watch.revision = self._seen
+            if watch.progress:
+                requests.setdefault(watch.waiter[0], []).append(watch.waiter[1])
+            else:
+                self._answer(watch, body)
+        for client, numbers in requests.items():
+            self._answers.append(Answer((client, 0), wire.PROGRESS, wire.encode([self._seen, numbers])))
+        pause = PAUSE_PER_WATCH * len(self.asked) + PAUSE_PER_MESSAGE * (len(self._answers) - queued)
+        self._oldest, self._progress_wanted = self._seen, False
+        self._progress_at = now + pause if pause > MS else now
 
     def _answer(self, watch: Watch, body: bytes) -> None:
-        self.answered.append((watch.waiter, body))
-        del self.asked[watch.key]
-        self._wait_no_more(watch)
+        self._answers.append(Answer(watch.waiter, wire.RESULT, body))
+        del self._unanswered[watch]
+        self._audiences[self._feed_of[watch]].waiting.pop(watch, None)
 
-    def _wait(self, watch: Watch) -> None:
-        if not self._waiting or watch.revision < self._oldest:
-            self._oldest = watch.revision
-        if watch.prefix not in self._waiting:
-            self._waiting[watch.prefix] = {}
-            self._lengths[len(watch.prefix)] = self._lengths.get(len(watch.prefix), 0) + 1
-        self._waiting[watch.prefix][watch] = None
-
-    def _wait_no_more(self, watch: Watch) -> None:
-        same = self._waiting.get(watch.prefix, {})
-        if watch not in same:
-            return
-        del same[watch]
-        if not same:
-            del self._waiting[watch.prefix]
-            self._lengths[len(watch.prefix)] -= 1
-            if not self._lengths[len(watch.prefix)]:
-                del self._lengths[len(watch.prefix)]
+    def _refuse(self, watch: Watch, revision: int) -> None:
+        """End a watch with `Compacted`, which names a revision to go on from."""
+        self._answers.append(Answer(watch.waiter, wire.RESULT, wire.encode([revision, None])))
+        self._remove(watch)

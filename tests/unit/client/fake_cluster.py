@@ -7,6 +7,7 @@ import tempfile
 import threading
 from collections import Counter
 from collections.abc import Callable
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,16 @@ import zmq
 
 from zcluster import wire
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings
+from zcluster.machines.history import History
 from zcluster.machines.state_machine import ClusterMachine
 from zcluster.transport.sockets import make_socket
+
+
+def changes_after(history: History, revision: int, prefix: str, look_max: int) -> tuple[int, list[Any]]:
+    """Answer a watch from at most `look_max` changes: the last revision among them, and [revision, key, value, ...]."""
+    looked = list(islice(history.recent(revision), look_max))
+    changes = [field for change in looked if change[1].startswith(prefix) for field in change]
+    return revision + len(looked), changes
 
 
 class FakeCluster:
@@ -129,9 +138,11 @@ class FakeCluster:
                 alive = [lease in self.machine.leases.ttls for lease in wire.decode(body)]
                 answer = wire.RESULT, wire.encode(alive)
             elif kind == wire.WATCH:
-                number, prefix, revision = wire.decode(body)
+                number, prefix, revision, _ = wire.decode(body)
                 self.questions[client, number] = replica, request, prefix, revision
                 self._answer_watches()
+                return
+            elif kind == wire.UNWATCH:
                 return
             else:
                 self.index += 1
@@ -142,7 +153,7 @@ class FakeCluster:
 
     def _answer_watches(self) -> None:
         for (client, number), (replica, request, prefix, revision) in tuple(self.questions.items()):
-            up_to, changes = self.machine.changes.after(revision, prefix, 5_000)
+            up_to, changes = changes_after(self.machine.changes, revision, prefix, 5_000)
             if changes or up_to < self.machine.changes.last:
                 del self.questions[client, number]
                 self._reply(self.routers[replica], client, wire.RESULT, request, wire.encode([up_to, changes]))

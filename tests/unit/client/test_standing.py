@@ -48,7 +48,7 @@ def watched(driver: Driver, reader: Kept) -> int:
     driver.session.watch(reader, driver.now)
     driver.flush()
     ((replica, kind, request, body),) = driver.sends()
-    assert (replica, kind, wire.decode(body)[1:]) == (1, wire.WATCH, [reader.prefix, reader.revision])
+    assert (replica, kind, wire.decode(body)[1:]) == (1, wire.WATCH, [reader.prefix, reader.revision, True])
     return request
 
 
@@ -149,7 +149,7 @@ def test_a_long_poll_waits_in_silence(led: Driver) -> None:
     led.session.sends = []
     led.advance(2_001)
     ((replica, kind, _, body),) = led.sends()
-    assert (replica, kind, wire.decode(body)) == (1, wire.WATCH, [1, "a", 5])
+    assert (replica, kind, wire.decode(body)) == (1, wire.WATCH, [1, "a", 5, True])
 
 
 def test_one_question_every_two_seconds_while_all_is_well(led: Driver) -> None:
@@ -182,7 +182,20 @@ def test_mere_progress_is_not_told(led: Driver) -> None:
     led.receive(1, wire.RESULT, request, [900, []])
     assert tell(led) == []
     ((*_, body),) = led.sends()
-    assert wire.decode(body) == [1, "a", 900]
+    assert wire.decode(body) == [1, "a", 900, True]
+
+
+def test_progress_moves_only_the_requests_that_it_names(led: Driver) -> None:
+    """The answer to the other one may be on its way, or lost."""
+    named, other = Kept("a", 5), Kept("b", 5)
+    request = watched(led, named)
+    watched(led, other)
+    led.receive(1, wire.PROGRESS, 0, [900, [request]])
+    led.receive(1, wire.PROGRESS, 0, [800, [request]])
+    led.receive(1, wire.PROGRESS, 0, [950, "nonsense"])
+    assert led.sends() == []
+    led.leader(3, 2, said_by=3)
+    assert [wire.decode(body)[1:3] for *_, body in led.sends()] == [["a", 900], ["b", 5]]
 
 
 def test_a_new_leader_is_asked_at_once(led: Driver) -> None:
@@ -233,9 +246,11 @@ def test_dropped_and_closed_readers_are_forgotten(led: Driver) -> None:
     watched(led, dropped)
     led.receive(1, wire.RESULT, watched(led, closed), [9, []])
     led.sends()
-    closed.closed = True
+    led.session.end_watch(closed)
     del dropped
-    led.advance(2_000)
+    led.flush()
+    ((replica, kind, _, body),) = led.sends()
+    assert (replica, kind, [number for number, _ in wire.decode(body)]) == (1, wire.UNWATCH, [2, 1])
     assert not led.session.standing.polls
     led.session.sends = []
     led.advance(60_000)
@@ -249,7 +264,8 @@ def test_the_number_of_an_ended_watch_is_used_again(led: Driver) -> None:
     led.session.end_watch(readers[1])
     led.session.watch(kept := Kept("d"), led.now)
     led.session.watch(late := Kept("e"), led.now)
-    assert [wire.decode(body)[:2] for *_, body in led.sends()] == [[1, "a"], [2, "b"], [3, "c"], [2, "d"], [4, "e"]]
+    requests = [wire.decode(body)[:2] for _, kind, _, body in led.sends() if kind == wire.WATCH]
+    assert requests == [[1, "a"], [2, "b"], [3, "c"], [2, "d"], [4, "e"]]
     assert kept.answers == late.answers == []
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.unit.client.fake_cluster import changes_after
 from tests.unit.client.test_session_chaos import SECOND, World
 from zcluster import wire
 from zcluster.client.lease import HeldLease
@@ -62,7 +63,7 @@ class SharedWorld(World):
         elif self.chance(0.2):
             self.answer(replica, wire.BUSY, request, wire.encode(["busy"]))
         elif kind == wire.WATCH:
-            number, prefix, revision = wire.decode(body)
+            number, prefix, revision, _ = wire.decode(body)
             self.questions[number] = replica, request, prefix, revision
             self.tell()
         else:
@@ -79,7 +80,7 @@ class SharedWorld(World):
     def tell(self) -> None:
         changes = self.machine.changes
         for number, (replica, request, prefix, revision) in tuple(self.questions.items()):
-            up_to, found = changes.after(revision, prefix, 3)
+            up_to, found = changes_after(changes, revision, prefix, 3)
             if up_to > revision and (found or up_to < changes.last or self.chance()):
                 del self.questions[number]
                 self.answer(replica, wire.RESULT, request, wire.encode([up_to, found]))
@@ -128,7 +129,7 @@ def test_every_change_once_and_no_lease_believed_in_too_long(block: int) -> None
         changes = world.machine.changes
         assert changes.last, f"seed {seed}"
         for reader in world.readers:
-            assert reader.seen == changes.after(0, reader.prefix, 1 << 30)[1], f"seed {seed}"
+            assert reader.seen == changes_after(changes, 0, reader.prefix, 1 << 30)[1], f"seed {seed}"
 
 
 def test_without_trouble_no_lease_is_lost() -> None:

@@ -1,4 +1,4 @@
-"""Whoever watches hears every change once, in order, whatever happens in between."""
+"""A watcher hears every change once, in order, whatever happens in between."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from zcluster import wire
 from zcluster.machines.history import History
 from zcluster.machines.kv import StateLimits
 from zcluster.machines.state_machine import ClusterMachine
-from zcluster.node import watches
+from zcluster.node import feeds, trail, watches
 from zcluster.node.watches import Watch, Watches
 
 
@@ -23,8 +23,21 @@ def put(key: str, value: bytes = b"v") -> list[Any]:
 
 def watch(leader: Leader, prefix: str, revision: int = 0, number: int = 1, client: bytes = A) -> list[Any]:
     """Returns: kind and content of the answers of that turn."""
-    leader.ask(wire.WATCH, number, prefix, revision, client=client)
+    leader.ask(wire.WATCH, number, prefix, revision, True, client=client)
     return [answer[2:] for answer in leader.turn()]
+
+
+def settled(leader: Leader) -> list[Any]:
+    """Returns: the content of the answers of as many turns as it takes."""
+    answers = leader.turn()
+    while leader.replica.next_deadline() == 0:
+        answers += leader.turn()
+    return [content for _, _, kind, content in answers if kind == wire.RESULT]
+
+
+def heard(leader: Leader, prefix: str, revision: int) -> list[Any]:
+    leader.ask(wire.WATCH, 1, prefix, revision, True)
+    return settled(leader)
 
 
 def contents(leader: Leader) -> list[Any]:
@@ -89,8 +102,8 @@ def test_earlier_changes_are_answered_at_once() -> None:
 
 
 def test_answer_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watches, "ANSWER_CHANGES", 2)
-    monkeypatch.setattr(watches, "ANSWER_BYTES", 1000)
+    monkeypatch.setattr(feeds, "ANSWER_CHANGES", 2)
+    monkeypatch.setattr(feeds, "ANSWER_BYTES", 1000)
     leader = Leader()
     watch(leader, "")
     leader.apply(put("a"), put("b"), put("c"))
@@ -103,55 +116,147 @@ def test_answer_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_long_history_is_looked_through_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "LOOK_MAX", 10)
     leader = Leader()
-    leader.apply(*(put(f"k{number}") for number in range(25)), put("z"))
-    leader.ask(wire.WATCH, 1, "z", 0)
-    leader.ask(wire.WATCH, 2, "z", 10)
-    assert contents(leader) == [[10, []]]
-    assert leader.replica.next_deadline() == 0, "the other one is next"
-    assert contents(leader) == [[20, []]]
-    assert watch(leader, "z", 20) == [(wire.RESULT, [26, [26, "z", b"v"]])]
+    for _ in range(3):
+        leader.apply(*(put("k") for _ in range(1000)))
+    leader.apply(put("z"))
+    assert watch(leader, "z", 0) == []
+    assert watch(leader, "", 3000, number=2) == [(wire.RESULT, [3001, [3001, "z", b"v"]])], "a recent one need not wait"
+    assert settled(leader) == [[3001, [3001, "z", b"v"]]]
 
 
 # -- positions ---------------------------------------------------------------------------------------------------------
 def small_history(leader: Leader) -> ClusterMachine:
     """Let the leader's history hold few changes: two blocks of 1,000."""
-    machine = ClusterMachine(64, 1 << 20, 100, StateLimits(history_changes=1000))
+    machine = ClusterMachine(64, 1 << 20, 100, StateLimits(history_changes=1000, history_bytes=1 << 20))
     machine.upgrade(leader.machine.version)
+    machine.changes.stored_now = machine.kv._stored
     leader.machine = leader.replica.applied.machine = machine
+    leader.turn()
     return machine
 
 
-def test_quiet_watcher_goes_on_before_its_revision_leaves_history() -> None:
+def flood(leader: Leader, key: str = "other", value: bytes = b"v") -> None:
+    """Replace the whole of a small history, within one turn."""
+    for _ in range(5):
+        leader.apply(*(put(key, value) for _ in range(1000 if len(value) < 1000 else 1)))
+
+
+def test_quiet_watcher_of_an_older_client_goes_on_before_its_revision_leaves_history() -> None:
     leader = Leader()
     history = small_history(leader).changes
-    watch(leader, "quiet")
+    leader.ask(wire.WATCH, 1, "quiet", 0)
     asked = 0
     for _ in range(500):
         leader.apply(*(put("busy") for _ in range(10)))
         for _, _, _, (up_to, changes) in leader.turn():
             assert (up_to, changes) == (history.last, [])
-            assert watch(leader, "quiet", up_to) == []
+            leader.ask(wire.WATCH, 1, "quiet", up_to)
             asked = up_to
         assert history.first <= asked
     assert history.first > 1000
 
 
-def test_revision_that_has_left_history_is_told() -> None:
+def test_quiet_watchers_of_a_client_share_one_message_of_progress() -> None:
+    leader = Leader(watchers_max=1000)
+    history = small_history(leader).changes
+    requests = [leader.ask(wire.WATCH, number, f"quiet/{number}", 0, True) for number in range(1000)]
+    assert leader.turn() == []
+    flood(leader)
+    assert leader.turn() == [(A, 0, wire.PROGRESS, [history.last, requests])]
+    flood(leader)
+    assert leader.turn() == [], "progress takes a bounded share of the leader's time"
+    leader.now = leader.replica.next_deadline()
+    assert leader.turn() == [(A, 0, wire.PROGRESS, [history.last, requests])]
+
+
+def test_watcher_that_is_too_far_behind_its_own_keys_is_told() -> None:
     leader = Leader()
     history = small_history(leader).changes
-    for _ in range(5):
-        leader.apply(*(put("k") for _ in range(1000)))
-    assert history.first > 0
-    assert watch(leader, "", history.first - 1) == [(wire.RESULT, [history.first, None])]
+    flood(leader, "k")
+    assert heard(leader, "k", history.first - 1) == [[history.first, None]]
+    assert not leader.replica.watches.asked
 
 
-def test_more_changes_in_a_turn_than_history_holds() -> None:
+def test_slow_watcher_costs_no_more_than_the_history() -> None:
     leader = Leader()
     history = small_history(leader).changes
     watch(leader, "k")
-    for _ in range(10):
-        leader.apply(*(put("k") for _ in range(1000)))
-    assert contents(leader) == [[history.first, None]]
+    leader.apply(put("k"))
+    leader.turn()
+    flood(leader, "k")
+    leader.turn()
+    assert heard(leader, "k", 1) == [[history.first, None]]
+
+
+@pytest.mark.parametrize("value", [b"v", bytes(1 << 20)], ids=["many", "large"])
+def test_other_keys_do_not_push_changes_out_between_two_requests(value: bytes) -> None:
+    leader = Leader()
+    history = small_history(leader).changes
+    watch(leader, "k")
+    leader.apply(put("k"))
+    assert contents(leader) == [[1, [1, "k", b"v"]]]
+    large = bytes(100_000)
+    leader.apply(put("k", large), put("k"))
+    flood(leader, value=value)
+    assert history.first > 3
+    assert heard(leader, "k", 1) == [[history.last, [2, "k", large, 3, "k", b"v"]]]
+
+
+@pytest.mark.parametrize("value", [b"v", bytes(1 << 20)], ids=["many", "large"])
+def test_new_leader_serves_a_revision_that_other_keys_have_pushed_out(value: bytes) -> None:
+    leader = Leader()
+    history = small_history(leader).changes
+    leader.core.is_leader = False
+    large = bytes(100_000)
+    leader.apply(put("k"), [wire.OP_DELETE, "k"], put("k", large))
+    flood(leader, value=value)
+    leader.turn()
+    leader.core.is_leader = True
+    assert history.first > 3
+    assert heard(leader, "k", 0) == [[history.last, [1, "k", b"v", 2, "k", None, 3, "k", large]]]
+
+
+def test_keys_alone_prove_that_nothing_was_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trail, "BLOCKS_BYTES_MAX", 0)
+    leader = Leader()
+    history = small_history(leader).changes
+    leader.apply(put("k", b"lost"), put("k"))
+    flood(leader)
+    assert heard(leader, "k", 0) == [[history.first, None]], "the first value is gone"
+    assert heard(leader, "k", 2) == []
+    leader.now += trail.KEEP
+    leader.turn()
+    assert heard(leader, "quiet", 2) == [[history.first, None]]
+
+
+def test_watcher_hears_more_deletions_than_the_history_holds() -> None:
+    leader = Leader()
+    small_history(leader)
+    keys = [f"k{number}" for number in range(6000)]
+    [*_, position] = leader.apply(*map(put, keys))
+    assert heard(leader, "k", position) == []
+    for start in range(0, len(keys), 1000):
+        leader.apply(*([wire.OP_DELETE, key] for key in keys[start : start + 1000]))
+    deleted, answers = [], settled(leader)
+    while answers:
+        [(position, changes)] = answers
+        deleted += changes[1::3]
+        answers = heard(leader, "k", position)
+    assert deleted == keys
+
+
+def test_feeds_of_slow_watchers_are_bounded_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watches, "FEEDS_BYTES_MAX", 50_000)
+    leader = Leader()
+    history = small_history(leader).changes
+    watch(leader, "k")
+    leader.apply(put("k"), put("k", bytes(100_000)), put("k"))
+    leader.turn()
+    flood(leader)
+    leader.turn()
+    monkeypatch.setattr(trail, "BLOCKS_BYTES_MAX", 0)
+    flood(leader)
+    assert heard(leader, "k", 1) == [[history.first, None]]
 
 
 def test_revision_beyond_the_last_is_judged_behind_a_barrier() -> None:
@@ -185,6 +290,26 @@ def test_overtaken_request_does_not_replace_a_newer_one() -> None:
     leader.turn()
     leader.apply(put("new"))
     assert leader.turn() == [(A, 8, wire.RESULT, [1, [1, "new", b"v"]])]
+
+
+def test_closed_watch_makes_room_at_once() -> None:
+    leader = Leader(watchers_max=1)
+    watch(leader, "k")
+    leader.ask(wire.UNWATCH, [1, leader.request])
+    assert watch(leader, "k", client=B) == []
+    leader.apply(put("k"))
+    assert [client for client, *_ in leader.turn()] == [B]
+
+
+def test_closing_and_requests_may_overtake_each_other() -> None:
+    leader = Leader()
+    leader.replica.client_message(A, wire.UNWATCH, 0, wire.encode([[1, 7]]), 0)
+    leader.replica.client_message(A, wire.WATCH, 7, wire.encode([1, "closed", 0]), 0)
+    assert not leader.replica.watches.asked
+    leader.replica.client_message(A, wire.WATCH, 9, wire.encode([1, "new", 0]), 0)
+    leader.replica.client_message(A, wire.UNWATCH, 0, wire.encode([[1, 8]]), 0)
+    leader.apply(put("new"))
+    assert leader.turn() == [(A, 9, wire.RESULT, [1, [1, "new", b"v"]])]
 
 
 def test_new_leader_is_asked_next() -> None:
@@ -224,7 +349,8 @@ STEPS = st.lists(st.one_of(st.sampled_from(KEYS), st.tuples(st.integers(0, 3), s
 @given(st.lists(st.sampled_from([*KEYS, "abcd"]), min_size=4, max_size=4), STEPS)
 def test_every_change_once_and_in_order(prefixes: list[str], steps: list[Any]) -> None:
     """Four clients watch, forget answers and ask again; in the end each has heard exactly what concerns it."""
-    history, served, now = History(), Watches(10), 0
+    history, now = History(changes_max=100), 0
+    served = Watches(10, history)
     heard: list[list[Any]] = [[] for _ in prefixes]
     positions = [0] * len(prefixes)
     waits = [False] * len(prefixes)
@@ -238,7 +364,8 @@ def test_every_change_once_and_in_order(prefixes: list[str], steps: list[Any]) -
             client = step[0]
             assert served.ask(Watch((b"", client), client, prefixes[client], positions[client], now))
             waits[client] = True
-        for (_, client), body in served.answers(history):
+        served.follow(history, now)
+        for (_, client), _, body in served.answers(now):
             up_to, found = wire.decode(body)
             waits[client] = False
             if isinstance(step, str) and len(changes) % 3 == 0:
