@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 from zcluster import wire
 from zcluster.config import Settings
 from zcluster.errors import InvalidInput, LeaseExpired, LimitReached, NotSupported, TooLarge
-from zcluster.machines.api import Machine
+from zcluster.machines.api import Machine, Usage
 from zcluster.machines.history import History
 from zcluster.machines.leases import Leases
 from zcluster.sim.world import Violation
@@ -191,6 +191,10 @@ class WatchedMachine:
     @property
     def leases(self) -> Leases:
         return self.inner.leases
+
+    @property
+    def usage(self) -> Usage:
+        return self.inner.usage
 
     @property
     def changes(self) -> History:
