@@ -45,8 +45,9 @@ import msgspec
 
 from zcluster import syscalls
 from zcluster.tasks.direct import Answers
+from zcluster.tasks.failures import FailedRun, failed_run
 from zcluster.tasks.loan import MESSAGE_BYTES_MAX, decode_task
-from zcluster.tasks.protocol import ANSWERED, CLAIM, DIRECT, RETURNED, SHARED_FILES, Context, Definition, pack
+from zcluster.tasks.protocol import ANSWERED, CLAIM, DIRECT, RAISED, RETURNED, SHARED_FILES, Context, Definition, pack
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.shared_files import HomeFiles, places, write_parts
 
@@ -117,6 +118,7 @@ decode_batch: Final = msgspec.msgpack.Decoder(Batch).decode
 decode_results: Final = msgspec.msgpack.Decoder(Results).decode
 _decode_list: Final = msgspec.msgpack.Decoder(list[ResultFields]).decode
 decode_notice: Final = msgspec.msgpack.Decoder(Ready | Exited).decode
+decode_failed_run: Final = msgspec.msgpack.Decoder(FailedRun).decode
 _decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
 _decode_sizes: Final = msgspec.msgpack.Decoder(list[int]).decode
 
@@ -124,6 +126,7 @@ _decode_sizes: Final = msgspec.msgpack.Decoder(list[int]).decode
 PLAIN: Final = b"p"  # a Batch, Results
 FILED: Final = b"f"  # the sizes of such a body and of its segments, which lie in the file that comes along
 NOTICE: Final = b"n"  # Ready, Exited
+FAILED: Final = b"x"  # a FailedRun, before its result; an older worker ignores it
 LEAVE: Final = b"l"  # to a home: end in order
 LOAN: Final = b"c"  # to a home: a Batch whose one task says for whom and of what kind; a socket comes along
 
@@ -356,6 +359,8 @@ class Home:
         del segments
         _flush_output()
         took_ns = time.monotonic_ns() - began
+        if status != RETURNED or namespace.chunk_failures:
+            self._report_failure(client, number, status, payload)
         if flags & DIRECT and parts is None and self._answers is not None:
             # Before anything else: somebody waits for it. But what a task has written must not come after its result.
             quiet = not (readings % 2 or _unread(1) or _unread(2)) and self._board.readings() == readings
@@ -376,6 +381,8 @@ class Home:
             files = self._files.of(client, number) if flags & SHARED_FILES else None
             status, payload, parts = namespace.run(function, context, payload, None, flags, files)
             _flush_output()
+            if status != RETURNED or namespace.chunk_failures:
+                self._report_failure(client, number, status, payload)
             result = encode((client, number, status, payload, now_ns() - began, len(parts or ())))
             if parts is None and board.add(result):
                 results.append(result)
@@ -386,6 +393,20 @@ class Home:
             if namespace.finished:
                 break
         self._send_results(batch, True, results)
+
+    def _report_failure(self, client: int, number: int, status: int, payload: bytes) -> None:
+        """Send the worker the exception and traceback as text; see `failures`."""
+        from zcluster.tasks.payload import exception_texts
+
+        failed_calls = self._namespace.chunk_failures
+        if status == RETURNED:
+            run = failed_run(client, number, *exception_texts(failed_calls[0]), len(failed_calls))
+        elif status == RAISED:
+            run = failed_run(client, number, *exception_texts(payload))
+        else:
+            run = failed_run(client, number, payload.decode(errors="replace"))
+        failed_calls.clear()
+        self._link.send(FAILED + encode(run))
 
     def _send_results(self, batch: Batch, ended: bool, results: list[bytes]) -> None:
         if results or ended:

@@ -15,7 +15,8 @@ that replicas understand, [head][body]; with a body (`STATUS_QUESTION`) it asks 
                        LOAN [worker, function, context]     CLAIM [number]       (see `loan`)
     worker -> router   REPORT [protocol, cluster id, name, python, pid, start ticks, running or None, [held id, ...],
                                [known key, ...], understands `shared_files`]
-                       DONE [sequence, [worker result, ...], [[client, number, returned], ...], [[client, output], ...]]
+                       DONE [sequence, [worker result, ...], [[client, number, returned], ...], [[client, output], ...],
+                             [failures.Failure, ...]]
                        PONG []      LEAVE [] or [client, number] of the task that still runs
     router -> worker   WHO, REFUSED
                        WORK [acknowledged sequence, [definition, ...], [context, ...], [forgotten key, ...],
@@ -60,6 +61,8 @@ from struct import Struct
 from typing import Any, Final
 
 import msgspec
+
+from zcluster.tasks.failures import Failure
 
 PROTOCOL: Final = 4
 INLINE_BYTES_MAX: Final = 64 << 10
@@ -136,7 +139,8 @@ TIMELINE_QUESTION: Final = Struct("<HQQ")
 beside the rest, unless the router is older than this question:
 
     {"timeline": {"now", "since": monotonic ns, since when it is recorded, "next": number of the next bar,
-                  "bars": [timeline.Bar, ...], "ended": {function: [returned, otherwise, ns in all]},
+                  "bars": [timeline.Bar, ...], "causes": [timeline.Cause or null, for each bar],
+                  "failures": [failures.FailureGroup, ...], "ended": {function: [returned, otherwise, ns in all]},
                   "unfinished": {function: count}, "loaned": {worker: [function, ended, of these failed]}}}"""
 
 TaskId = tuple[int, int]
@@ -252,6 +256,7 @@ class Done(msgspec.Struct, array_like=True, frozen=True):
     results: list[tuple[int, int, int, bytes, int, int]]
     recalled: list[tuple[int, int, bool]]
     output: list[tuple[int, Output]]
+    failures: list[Failure] = []
 
 
 class Work(msgspec.Struct, array_like=True, frozen=True):

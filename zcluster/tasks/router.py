@@ -42,6 +42,7 @@ from zcluster.tasks import protocol as p
 from zcluster.tasks import shared_files
 from zcluster.tasks.direct import remove_endpoint
 from zcluster.tasks.dispatcher import Dispatcher, Segments, Task, ToClient, ToWorker
+from zcluster.tasks.failures import RecentFailures
 from zcluster.tasks.policy import make_policy
 from zcluster.tasks.running import SUFFIX, RunningTaskReader, read_record
 from zcluster.tasks.timeline import Timeline
@@ -606,6 +607,7 @@ class Backend(PeerSocket):
         super().__init__(WORKER, common)
         self.peers: dict[int, WorkerPeer] = {}
         self.timeline: Timeline | None = None
+        self._failures = RecentFailures()
         self._run_directory = self.spec.path / "run"
         self._of: dict[bytes, WorkerPeer] = {}  # by identity
         self._last_key = 0
@@ -674,7 +676,9 @@ class Backend(PeerSocket):
             return  # it was repeated, and had arrived
         peer.sequence = body.sequence
         now = time.monotonic_ns()
+        failures = self._failures.add(peer.name, body.failures, now) if body.failures else ()
         if self.timeline is not None:
+            self.timeline.failed(self.dispatcher, peer.key, failures, now)
             self.timeline.done(self.dispatcher, peer.key, body.results, now)
         self.dispatcher.done(peer.key, body.results, segments, body.recalled, now, body.output)
         peer.unacknowledged += sum(map(len, message))
@@ -756,7 +760,8 @@ class Backend(PeerSocket):
         records = [peer.record for peer in self.peers.values() if peer.record is not None]
         running = [(task_id, record.began()) for record in records if (task_id := record.running()) is not None]
         loaned = {peer.name: (peer.lent_for, *peer.loaned[:2]) for peer in self.peers.values()}
-        return self.timeline.answer(after, self.dispatcher, programs, running, now) | {"loaned": loaned}
+        answer = self.timeline.answer(after, self.dispatcher, programs, running, now)
+        return answer | {"loaned": loaned, "failures": self._failures.describe()}
 
     def tell_running(self, now: Nanoseconds) -> None:
         """Tell the dispatcher what those workers run about which it wants to know."""

@@ -23,6 +23,7 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack, suppress
+from datetime import datetime
 from itertools import repeat
 from types import FrameType
 from typing import Final, NoReturn, cast
@@ -36,6 +37,7 @@ from zcluster.entry import check_arguments
 from zcluster.tasks import home, loan, zygote
 from zcluster.tasks import protocol as p
 from zcluster.tasks.direct import Answers
+from zcluster.tasks.failures import FailedRun, Failure, failed_run, log_entry
 from zcluster.tasks.running import FINISH, RunningTask
 from zcluster.transport.limits import restore_open_files
 from zcluster.transport.liveness import exit_with_owner, start_ticks
@@ -129,6 +131,7 @@ class HomeProcess:
         self.tenant = 0
         self.loaned_kind: Task | None = None
         self.unclaimed: list[Outcome] = []
+        self.failed: list[tuple[Task | None, FailedRun]] = []  # not reported yet
         self._loan: socket.socket | None = None  # the tenant's tasks arrive there, at the home
         self._loan_number = 0
         self._claimed: set[p.TaskId] = set()  # of `held`: the home has them from its tenant, if at all
@@ -359,6 +362,9 @@ class HomeProcess:
                         self.kill(*self.reason)
                 else:
                     self.exit_code = notice.code
+            elif kind == home.FAILED:
+                run = home.decode_failed_run(body)
+                self.failed.append((self.held.get((run.client, run.number), self.loaned_kind), run))
             elif kind == home.PLAIN:
                 results = home.decode_results(body)
                 self.last = results.last
@@ -516,6 +522,7 @@ class Worker:
         self._segments: list[bytes | memoryview] = []
         self._output: list[tuple[int, p.Output]] = []
         self._recalled: list[tuple[int, int, bool]] = []
+        self._failures: list[Failure] = []
         self._cancelled: set[p.TaskId] = set()  # their runs are to be ended
         self._flush_at: Nanoseconds = NEVER
         self._look_at: Nanoseconds = NEVER
@@ -710,12 +717,12 @@ class Worker:
     def _flush(self) -> None:
         """Send the results and the output so far."""
         self._flush_at = NEVER
-        if not self._results and not self._recalled and not self._output:
+        if not self._results and not self._recalled and not self._output and not self._failures:
             return
         self._sequence += 1
-        done = (self._sequence, self._results, self._recalled, self._output)
+        done = (self._sequence, self._results, self._recalled, self._output, self._failures)
         message = [p.pack(p.DONE, done), *self._segments]
-        self._results, self._segments, self._recalled, self._output = [], [], [], []
+        self._results, self._segments, self._recalled, self._output, self._failures = [], [], [], [], []
         self._unacknowledged.append((self._sequence, message))
         self._send(message)
 
@@ -970,6 +977,8 @@ class Worker:
         output = [] if answered else found.read_output(all_of_it=ended)
         if output:
             self._pass_output(found, output, results[-1][0] if results else None)
+        while found.failed:
+            self._report_failure(*found.failed.pop(0))
         for _, result, segments in results:
             self._fruitless = 0
             self._add_result(result, segments)
@@ -1002,6 +1011,19 @@ class Worker:
                 self._output.append((found.reader, (self.name, stream, lines)))
                 self._flush_within(OUTPUT_DELAY_NS)
 
+    def _report_failure(self, task: Task | None, run: FailedRun) -> None:
+        """Write a failed run to the log, and queue it for the router."""
+        name = ""
+        if task is not None:
+            _, _, function_key, context_key, *_ = task[0]
+            function, context = self._definitions.get(function_key), self._contexts.get(context_key)
+            name = (context.options.name if context else "") or (function.name if function else "")
+        failure = Failure(name, run)
+        with suppress(OSError):
+            os.write(STDERR, log_entry(failure, datetime.now().isoformat(timespec="milliseconds")))
+        self._failures.append(failure)
+        self._flush_within(OUTPUT_DELAY_NS)
+
     def _dismiss(self, found: HomeProcess) -> None:
         """Its program needs it no more, or another one its place."""
         self._unused.pop(found, None)
@@ -1026,8 +1048,11 @@ class Worker:
             self._refuse((task for _, task in waiting), self._why(found)[1])
         else:
             self._put_back(waiting)
-        for task_id in list(found.held):
-            self._finish(task_id, *self._why(found))
+        for task_id, task in list(found.held.items()):
+            status, text = self._why(found)
+            if status != p.ENDED:
+                self._report_failure(task, failed_run(*task_id, text))
+            self._finish(task_id, status, text)
         if self._current is found:
             self._current = None
             self.record.clear()

@@ -118,7 +118,7 @@ def test_home_leaves_the_record_alone_once_it_has_ended_its_batch(numbers: tuple
     os.ftruncate(file, home.BOARD_BYTES)
     board = home.Board(file)
     os.close(file)
-    namespace: Any = SimpleNamespace(finished=False, run=lambda *_: (p.RETURNED, b"", None))
+    namespace: Any = SimpleNamespace(chunk_failures=[], finished=False, run=lambda *_: (p.RETURNED, b"", None))
     home.Home(witness, -1, board, witness, namespace, None, NO_FILES).run()
     assert witness.seen == ["record"] * len(numbers) + ["ended"]
     board.close()
@@ -182,7 +182,7 @@ def test_result_does_not_overtake_output_that_is_being_read(
     """The pipe is empty then, and the worker may die with what it has read."""
     answered: list[int] = []
     answers: Any = SimpleNamespace(send=lambda client, number, *_: answered.append(number))
-    namespace: Any = SimpleNamespace(finished=False, run=lambda *_: (p.RETURNED, b"", None))
+    namespace: Any = SimpleNamespace(chunk_failures=[], finished=False, run=lambda *_: (p.RETURNED, b"", None))
     direct = (*task(1)[0][:5], p.DIRECT, 0)
 
     def run_home(*_: int) -> bytes:
