@@ -925,6 +925,12 @@ class Dispatcher:
         """No task of this client will refer to these any more."""
         self._forgotten(self.library.release(self.clients[number], keys))
 
+    def workers_to_retire(self, number: int, program: bytes) -> list[Worker]:
+        """Return the responsive workers that may have a home of a program; none while another client uses it."""
+        if any(program in client.known for client in self.clients.values() if client.id != number):
+            return []
+        return [w for w in self.workers.values() if not w.silent and (program in w.known or program in w.inherited)]
+
     def _clean(self) -> None:
         """What we have from the time of an earlier router is forgotten, as far as no client has asked for it."""
         self._clean_at = NEVER

@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import array
 import atexit
+import ctypes
 import fcntl
 import mmap
 import os
@@ -39,16 +40,17 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from struct import Struct
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
 from zcluster import syscalls
+from zcluster.tasks import interrupt, startup
 from zcluster.tasks.direct import Answers
 from zcluster.tasks.failures import FailedRun, failed_run
 from zcluster.tasks.loan import MESSAGE_BYTES_MAX, decode_task
 from zcluster.tasks.protocol import ANSWERED, CLAIM, DIRECT, RAISED, RETURNED, SHARED_FILES, Context, Definition, pack
-from zcluster.tasks.running import RunningTask
+from zcluster.tasks.running import RunningTask, worker_of
 from zcluster.tasks.shared_files import HomeFiles, places, write_parts
 
 if TYPE_CHECKING:
@@ -92,11 +94,12 @@ class Results(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 class Ready(msgspec.Struct, array_like=True, frozen=True, tag=True):
     """Home to worker, first: it can be signalled from now on. `parent`: dies with it, or tells its end. `loans`: it
-    knows what they are; a zygote may be older than the worker."""
+    knows what they are; a zygote may be older than the worker. `keep`: see `startup.Startup`."""
 
     pid: int
     parent: int
     loans: bool = False
+    keep: bool = False
 
 
 class Exited(msgspec.Struct, array_like=True, frozen=True, tag=True):
@@ -127,7 +130,8 @@ PLAIN: Final = b"p"  # a Batch, Results
 FILED: Final = b"f"  # the sizes of such a body and of its segments, which lie in the file that comes along
 NOTICE: Final = b"n"  # Ready, Exited
 FAILED: Final = b"x"  # a FailedRun, before its result; an older worker ignores it
-LEAVE: Final = b"l"  # to a home: end in order
+LEAVE: Final = b"l"  # to a home: end in order; with JOIN as the body, after the threads that its tasks have started
+JOIN: Final = b"j"
 LOAN: Final = b"c"  # to a home: a Batch whose one task says for whom and of what kind; a socket comes along
 
 Segments = list[Any] | None
@@ -294,15 +298,20 @@ class Home:
         self._read = 0  # of the library
         self._tenant: Tenant | None = None
 
-    def run(self) -> None:
-        """Until the worker says so or is gone, or the program's modules have changed, or its pool wants a new one."""
-        self._link.send(NOTICE + encode(Ready(os.getpid(), os.getppid(), self._answers is not None)))
+    def run(self, keep: bool = False) -> bool:
+        """Until the worker says so or is gone, or the program's pool wants a new process.
+
+        Returns: whether the process is to wait for the threads that tasks have started.
+        """
+        self._link.send(NOTICE + encode(Ready(os.getpid(), os.getppid(), self._answers is not None, keep)))
+        join_threads = True
         while not self._namespace.finished:
             if self._tenant is not None and self._tenant.is_next():
                 self._run_loaned(self._tenant)
                 continue
             kind, body, segments = receive(self._link)
             if kind not in (PLAIN, LOAN):
+                join_threads = body == JOIN
                 break
             batch = decode_batch(body)
             if batch.library != self._read or batch.generation != self._generation:
@@ -317,6 +326,7 @@ class Home:
                 self._record.clear()
         if self._tenant is not None:
             self._end_loan(self._tenant)
+        return join_threads
 
     def _run_one(self, batch: Batch, segments: Segments) -> None:
         result, parts = self._run(batch.tasks[0], segments)
@@ -357,7 +367,7 @@ class Home:
         files = self._files.of(client, number) if flags & SHARED_FILES else None
         status, payload, parts = namespace.run(function, context, payload, segments, flags, files)
         del segments
-        _flush_output()
+        _after_task()
         took_ns = time.monotonic_ns() - began
         if status != RETURNED or namespace.chunk_failures:
             self._report_failure(client, number, status, payload)
@@ -380,7 +390,7 @@ class Home:
                 break
             files = self._files.of(client, number) if flags & SHARED_FILES else None
             status, payload, parts = namespace.run(function, context, payload, None, flags, files)
-            _flush_output()
+            _after_task()
             if status != RETURNED or namespace.chunk_failures:
                 self._report_failure(client, number, status, payload)
             result = encode((client, number, status, payload, now_ns() - began, len(parts or ())))
@@ -446,13 +456,43 @@ def _unread(stream: int) -> int:
     return int.from_bytes(count, "little")
 
 
-def _flush_output() -> None:
-    """What a task has written comes before its result."""
+_libc: Final = ctypes.CDLL(None)
+_c_flush: Final = _libc.fflush
+_c_stdout: Final = ctypes.c_void_p.in_dll(_libc, "stdout")
+_LINE_BUFFERED: Final = 1  # _IOLBF
+_C_BUFFER_BYTES: Final = 8192
+_replaced_streams: Final[list[object]] = []
+"""Kept, since closing one of them may close its descriptor."""
+
+
+def _after_task() -> None:
+    """Send a task's output ahead of its result. Raises: Interrupted, if the task was; it has no result then."""
+    if interrupt.requested:
+        raise interrupt.Interrupted
+    flush_output()
+
+
+def flush_output() -> None:
+    """Flush the standard streams of Python and of the C library."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
         except (OSError, ValueError, AttributeError):
             pass  # closed, or replaced by something else: the task's own business
+    _c_flush(_c_stdout)
+
+
+def _open_streams() -> None:
+    """Buffer the standard streams by lines: the parent's were for a file, say, and now there is a pipe."""
+    for number, name in ((1, "stdout"), (2, "stderr")):
+        _replaced_streams.extend((getattr(sys, name), getattr(sys, f"__{name}__")))
+        stream = os.fdopen(number, "w", buffering=1, encoding="utf-8", errors="backslashreplace", closefd=False)
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
+    # A stream that has been used changes its mode only with a new buffer, which is never freed.
+    _libc.malloc.restype = ctypes.c_void_p
+    buffer = ctypes.c_void_p(_libc.malloc(ctypes.c_size_t(_C_BUFFER_BYTES)))
+    _libc.setvbuf(_c_stdout, buffer, _LINE_BUFFERED, ctypes.c_size_t(_C_BUFFER_BYTES))
 
 
 def main(
@@ -473,23 +513,37 @@ def main(
     """
     global inside
     inside = True
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    # Made anew: the zygote's own were for a file, say, and now there is a pipe.
-    for number, name in ((1, "stdout"), (2, "stderr")):
-        stream = os.fdopen(number, "w", buffering=1, encoding="utf-8", errors="backslashreplace", closefd=False)
-        setattr(sys, name, stream)
-        setattr(sys, f"__{name}__", stream)
+    settings = startup.read(program)
+    if not settings.fork_address:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    _open_streams()
     from zcluster.tasks.namespace import Namespace
 
     namespace = Namespace(program)
     os.environ.update(marks)
+    directory = marks["ZCLUSTER_DIRECTORY"]
     answers = Answers(sockets) if sockets else None
-    files = HomeFiles(marks["ZCLUSTER_DIRECTORY"], sockets)
-    Home(link, library, Board(board), RunningTask(record), namespace, answers, files).run()
-    _end()
+    home = Home(link, library, Board(board), RunningTask(record), namespace, answers, HomeFiles(directory, sockets))
+
+    def loop() -> None:
+        join_threads = False
+        with suppress(interrupt.Interrupted):
+            interrupt.install()
+            join_threads = home.run(settings.keep)
+        if not join_threads:
+            _exit(0)
+
+    _exit(startup.run_as_worker_process(loop, settings, worker_of(record), directory))
 
 
-def _end() -> None:
-    """What the program has registered for its end, as at any end of Python; but daemons and threads are left behind."""
-    atexit._run_exitfuncs()
-    _flush_output()
+def _exit(code: int) -> NoReturn:
+    """Run the clean-up handlers that tasks have registered, flush their queues and their output, and exit."""
+    from multiprocessing import util
+
+    try:
+        atexit._run_exitfuncs()
+        util._exit_function()  # type: ignore[attr-defined]
+        flush_output()
+        _c_flush(None)
+    finally:
+        os._exit(code)

@@ -7,14 +7,15 @@ that replicas understand, [head][body]; with a body (`STATUS_QUESTION`) it asks 
     client -> router   HELLO  [protocol, cluster id, client id, python, pid, start ticks]
                        SUBMIT [[definition, ...], [context, ...], [forgotten key, ...], [task, ...], lender]
                        CANCEL [[number, ...], running]              running: also those that have been started
+                       RETIRE [program, join threads]               end its homes in order; see `retirement`
                        BYE []
     router -> client   WHO [incarnation]         REFUSED [text, protocol]
                        NEWS [granted, workers, [result, ...], [[number, cancelled], ...], [started number, ...],
-                             [output, ...]]
+                             [output, ...], understands RETIRE]
     worker -> client   ANSWER result                     (see `direct`)
                        LOAN [worker, function, context]     CLAIM [number]       (see `loan`)
     worker -> router   REPORT [protocol, cluster id, name, python, pid, start ticks, running or None, [held id, ...],
-                               [known key, ...], understands `shared_files`]
+                               [known key, ...], understands `shared_files`, understands RETIRE]
                        DONE [sequence, [worker result, ...], [[client, number, returned], ...], [[client, output], ...],
                              [failures.Failure, ...]]
                        PONG []      LEAVE [] or [client, number] of the task that still runs
@@ -23,6 +24,7 @@ that replicas understand, [head][body]; with a body (`STATUS_QUESTION`) it asks 
                              [worker task, ...], loan or None]
                        RECALL [[client, number], ...]      give back what has not been started
                        END [[client, number], ...]         give it back, or end its run
+                       RETIRE_FOR [client, program, join threads]
                        PING []
 
     definition     [key, blob, name]                            bytes that only programs and their homes understand
@@ -74,6 +76,7 @@ HELLO: Final = 64
 SUBMIT: Final = 65
 CANCEL: Final = 66
 BYE: Final = 67
+RETIRE: Final = 68
 WHO: Final = 72
 REFUSED: Final = 73
 NEWS: Final = 74
@@ -88,6 +91,7 @@ WORK: Final = 88
 RECALL: Final = 89
 PING: Final = 90
 END: Final = 91
+RETIRE_FOR: Final = 92
 
 # -- flags of a task --------------------------------------------------------------------------------------------------
 NO_RERUN: Final = 1  # start it at most once; a loss is an error
@@ -119,6 +123,10 @@ OUTPUT_LINES: Final = 1  # to the program, as it is
 OUTPUT_PREFIX: Final = 2  # to the program, each line behind the worker's name
 OUTPUT_READ_BYTES: Final = 64 << 10
 """After so much of it a client says that it reads, with an empty CANCEL; else the router keeps the rest back."""
+
+# -- answers to RETIRE. They travel as output with these stream numbers, so they arrive behind what the homes wrote ----
+RETIRING: Final = 3  # from the router; the bytes are the names of the workers that it has asked, with spaces between
+RETIRED: Final = 4  # from a worker: its homes of the program have exited
 
 STATUS_QUESTION: Final = Struct("<HQ")
 """What may be asked for with a status: how many tasks of the queue (that alone will do), and the id of a task to be
@@ -225,6 +233,7 @@ class News(msgspec.Struct, array_like=True, frozen=True):
     cancelled: list[tuple[int, bool]]
     started: list[int]
     output: list[Output]
+    retires: bool = False
 
 
 class Refused(msgspec.Struct, array_like=True, frozen=True):
@@ -243,6 +252,7 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     held: list[TaskId]
     known: list[bytes] = []  # of definitions and contexts
     shared_files: bool = False
+    retires: bool = False
 
 
 class Loan(msgspec.Struct, array_like=True, frozen=True):
@@ -273,6 +283,8 @@ DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
     SUBMIT: msgspec.msgpack.Decoder(Submit),
     CANCEL: msgspec.msgpack.Decoder(tuple[list[int], bool]),
     BYE: msgspec.msgpack.Decoder(list[int]),
+    RETIRE: msgspec.msgpack.Decoder(tuple[bytes, bool]),
+    RETIRE_FOR: msgspec.msgpack.Decoder(tuple[int, bytes, bool]),
     WHO: msgspec.msgpack.Decoder(tuple[int]),
     REFUSED: msgspec.msgpack.Decoder(Refused),
     NEWS: msgspec.msgpack.Decoder(News),

@@ -318,7 +318,7 @@ class Frontend(PeerSocket):
         if peer is None:
             if kind == p.HELLO:
                 self._hello(identity, body)
-            elif kind in (p.SUBMIT, p.CANCEL, p.BYE):
+            elif kind in (p.SUBMIT, p.CANCEL, p.RETIRE, p.BYE):
                 self.ask_who(identity)
             else:
                 raise ValueError("not a client's message")
@@ -331,6 +331,10 @@ class Frontend(PeerSocket):
                 self._send_waiting(peer)
         elif kind == p.HELLO:
             self._hello(identity, body)
+        elif kind == p.RETIRE:
+            asked = " ".join(self._workers.retire(peer.number, *body))
+            peer.keep([("", p.RETIRING, asked.encode())])
+            self._send_waiting(peer)
         elif kind == p.BYE:
             self._gone(peer)
             self.ask_who(identity)  # "I do not know you any more"
@@ -392,7 +396,7 @@ class Frontend(PeerSocket):
 
     def _news(self, share: ToClient, output: list[p.Output]) -> Message:
         workers = len(self._workers.peers)
-        news = (share.granted, workers, share.results, share.cancelled, share.started, output)
+        news = (share.granted, workers, share.results, share.cancelled, share.started, output, True)
         return [p.pack(p.NEWS, news), *share.segments]
 
     def _send_waiting(self, peer: ClientPeer) -> None:
@@ -541,6 +545,7 @@ class WorkerPeer:
         "name",
         "pid",
         "record",
+        "retires",
         "sequence",
         "shared_files",
         "stat",
@@ -555,6 +560,7 @@ class WorkerPeer:
         self.watch = watch
         self.record = record
         self.shared_files = False  # it understands them
+        self.retires = False  # it understands RETIRE_FOR
         self.identity = b""
         self.sequence = 0
         self.acknowledged = 0
@@ -699,7 +705,7 @@ class Backend(PeerSocket):
             record = read_record(self._run_directory, report.name, report.pid)
             self._last_key += 1
             peer = WorkerPeer(self._last_key, report.name, report.pid, watch, record)
-            peer.shared_files = report.shared_files
+            peer.shared_files, peer.retires = report.shared_files, report.retires
             self.peers[peer.key] = peer
             self.deaths.watch(watch, lambda: self._dead(peer))
         if peer.identity == identity:
@@ -789,6 +795,12 @@ class Backend(PeerSocket):
         if share.end:
             self.send(peer.identity, [p.pack(p.END, share.end)])
         # What cannot be sent needs no memory: a worker that lives connects again and reports what it has.
+
+    def retire(self, client: int, program: bytes, join_threads: bool) -> list[str]:
+        """Ask workers to end the homes of a client's program. Returns: the names of those that were asked."""
+        message = [p.pack(p.RETIRE_FOR, (client, program, join_threads))]
+        peers = (self.peers.get(worker.key) for worker in self.dispatcher.workers_to_retire(client, program))
+        return [peer.name for peer in peers if peer is not None and peer.retires and self.send(peer.identity, message)]
 
     def _acknowledge(self, peer: WorkerPeer) -> None:
         peer.acknowledged, peer.unacknowledged = peer.sequence, 0

@@ -51,6 +51,11 @@ def record_path(run_directory: Path, worker: str) -> Path:
     return run_directory / f"{worker}{SUFFIX}"
 
 
+def worker_of(descriptor: int) -> str:
+    """Return the name of the worker whose record is open as `descriptor`."""
+    return os.readlink(f"/proc/self/fd/{descriptor}").rpartition("/")[2].rpartition(SUFFIX)[0]
+
+
 class RunningTask:
     """The writing side: a worker's, and that of its homes, which get the descriptor `fd`. Raises: OSError (no room)."""
 

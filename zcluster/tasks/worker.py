@@ -34,12 +34,11 @@ import zmq
 from zcluster import syscalls
 from zcluster.config import WORKER, ClusterSpec, command, ipc_endpoint, load_spec
 from zcluster.entry import check_arguments
-from zcluster.tasks import home, loan, zygote
+from zcluster.tasks import home, interrupt, loan, zygote
 from zcluster.tasks import protocol as p
 from zcluster.tasks.direct import Answers
 from zcluster.tasks.failures import FailedRun, Failure, failed_run, log_entry
 from zcluster.tasks.running import FINISH, RunningTask
-from zcluster.transport.limits import restore_open_files
 from zcluster.transport.liveness import exit_with_owner, start_ticks
 from zcluster.transport.sockets import (
     SHARED_BYTES,
@@ -54,8 +53,9 @@ from zcluster.types import MS, NEVER, Nanoseconds
 
 EXIT_CANNOT_WRITE: Final = 73
 EXIT_REFUSED: Final = 78
-HOMES_MAX: Final = 4
-"""Homes that a worker keeps, of programs that are connected; the one used the longest ago ends first."""
+HOMES_MAX: Final = 32
+"""With so many homes, a worker ends the one that has been idle the longest before it starts another. It never ends the
+home of an executor that has set it up (`HomeProcess.keep`), so there may be more."""
 FRUITLESS_MAX: Final = 5
 """After so many homes in a row that ended before they had begun a task, it is the task that is told so."""
 KEPT_NS: Final = 60_000 * MS
@@ -68,7 +68,7 @@ DRAIN_NS: Final = 2_000 * MS
 """How long a task that is running at SIGTERM may go on. After that it is run again elsewhere; one that must not be has
 until SIGKILL, which comes when the time given to the stop is over. After FINISH it is the supervisor that counts."""
 LEAVE_NS: Final = 2_000 * MS
-"""For a home that was asked to end: its task, and what its program registered for its end, may take so long."""
+"""Time for the task and the clean-up of a home whose program has gone. Until then there is no limit."""
 FAREWELL_NS: Final = 1_000 * MS
 PATIENT_FAREWELL_NS: Final = 10_000 * MS
 """After FINISH: a result that was waited for must not be lost because the router is being restarted."""
@@ -115,6 +115,8 @@ class HomeProcess:
         parent: a pidfd of the process that tells its end.
         hung_up: descriptors that nobody writes to any more, to be watched no longer and closed.
         reason: (status, text) if the run of its task was ended on purpose.
+        kill_at: the end of the grace period of a task that was interrupted.
+        keep: it must not be ended to make room for another program's home.
     """
 
     def __init__(self, program: p.Definition) -> None:
@@ -124,6 +126,8 @@ class HomeProcess:
         self.exit_code: int | None = None
         self.reason: tuple[int, str] | None = None
         self.dropped: list[tuple[p.TaskId, Task]] = []
+        self.kill_at: Nanoseconds = NEVER
+        self.keep = False
         self.last = False
         self.reader = 0
         self.output = p.OUTPUT_LOG
@@ -307,7 +311,7 @@ class HomeProcess:
         found: list[tuple[p.TaskId, Task]] = []
         if self.exit_code is not None and self._claimed and self._record is not None:
             found += self._drop(self._claimed - {self._record.get()[:2]})
-        leaves = False
+        leave = None
         while True:
             try:
                 kind, body, unread = home.receive(self._theirs, socket.MSG_DONTWAIT)
@@ -321,9 +325,10 @@ class HomeProcess:
                 self.end_loan()
                 self.tenant = 0
                 found += self._drop(self._claimed)
-            leaves = leaves or kind == home.LEAVE
-        if leaves:
-            self.leave()
+            elif kind == home.LEAVE:
+                leave = bytes(body)
+        if leave is not None:
+            self.leave(leave == home.JOIN)
         if self._batches:  # what is left has been read: the home has got to the last one of them
             number, ids = next(reversed(self._batches.items()))
             if len(ids) > 1:
@@ -355,7 +360,7 @@ class HomeProcess:
             if kind == home.NOTICE:
                 notice = home.decode_notice(body)
                 if isinstance(notice, home.Ready):
-                    self.pid, self.loans = notice.pid, notice.loans
+                    self.pid, self.loans, self.keep = notice.pid, notice.loans, notice.keep
                     with suppress(ProcessLookupError):
                         self.parent = syscalls.pidfd_open(notice.parent)
                     if self.reason is not None:  # it was to be killed before we knew whom
@@ -445,15 +450,28 @@ class HomeProcess:
 
     def kill(self, status: int, text: str) -> None:
         """End the run of its task, and with it the home and all that it has started."""
-        self.reason = (status, text)
+        self.reason, self.kill_at = (status, text), NEVER
         if self.pid and self.exit_code is None:
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
 
-    def leave(self) -> None:
+    def interrupt(self, status: int, text: str) -> None:
+        """The same after a grace period for the task's `finally` blocks: call `enforce` at `kill_at`."""
+        self.reason = (status, text)
+        if self.pid and self.exit_code is None:
+            self.kill_at = time.monotonic_ns() + interrupt.GRACE_NS
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, interrupt.SIGNAL)
+
+    def enforce(self, now: Nanoseconds) -> None:
+        """Kill the home if its grace period is over."""
+        if now >= self.kill_at and self.reason is not None:
+            self.kill(*self.reason)
+
+    def leave(self, join_threads: bool = False) -> None:
         """Ask it to end when it has run what it holds."""
         with suppress(OSError):
-            self.link.send(home.LEAVE)
+            self.link.send(home.LEAVE + home.JOIN if join_threads else home.LEAVE)
 
     def close(self) -> None:
         """A home that is still alive is killed by its parent."""
@@ -476,6 +494,16 @@ def _uncount(record: RunningTask, result: home.ResultFields) -> home.ResultField
     status &= ~p.ANSWERED
     record.count_loaned(-1, -(status != p.RETURNED), -result[4])
     return (client, number, status, *result[3:])
+
+
+def describe_exit(code: int) -> str:
+    """Return an exit code, negative for a signal, in words."""
+    if code >= 0:
+        return f"exit code {code}"
+    try:
+        return signal.Signals(-code).name
+    except ValueError:  # a real-time signal
+        return f"signal {-code}"
 
 
 def _memory(name: str, opened: ExitStack) -> int:
@@ -511,6 +539,7 @@ class Worker:
         self._homes: OrderedDict[bytes, HomeProcess] = OrderedDict()  # by program, the last used one last
         self._unused: dict[HomeProcess, Nanoseconds] = {}  # of programs that are gone, but may come again -> until when
         self._leaving: dict[HomeProcess, Nanoseconds] = {}  # asked to end -> when they are killed
+        self._retiring: dict[int, bytes] = {}  # client -> the program whose homes it waits for
         self._current: HomeProcess | None = None
         self._fruitless = 0  # homes that ended one after the other before they had begun a task
         self._wanted: p.Loan | None = None  # to be opened when there is nothing else to do
@@ -605,7 +634,7 @@ class Worker:
         deadline = min(deadline, *self._leaving.values(), *self._unused.values(), NEVER)
         if self._current is not None and self._current.reason is None and self._is_timed(self._current):
             deadline = min(deadline, self._timeout_at(time.monotonic_ns()))
-        return deadline
+        return deadline if self._current is None else min(deadline, self._current.kill_at)
 
     # -- messages -----------------------------------------------------------------------------------------------------
     def _receive(self) -> None:
@@ -626,6 +655,8 @@ class Worker:
             self._give_back(body)
         elif kind == p.END:
             self._end(body)
+        elif kind == p.RETIRE_FOR:
+            self._retire(*body)
         elif kind == p.PING:
             self._send([p.pack(p.PONG, [])])
         elif kind == p.WHO:
@@ -676,6 +707,9 @@ class Worker:
                 self._dismiss(found)
         for found in self._homes.values():
             found.forget(keys)
+        for leaving, until in self._leaving.items():
+            if leaving.program.key in keys:
+                self._leaving[leaving] = min(until, time.monotonic_ns() + LEAVE_NS)
         for client, (program, _) in list(self._unclaimed.items()):
             if program in keys:
                 del self._unclaimed[client]
@@ -697,6 +731,7 @@ class Worker:
             current if current in given else None,
             [*finished, *(result[:2] for result in self._results), *given, *self._inbox],
             [*self._definitions, *self._contexts],
+            True,
             True,
         ]
         self._send([p.pack(p.REPORT, report)])
@@ -741,6 +776,8 @@ class Worker:
                 self._finish(task_id, p.LOST, "the task came without what it needs; submit it again")
                 continue
             current, found = self._current, self._homes.get(program.key)
+            if current is not None and current.reason is not None:
+                return  # it is about to exit
             if current is not None and current is not found and current.at_work:
                 current.end_loan()
                 return
@@ -755,6 +792,8 @@ class Worker:
                 self._current = found
                 self._homes.move_to_end(program.key)
                 self.record.set_home(found.pid)
+            if not found.reader:  # its first output may come after its tasks, from a clean-up handler
+                found.reader, found.output = task_id[0], context.options.output
             batch = self._next_batch(program.key)
             try:
                 if not found.give(batch, self._contexts, self._definitions):
@@ -825,7 +864,7 @@ class Worker:
         current = self._current
         self._cancelled.intersection_update(current.held if current is not None else ())
         if current is not None and current.reason is None and self.record.get()[:2] in self._cancelled:
-            current.kill(p.ENDED, "the task was cancelled while it ran")
+            current.interrupt(p.ENDED, "the task was cancelled while it ran")
         elif self._cancelled:
             self._cancel_at = time.monotonic_ns() + TIMEOUT_LOOK_NS
         self._flush()
@@ -888,7 +927,7 @@ class Worker:
 
     def _start_home(self, program: p.Definition) -> None:
         """Its tasks wait in the link until it is there. If there can be none now, all tasks are told so."""
-        idle = [other for other in self._homes.values() if not other.at_work]
+        idle = [other for other in self._homes.values() if other.pid and not other.at_work and not other.keep]
         while len(self._homes) >= HOMES_MAX and idle:
             self._dismiss(idle.pop(0))
         try:
@@ -962,7 +1001,7 @@ class Worker:
             self._ended(found)
         elif found.last and found not in self._leaving:
             self._put_back(found.take_back())
-            self._dismiss(found)
+            self._dismiss(found, wait=True)
 
     def _orphaned(self, found: HomeProcess) -> None:
         """The process is gone that would tell us of the home's end."""
@@ -1024,12 +1063,32 @@ class Worker:
         self._failures.append(failure)
         self._flush_within(OUTPUT_DELAY_NS)
 
-    def _dismiss(self, found: HomeProcess) -> None:
-        """Its program needs it no more, or another one its place."""
-        self._unused.pop(found, None)
-        self._homes.pop(found.program.key, None)
-        self._leaving[found] = time.monotonic_ns() + LEAVE_NS
-        found.leave()
+    def _dismiss(self, process: HomeProcess, *, wait: bool = False, join_threads: bool = False) -> None:
+        """Ask a home to end. `wait`: its clean-up may take as long as its program is there."""
+        self._unused.pop(process, None)
+        self._homes.pop(process.program.key, None)
+        unlimited = wait and process.program.key in self._definitions
+        self._leaving[process] = NEVER if unlimited else time.monotonic_ns() + LEAVE_NS
+        process.leave(join_threads)
+
+    def _retire(self, client: int, program: bytes, join_threads: bool) -> None:
+        """End the home of a client's program, and report when it has exited; see `retirement`."""
+        process = self._homes.get(program)
+        # The client may have a result that we have not read yet. It does not wait for the task of one that has gone.
+        if process is not None and all(owner == client for owner, _ in process.held):
+            self._dismiss(process, wait=True, join_threads=join_threads)
+        for leaving in self._leaving:
+            if leaving.program.key == program:
+                leaving.reader = client
+        self._retiring[client] = program
+        self._report_retired()
+        self._flush()
+
+    def _report_retired(self) -> None:
+        for client, program in list(self._retiring.items()):
+            if not any(leaving.program.key == program for leaving in self._leaving):
+                del self._retiring[client]
+                self._output.append((client, (self.name, p.RETIRED, b"")))
 
     def _ended(self, found: HomeProcess) -> None:
         """A home has exited. The task that it was running is told why; the others get another home."""
@@ -1060,6 +1119,7 @@ class Worker:
         for descriptor in found.descriptors:
             self._unwatch(descriptor)
         found.close()
+        self._report_retired()
         self._flush()
 
     def _why(self, found: HomeProcess) -> tuple[int, str]:
@@ -1067,9 +1127,7 @@ class Worker:
             return found.reason
         if not found.pid:
             return p.DIED, f"no process could be started for it on {self.name}, whose log may say why"
-        code = found.exit_code or 0
-        how = f"exit code {code}" if code >= 0 else signal.Signals(-code).name
-        return p.DIED, f"the process that ran it on {self.name} died ({how})"
+        return p.DIED, f"the process that ran it on {self.name} died ({describe_exit(found.exit_code or 0)})"
 
     def _is_busy(self) -> bool:
         return self._current is not None and bool(self._current.held)
@@ -1105,7 +1163,9 @@ class Worker:
             if self._overdue(now):
                 self._take_back()  # so that nothing else runs when it is killed
             if timeout_ns := self._overdue(now):
-                current.kill(p.TIMED_OUT, f"the task was ended after its timeout of {timeout_ns / 1e9:g} s")
+                current.interrupt(p.TIMED_OUT, f"the task was ended after its timeout of {timeout_ns / 1e9:g} s")
+        if current is not None:
+            current.enforce(now)
         if now >= self._cancel_at:
             self._end_cancelled()
         if now >= self._memory_at:
@@ -1200,7 +1260,6 @@ def zygote_path(spec: ClusterSpec, worker: str) -> str:
 
 
 def main(arguments: list[str]) -> int:
-    restore_open_files()
     spec, name = load_spec(arguments[0]), arguments[1]
     early = None
     if spec.ephemeral and name == "n1.w1" and len(spec.nodes) == 1:  # an executor's cluster: the first task is near

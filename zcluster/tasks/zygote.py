@@ -4,6 +4,8 @@
       `- template     one a program: it has imported the third-party modules that the program uses
            `- home    one a worker and program; see `home`
 
+The homes of a program that has a fork server are forked there (see `forked`); its template passes the requests on.
+
 A worker starts the zygote when it first needs a home (`connect`), and hands it a listening socket; the other workers of
 the node find that one. It ends with the last worker, or when it was not needed for IDLE_S.
 
@@ -29,6 +31,7 @@ import signal
 import socket
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -36,7 +39,8 @@ from typing import Final
 import msgspec
 
 from zcluster import syscalls
-from zcluster.tasks import home
+from zcluster.tasks import home, peers, startup
+from zcluster.transport.limits import restore_open_files
 
 IDLE_S: Final = 60.0
 TEMPLATE_IDLE_S: Final = 5.0
@@ -220,8 +224,10 @@ class Zygote:
         for other in self._templates.values():
             if other is not template:
                 other.close()
+                os.close(other.pidfd)
         template.ours.close()
-        Template(template.theirs, template.program, template.left_out if template.imports else None).run()
+        restore_open_files()  # the worker and the zygote need many: several for each program
+        Template(template.theirs, _read_all(template.program), template.left_out if template.imports else None).run()
 
     def _ended(self, key: bytes, template: _TemplateOf) -> None:
         self._watch.remove(template.pidfd)
@@ -249,22 +255,116 @@ EXIT_IDLE: Final = 71
 """It was not needed; what has been asked of it meanwhile is for the next one."""
 
 
-class Template:
-    """Imports what the program's homes will need, and forks them."""
+class Forker(ABC):
+    """Forks homes, and reports their ends to their workers."""
 
-    def __init__(self, link: socket.socket, program: int, left_out: list[str] | None) -> None:
-        self._link = link
-        self._program = _read_all(program)
-        self._left_out = left_out
+    def __init__(self) -> None:
         self._watch = Watch()
-        self._homes: set[socket.socket] = set()  # each home's end of its link
+        self._homes: dict[socket.socket, int] = {}  # each home's end of its link -> its pid, 0 once it is collected
+
+    @abstractmethod
+    def _enter_child(self) -> None:
+        """In a new home: close what belongs to its parent."""
+
+    def _fork_home(self, requests: socket.socket) -> bool:
+        """Serve one request. False: the connection has ended."""
+        try:
+            message, descriptors = _receive(requests)
+        except ConnectionError:
+            return False
+        if not message:
+            return False
+        request, program = _decode(message), _read_all(descriptors[0])
+        os.close(descriptors[0])
+        end = socket.socket(fileno=descriptors[1])
+        end.setblocking(True)
+        try:
+            pid, pidfd = fork_child(lambda: self._become(request, program, end, *descriptors[2:]))
+        except OSError as error:
+            _complain(descriptors, f"no process can be forked for a task: {error}")
+            end.close()
+            return True
+        finally:
+            for descriptor in descriptors[2:]:
+                os.close(descriptor)
+        self._homes[end] = pid
+        # Readiness is the home's business; we are told only when the worker's end is gone.
+        self._watch.add(end.fileno(), lambda: self._abandoned(pid, end), 0)
+        self._watch.add(pidfd, lambda: self._ended(pid, pidfd, end))
+        return True
+
+    def _kill_homes(self) -> None:
+        """Kill all homes with what they have started, and collect them."""
+        running = [pid for pid in self._homes.values() if pid]
+        for pid in running:
+            os.kill(pid, signal.SIGKILL)
+        for pid in running:
+            _collect(pid)
+
+    def _abandoned(self, pid: int, end: socket.socket) -> None:
+        """The worker has closed the link, or is dead."""
+        self._watch.remove(end.fileno())
+        with suppress(ProcessLookupError):
+            os.killpg(pid, signal.SIGKILL)
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)  # it may not lead its group yet
+
+    def _ended(self, pid: int, pidfd: int, end: socket.socket) -> None:
+        self._watch.remove(pidfd)
+        os.close(pidfd)
+        self._homes[end] = 0
+        self._tell(end, home.NOTICE + home.encode(home.Exited(_collect(pid))))
+
+    def _tell(self, end: socket.socket, message: bytes) -> None:
+        """The last word about a home, as soon as its worker has room for it."""
+        self._watch.remove(end.fileno())
+        try:
+            end.send(message, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            self._watch.add(end.fileno(), lambda: self._tell(end, message), select.POLLOUT)
+            return
+        except OSError:
+            pass  # the worker is gone
+        del self._homes[end]
+        end.close()
+
+    def _become(self, request: Request, program: bytes, end: socket.socket, *descriptors: int) -> None:
+        """In the child: a home."""
+        library, board, record, output, errors = descriptors
+        os.setsid()
+        self._enter_child()
+        for other in self._homes:
+            other.close()
+        os.dup2(output, 1)
+        os.dup2(errors, 2)
+        os.close(output)
+        os.close(errors)
+        home.main(end, library, board, record, program, request.marks, request.sockets)
+
+
+class Template(Forker):
+    """Imports what the program's homes will need, and forks them; or passes requests on to the program's fork server.
+
+    Templates of older versions call the constructor and `run`: see `startup`.
+    """
+
+    def __init__(self, link: socket.socket, program: bytes, left_out: list[str] | None) -> None:
+        super().__init__()
+        self._link = link
+        self._program = program
+        self._left_out = left_out
+        self._fork_address = startup.read(program).fork_address
+        self._fork_server: socket.socket | None = None
 
     def run(self) -> None:
-        self._import_modules()
-        gc.collect()
-        gc.freeze()  # collections in a home do not touch, and so copy, what all share
-        self._watch.add(self._link.fileno(), self._request)
-        while self._watch.wait(TEMPLATE_IDLE_S) or self._homes:
+        if self._fork_address:
+            self._watch.add(self._link.fileno(), self._pass_on)
+        else:
+            self._import_modules()
+            gc.collect()
+            gc.freeze()  # collections in a home do not touch, and so copy, what all share
+            self._watch.add(self._link.fileno(), self._request)
+        while self._watch.wait(TEMPLATE_IDLE_S) or self._homes or self._fork_server is not None:
             pass
         sys.exit(EXIT_IDLE)
 
@@ -284,61 +384,41 @@ class Template:
                 os._exit(EXIT_THREADS)
 
     def _request(self) -> None:
+        if not self._fork_home(self._link):
+            os._exit(0)  # no zygote any more; the homes end with us
+
+    def _enter_child(self) -> None:
+        self._link.close()
+
+    def _pass_on(self) -> None:
         message, descriptors = _receive(self._link)
         if not message:
-            os._exit(0)  # no zygote any more; the homes end with us
-        request = _decode(message)
-        link = descriptors[1]
-        end = socket.socket(fileno=link)
-        pid, pidfd = fork_child(lambda: self._become(request, end, *descriptors[2:]))
-        for descriptor in descriptors:
-            if descriptor != link:
-                os.close(descriptor)
-        self._homes.add(end)
-        # Readiness is the home's business; we are told only when the worker's end is gone.
-        self._watch.add(end.fileno(), lambda: self._abandoned(pid, end), 0)
-        self._watch.add(pidfd, lambda: self._ended(pid, pidfd, end))
-
-    def _abandoned(self, pid: int, end: socket.socket) -> None:
-        """The worker has closed the link, or is dead."""
-        self._watch.remove(end.fileno())
-        with suppress(ProcessLookupError):
-            os.killpg(pid, signal.SIGKILL)
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)  # it may not lead its group yet
-
-    def _ended(self, pid: int, pidfd: int, end: socket.socket) -> None:
-        self._watch.remove(pidfd)
-        os.close(pidfd)
-        self._tell(end, home.NOTICE + home.encode(home.Exited(_collect(pid))))
-
-    def _tell(self, end: socket.socket, message: bytes) -> None:
-        """The last word about a home, as soon as its worker has room for it."""
-        self._watch.remove(end.fileno())
+            os._exit(0)
         try:
-            end.send(message, socket.MSG_DONTWAIT)
-        except BlockingIOError:
-            self._watch.add(end.fileno(), lambda: self._tell(end, message), select.POLLOUT)
-            return
-        except OSError:
-            pass  # the worker is gone
-        self._homes.remove(end)
-        end.close()
+            if self._fork_server is None:
+                self._fork_server = peers.connect(self._fork_address)
+                self._watch.add(self._fork_server.fileno(), self._fork_server_gone)
+            ask(self._fork_server, _decode(message), descriptors)
+        except OSError as error:
+            _complain(
+                descriptors,
+                f"the fork of the program that starts its workers' processes cannot be reached ({error}). If it was "
+                "killed, create a new executor; if the cluster runs in another container, leave out mp_context",
+            )
+        for descriptor in descriptors:
+            os.close(descriptor)
 
-    def _become(
-        self, request: Request, end: socket.socket, library: int, board: int, record: int, output: int, errors: int
-    ) -> None:
-        """In the child: a home."""
-        os.setsid()
-        self._link.close()
-        for other in self._homes:
-            other.close()
-        os.dup2(output, 1)
-        os.dup2(errors, 2)
-        os.close(output)
-        os.close(errors)
-        end.setblocking(True)
-        home.main(end, library, board, record, self._program, request.marks, request.sockets)
+    def _fork_server_gone(self) -> None:
+        assert self._fork_server is not None
+        self._watch.remove(self._fork_server.fileno())
+        self._fork_server.close()
+        self._fork_server = None
+
+
+def _complain(descriptors: list[int], text: str) -> None:
+    """Write to the standard error of a home that cannot be started. The worker logs it and sends it to the program."""
+    with suppress(OSError):
+        os.write(descriptors[-1], f"zcluster: {text}\n".encode())
 
 
 def _read_all(file: int) -> bytes:

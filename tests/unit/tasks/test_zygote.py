@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import socket
 import sys
 import time
@@ -24,11 +25,11 @@ CONTEXT = p.Context(b"context", PROGRAM.key)
 FUNCTION = p.Definition(b"f", b"code")
 
 
-def test_exit_of_a_home_is_told_when_its_worker_has_room_for_it(tmp_path: Path) -> None:
-    with socket.socket() as link, open(tmp_path / "program", "wb+") as program:
-        template = zygote.Template(link, program.fileno(), [])
+def test_exit_of_a_home_is_told_when_its_worker_has_room_for_it() -> None:
+    with socket.socket() as link:
+        template = zygote.Template(link, pickle.dumps({}), [])
         worker, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        template._homes.add(end)
+        template._homes[end] = 0
         results = 0
         while True:
             try:
