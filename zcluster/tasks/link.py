@@ -19,6 +19,7 @@ import random
 import sys
 import threading
 import time
+import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -313,6 +314,7 @@ class Link:
         self.callbacks = Callbacks(self.channel)
         self._listen()
         self.channel.kick()
+        _links.add(self)
 
     def _next_deadline(self) -> Nanoseconds:
         return min(
@@ -860,7 +862,7 @@ class Link:
         self.channel.kick(recheck=True)
 
     def close(self) -> None:
-        """Unfinished calls fail with Closed. Idempotent; silent; harmless in a forked child."""
+        """Unfinished calls fail with Closed. Idempotent; harmless in a forked child."""
         if self.closed or self.forks != liveness.forks:
             return
         with self.channel.lock:
@@ -868,6 +870,7 @@ class Link:
             self._hello_again_at = NEVER
             while self._late:  # these have results
                 self._apply(*self._late.popleft())
+            dropped = self.count_awaited()
             self._fail_all(Closed("the pool was closed before the task had finished"))
             said = self._connected and self.channel.send(ROUTER, [p.pack(p.BYE, [])])
         if said:
@@ -877,6 +880,32 @@ class Link:
                 pass
         self.channel.close()
         self.files.close()
+        if isinstance(sys.exception(), SystemExit | None):  # any other exception tells the user enough
+            _report_dropped(dropped, "the client was closed")
+
+    def count_awaited(self) -> int:
+        """Submitted tasks that are neither finished nor being cancelled. Chunks of a `map` do not count."""
+        calls = list(self.calls.values())
+        return sum(call.number not in self._asked and not hasattr(call, "parts") for call in calls)
+
+
+_links: Final[weakref.WeakSet[Link]] = weakref.WeakSet()
+
+
+@channels.close_at_exit
+def _report_at_exit() -> None:
+    own = [link for link in list(_links) if link.forks == liveness.forks]
+    _report_dropped(sum(link.count_awaited() for link in own), "the program ended")
+
+
+def _report_dropped(count: int, reason: str) -> None:
+    if count:
+        tasks = "1 unfinished task was" if count == 1 else f"{count} unfinished tasks were"
+        with suppress(OSError, ValueError, AttributeError):  # there is no standard error any more
+            sys.stderr.write(
+                f"zcluster: {tasks} dropped because {reason}. Wait for the futures first (client.wait), or use "
+                "zcluster.Executor, which finishes its tasks.\n"
+            )
 
 
 def is_loanable(call: Call) -> bool:
