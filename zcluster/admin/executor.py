@@ -30,6 +30,7 @@ from zcluster.errors import Closed, InvalidInput, NotSupported, Unpicklable, Wro
 from zcluster.system.processors import usable_processors
 from zcluster.tasks import home
 from zcluster.tasks.chunks import check_arguments
+from zcluster.tasks.forked import ForkServer, wants_fork
 from zcluster.tasks.futures import TaskFuture
 from zcluster.tasks.pool import TaskPool
 from zcluster.tasks.program import Program
@@ -52,7 +53,8 @@ class Executor(concurrent.futures.Executor):
     Args:
         name: of a running cluster, or whatever else `connect` takes; None starts a private cluster. Or a client, whose
             workers and options are used then. Or `max_workers`.
-        mp_context: not needed here, and not used: tasks always run in clean processes, which start quickly.
+        mp_context: with `multiprocessing.get_context("fork")` tasks run in forks of the program as it is now; with any
+            other, or none, in clean processes.
         initializer: called with `initargs` in each process that runs these calls, before the first of them.
         max_workers: of the private cluster, which has WORKERS_MAX at most; default: one per processor that the
             affinity mask and the cgroup quota allow.
@@ -70,7 +72,7 @@ class Executor(concurrent.futures.Executor):
         max_workers: SupportsIndex | None = None,
         max_tasks_per_child: int | None = None,
     ) -> None:
-        program = _make_program(initializer, initargs, max_tasks_per_child)
+        program = _make_program(initializer, initargs, max_tasks_per_child, wants_fork(mp_context))
         self._prepares = initializer, tuple(initargs), max_tasks_per_child
         if name is not None and not isinstance(name, (str, os.PathLike, Client)):
             if max_workers is not None:
@@ -78,18 +80,25 @@ class Executor(concurrent.futures.Executor):
             name, max_workers = None, name
         self._shut = False
         self._origin: Executor | None = None  # whose workers these are
-        if name is not None:
-            if max_workers is not None:
-                raise InvalidInput("max_workers is for a private cluster; a named one has the workers it has")
-            pool, self._max_workers = _open_pool(name, program)
-            self._resources = _Resources(pool, program, 0)
-        else:
+        if name is None:
             self._max_workers = _worker_count(max_workers)  # other libraries ask for it
-            self._resources = _Resources(None, program, self._max_workers)
-        self._forgotten = weakref.finalize(self, self._resources.finish_later)
-        self._forgotten.atexit = False
-        if name is not None or not _in_worker():
-            self._pool.get_ready()
+        elif max_workers is not None:
+            raise InvalidInput("max_workers is for a private cluster; a named one has the workers it has")
+        # First, so that the fork has none of the threads and connections that follow.
+        fork_server = ForkServer(program) if program is not None and wants_fork(mp_context) else None
+        try:
+            pool = None
+            if name is not None:
+                pool, self._max_workers = _open_pool(name, program)
+            self._resources = _Resources(pool, program, self._max_workers, fork_server)
+            self._forgotten = weakref.finalize(self, self._resources.finish_later)
+            self._forgotten.atexit = False
+            if name is not None or not _in_worker():
+                self._pool.get_ready()
+        except BaseException:
+            if fork_server is not None:
+                fork_server.close()
+            raise
 
     @cached_property
     def _pool(self) -> TaskPool:
@@ -275,7 +284,9 @@ def _open_pool(name: str | os.PathLike[str] | Client, program: Program | None) -
         if program is not None:
             if client is not name:
                 client.close()
-            raise NotSupported(f"{engine.name} has no initializer for a program's tasks: prepare in the task")
+            raise NotSupported(
+                f"{engine.name} has no initializer, max_tasks_per_child or fork context: prepare in the task"
+            )
         return (theirs.options() if client is name else theirs), engine.workers()
     pool = TaskPool(client.spec, program)
     pool.chosen = theirs.chosen
@@ -300,7 +311,7 @@ def _worker_count(wanted: SupportsIndex | None) -> int:
 
 
 def _make_program(
-    initializer: Callable[..., object] | None, initargs: tuple[Any, ...], tasks_max: int | None
+    initializer: Callable[..., object] | None, initargs: tuple[Any, ...], tasks_max: int | None, fork: bool
 ) -> Program | None:
     """None: the one of this process will do. Raises: WrongType, InvalidInput."""
     if initializer is not None and not callable(initializer):
@@ -309,7 +320,7 @@ def _make_program(
         raise WrongType(f"max_tasks_per_child must be a whole number, not {tasks_max!r}")
     if tasks_max is not None and tasks_max < 1:
         raise InvalidInput("max_tasks_per_child must be at least 1")
-    if initializer is None and tasks_max is None:
+    if initializer is None and tasks_max is None and not fork:
         return None
     return Program(initializer=initializer, initargs=tuple(initargs), tasks_max=tasks_max)
 
@@ -321,13 +332,16 @@ class _Resources:
         pool: of a running cluster. None: `open` starts a private cluster with `workers` workers for `program`.
     """
 
-    def __init__(self, pool: TaskPool | None, program: Program | None, workers: int) -> None:
+    def __init__(
+        self, pool: TaskPool | None, program: Program | None, workers: int, fork_server: ForkServer | None
+    ) -> None:
         self._pool = pool
         self._program = program
         self._workers = workers
         self._cluster: LocalCluster | None = None
         self._opening = threading.Lock()
-        if pool is not None:
+        self._fork_server = fork_server
+        if pool is not None or fork_server is not None:
             _in_use.add(self)
 
     def open(self) -> TaskPool:
@@ -362,18 +376,23 @@ class _Resources:
 
     def interrupt(self) -> None:
         """End all calls, and release the workers."""
-        if self._cluster is None:  # others use it too: it will not end with us
+        try:
             with suppress(Closed):
-                self.cancel(running=True)
-        self.end()
+                self.cancel(running=True)  # their `finally` blocks run
+        finally:
+            self.end()
 
     def end(self) -> None:
         """Release the workers now, whatever they do."""
-        if self._pool is not None:
-            self._pool.close()
-        if self._cluster is not None:
-            self._cluster.close()
-        _in_use.discard(self)
+        try:
+            if self._pool is not None:
+                self._pool.close()
+        finally:
+            if self._fork_server is not None:
+                self._fork_server.close()
+            if self._cluster is not None:
+                self._cluster.close()
+            _in_use.discard(self)
 
 
 _in_use: set[_Resources] = set()

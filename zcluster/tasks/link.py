@@ -294,6 +294,7 @@ class Link:
         self._handing_on = False
         self._output_bytes = 0  # read since we have said so
         self._farewell = False
+        self._retires = False  # the router understands RETIRE, and it has not been used yet
         self._direct = 0
         self._loan: Loan | None = None
         self._claim_at: Nanoseconds = NEVER  # if the loaned task is old enough by then
@@ -555,6 +556,8 @@ class Link:
 
     def _news(self, news: p.News, segments: Iterable[Segments]) -> None:
         self._granted = max(self._granted, news.granted)
+        if not self._welcome or self._hello_again_at != NEVER:
+            self._retires = news.retires
         self._welcome = True
         self._give_up_at = self._hello_again_at = NEVER
         self.workers = max(1, news.workers)
@@ -860,6 +863,20 @@ class Link:
         for call in calls.values():
             call.settle_error(error)
         self.channel.kick(recheck=True)
+
+    def program_to_retire(self) -> bytes | None:
+        """Return the key of the program, once, if its runners can be ended in order now; see `retirement`."""
+        if self.closed or self.forks != liveness.forks:
+            return None
+        with self.channel.lock:
+            retires, self._retires = self._retires, False
+            program = self._known.program
+            return program.key if retires and program is not None and not self.calls else None
+
+    def send(self, message: bytes) -> bool:
+        """Send a message of one frame to the router. False: there is no connection."""
+        with self.channel.lock:
+            return self._connected and self.channel.send(ROUTER, [message])
 
     def close(self) -> None:
         """Unfinished calls fail with Closed. Idempotent; harmless in a forked child."""

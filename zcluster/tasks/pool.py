@@ -21,6 +21,7 @@ from zcluster.tasks.futures import TaskFuture, cancel_calls, wait_for_memory
 from zcluster.tasks.link import NOT_READY, ROUTER_S, Link
 from zcluster.tasks.program import Program
 from zcluster.tasks.protocol import DEFAULT, KEYWORDS, NAME_MAX, NO_RERUN
+from zcluster.tasks.retirement import retire
 from zcluster.transport import liveness
 
 P = ParamSpec("P")
@@ -153,6 +154,7 @@ class TaskPool:
             self.cancel()
         if wait:
             self.finish()
+            retire(link, unlimited=True)
             link.close()
 
     def finish(self) -> None:
@@ -177,10 +179,14 @@ class TaskPool:
         cancel_calls(link, pending, running)
 
     def close(self) -> None:
-        """End the connection now. Futures that are not done fail with Closed. Idempotent; silent."""
+        """End the connection. Futures that are not done fail with Closed; if there are none, the runners' clean-up is
+        waited for, briefly. Idempotent."""
         self._closed = True
         if self._link is not None and self._origin is None:
-            self._link.close()
+            try:
+                retire(self._link, unlimited=False)
+            finally:
+                self._link.close()
 
     def __enter__(self) -> TaskPool:
         return self
