@@ -76,10 +76,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     segment_bytes: int = 16 << 20
     sessions_max: int = 10_000
     transaction_ops_max: int = 1_000  # comparisons and operations of one transaction
-    leases_max: int = 100_000
+    leases_max: int = 100_000  # and as many keys with a ttl of their own
     lease_keys_max: int = 10_000  # keys bound to one lease: they are deleted in one step
-    history_changes: int = 100_000  # the last changes of keys, for watchers; at most 32 MiB
+    history_changes: int = 100_000  # the last changes of keys, for watchers; also bounded by checkpoint_bytes
     watchers_max: int = 10_000
+    quota_bytes: int = 0  # size of the store beyond which writes that add data are refused; 0: derived from memory
     queue_max: int = 100_000  # tasks waiting in the router; then `submit` blocks
     attempts_max: int = 3  # starts of one task whose worker died under it
     worker_memory_bytes: int = 0  # a task that makes its processes need more is ended; 0: no limit
@@ -206,6 +207,7 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "lease_keys_max": (1, 100_000),
     "history_changes": (16, 10_000_000),
     "watchers_max": (1, 1_000_000),
+    "quota_bytes": (0, 1 << 50),
     "queue_max": (1, 10_000_000),
     "attempts_max": (1, 100),
     "worker_memory_bytes": (0, 1 << 50),

@@ -141,8 +141,8 @@ class Busy(_Refusal, Error):
 
 
 class LimitReached(Busy):
-    """A limit of the operating system (open files, threads) or a setting of the cluster (leases, watches). Nothing was
-    changed; the message says how to raise it."""
+    """A limit of the operating system (open files, threads) or a setting of the cluster (leases, watches, the quota).
+    Nothing was changed; the message says how to raise it."""
 
 
 class NotLeader(Error):

@@ -22,12 +22,13 @@ import msgspec
 PROTOCOL: Final = 1
 """Version of everything in this module; peers and clients exchange it in their first message."""
 
-VERSION: Final = 3
+VERSION: Final = 4
 """The newest *cluster version* that this code knows: what its replicas apply and store.
 
     1   put, get, delete, cas, append, list
     2   increment
     3   revisions of values, transactions, leases, watches
+    4   listings of one revision, count, delete_prefix, ttls that outlast leaders and can be renewed, the quota
 
 A cluster begins at 1. Its leader raises the version by an entry of the log once every member has said that it knows the
 new one; older code stops at that entry instead of applying what it does not understand. Whatever changes what replicas
@@ -86,7 +87,20 @@ OP_GRANT: Final = 20  # [20, lease, ttl_ms]         -> ttl_ms; `lease`: a random
 OP_REVOKE: Final = 21  # [21, lease]                -> bool: existed; its keys are deleted
 OP_PUT_LEASE: Final = 22  # [22, key, value, lease] -> revision
 OP_PUT_TTL: Final = 23  # [23, key, value, ttl_ms]  -> revision
-OP_EXPIRE: Final = 24  # [24, lease | key, revision] -> bool: existed. By leaders alone, in a frame of its own with id 0
+OP_EXPIRE: Final = 24  # [24, lease | key, serial]  -> bool: existed. `serial`: see `machines.leases`
+OP_SCAN: Final = 25  # [25, prefix, after, limit, id, revision, values?] -> [[key, value, ...] or their number, cursor,
+#                                                      revision]. A page of the keys at one revision (`machines.scans`):
+#                                                      nil in the first request, which pins it on the answering replica.
+#                                                      The next page is the one after `cursor`; nil: there is none
+OP_COUNT: Final = 26  # [26, prefix]                -> int, at most PREFIX_KEYS_MAX
+OP_DELETE_PREFIX: Final = 27  # [27, prefix]        -> int: keys deleted; PREFIX_KEYS_MAX unless alone in its frame
+OP_TTL: Final = 28  # [28, key]                     -> ms left | None: no such key, or it stays. Only in a READ
+OP_RENEW: Final = 29  # [29, key, ttl_ms | None]    -> bool: existed; its ttl starts again
+OP_INCREMENT_TTL: Final = 30  # [30, key, by, ttl_ms] -> int; the ttl is for a key that has neither a ttl nor a lease
+OP_TICK: Final = 31  # [31, from_ms, to_ms, serial] -> None. Advances the ttl clock (`node.ttl_clock`)
+OP_IDLE: Final = 32  # [32, lease]                  -> None. The lease is not kept alive, and gets a deadline
+OP_RESUME: Final = 33  # [33, lease]                -> None. The lease is kept alive again
+OP_QUOTA: Final = 34  # [34, bytes]                 -> None. Sets the quota; 0: none
 OP_HASH: Final = 16  # [16]                         -> [applied index, revision, state hash]; for tests and checks
 OP_INDEX: Final = 90  # [90]                        -> [applied index, revision]; linearizable: covers what is answered
 OP_MARK: Final = 91  # [91]                         -> applied index; changes nothing; every replica digests its state
@@ -100,9 +114,18 @@ SINCE: Final = {
     OP_REVOKE: 3,
     OP_PUT_LEASE: 3,
     OP_PUT_TTL: 3,
+    OP_SCAN: 4,
+    OP_COUNT: 4,
+    OP_DELETE_PREFIX: 4,
+    OP_TTL: 4,
+    OP_RENEW: 4,
+    OP_INCREMENT_TTL: 4,
 }
 """Operations that came later: the cluster version that they need. Before it is in force they are unknown, and answered
 with E_BAD_REQUEST."""
+
+LEADER_OPS: Final = {OP_EXPIRE: 3, OP_TICK: 4, OP_IDLE: 4, OP_RESUME: 4, OP_QUOTA: 4}
+"""Operations that leaders write, in frames with id 0 (`leader_frame`): the cluster version that they need."""
 
 # -- error codes ------------------------------------------------------------------------------------------------------
 E_BAD_REQUEST: Final = 1
@@ -114,6 +137,7 @@ E_NOT_A_NUMBER: Final = 6  # the value, or what would become of it, is no number
 E_NO_LEASE: Final = 7  # there is no such lease, or no longer; nothing was changed
 E_BAD_ARGUMENTS: Final = 9  # of an operation of version 3 or later; E_BAD_REQUEST says that it is not known at all
 E_LIMIT: Final = 8  # a limit that is a setting, named in the text; nothing was changed
+E_NO_SCAN: Final = 10  # this replica does not have the revision of that listing, or no longer; start again
 
 TTL_MS_MIN: Final = 100
 TTL_MS_MAX: Final = 30 * 24 * 3600 * 1000
@@ -129,6 +153,9 @@ WINDOW: Final = 4_096
 
 LIST_COUNT_MAX: Final = 10_000
 """Keys in one page of a listing."""
+
+PREFIX_KEYS_MAX: Final = 10_000
+"""Keys that one operation of a pipeline or transaction counts or deletes."""
 
 COUNTER_MAX: Final = (1 << 63) - 1
 """Counters lie between minus this and this."""
@@ -192,6 +219,11 @@ def encode_version(log_time_ms: int, version: int) -> bytes:
 
 MARK_FRAME: Final = _encode((1, 0, 0, [[OP_MARK]]))
 """A frame that marks; it needs no session, and applying it twice does no harm."""
+
+
+def leader_frame(ops: list[Any]) -> bytes:
+    """A frame of LEADER_OPS; it needs no session."""
+    return _encode((1, 0, 0, ops))
 
 
 def pack_head(kind: int, request: int) -> bytes:

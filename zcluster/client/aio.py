@@ -23,22 +23,26 @@ from typing import TYPE_CHECKING, Any, Final, Literal, overload
 from zcluster import wire
 from zcluster.client.channel import SocketSet, close_at_exit
 from zcluster.client.kv import LEARN_AGAIN_S, LEARN_NS, Connection, no_advice
+from zcluster.client.listing import Listing
+from zcluster.client.lookup import random_number
 from zcluster.client.pipeline import AsyncPipeline
 from zcluster.client.requests import (
+    AtReplica,
     Consistency,
     Op,
     OperationBuilder,
     Ops,
+    ScanLost,
     Versioned,
     checked_revision,
     consistency_code,
-    list_page,
     lists_and_writes,
     must_ask,
     only_reads,
-    take_page,
+    only_result,
     text,
     timeout_ns,
+    version_needed,
     versioned,
 )
 from zcluster.client.session import FRAMES_IN_FLIGHT, ClientSession, News
@@ -138,28 +142,60 @@ class AsyncKV:
         result: bytes = await self._connected().write(op, size_bytes, timeout)
         return result
 
-    async def increment(self, key: str, by: int = 1, *, timeout: float = 10) -> int:
+    async def increment(self, key: str, by: int = 1, *, ttl: float | None = None, timeout: float = 10) -> int:
         """See KV.increment."""
-        op, size_bytes = self._builder.increment(key, by)
+        op, size_bytes = self._builder.increment(key, by, ttl)
         try:
             result: int = await self._connected().write(op, size_bytes, timeout)
         except NotSupported:  # perhaps not yet
             result = await self._write_new(op, size_bytes, timeout)
         return result
 
+    async def ttl(self, key: str, *, timeout: float = 10) -> float | None:
+        """See KV.ttl."""
+        op, _ = self._builder.ttl(key)
+        left_ms = await self._call_new(op, lambda: self._connected().read(op, "linearizable", timeout), timeout)
+        return None if left_ms is None else int(left_ms) / 1000
+
+    async def renew(self, key: str, ttl: float | None = None, *, timeout: float = 10) -> bool:
+        """See KV.renew."""
+        return bool(await self._write_new(*self._builder.renew(key, ttl), timeout))
+
     async def list(
-        self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10
+        self,
+        prefix: str = "",
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        consistency: Consistency = "linearizable",
+        timeout: float = 10,
     ) -> dict[str, bytes]:
         """See KV.list."""
-        prefix = text(prefix, "a prefix")
+        return (await self._read_pages(Listing(prefix, after, limit, consistency, random_number()), timeout)).pairs
+
+    async def count(self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10) -> int:
+        """See KV.count."""
+        listing = Listing(prefix, None, None, consistency, random_number(), with_values=False)
+        return int((await self._call_new(listing.op, lambda: self._read_pages(listing, timeout), timeout)).count)
+
+    async def _read_pages(self, listing: Listing, timeout: float) -> Listing:
         give_up = _monotonic_ns() + timeout_ns(timeout)
-        found: dict[str, bytes] = {}
-        after: str | None = None
-        while True:
+        while not listing.done:
             rest_s = max(give_up - _monotonic_ns(), 1) / 1e9
-            after = take_page(found, await self._connected().read(list_page(prefix, after), consistency, rest_s))
-            if after is None:
-                return found
+            try:
+                listing.take(await self._connected().read(listing.op, listing.consistency, rest_s))
+            except (ScanLost, NotSupported) as error:
+                listing.failed(error)
+        return listing
+
+    async def delete_prefix(self, prefix: str, *, timeout: float = 10) -> int:
+        """See KV.delete_prefix."""
+        op, size_bytes = self._builder.delete_prefix(prefix)
+
+        async def send_alone() -> Any:  # only an operation that has its frame to itself may take several turns
+            return only_result(await self._connected().run_all([op], size_bytes, timeout))
+
+        return int(await self._call_new(op, send_alone, timeout))
 
     def pipeline(self, *, timeout: float = 10) -> AsyncPipeline:
         """See KV.pipeline; with `async with`, or `await pipeline.execute()`."""
@@ -224,7 +260,7 @@ class AsyncKV:
                 return await call()
             except NotSupported as error:
                 if _monotonic_ns() >= give_up:
-                    raise await self._advised(error, wire.SINCE[op[0]]) from None
+                    raise await self._advised(error, version_needed(op)) from None
             await asyncio.sleep(LEARN_AGAIN_S)
 
     async def _advised(self, error: NotSupported, version: int) -> NotSupported:
@@ -309,7 +345,7 @@ class LoopConnection(Connection):
         order(self.session, now)
         self._flush(now)
 
-    def read(self, op: Op, consistency: Consistency, timeout: float) -> asyncio.Future[Any]:
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> asyncio.Future[Any]:
         code, bound_ms = consistency_code(consistency)
         if timeout is not self._timeout:
             self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)

@@ -16,26 +16,29 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
 
 from zcluster import wire
 from zcluster.client.channel import Channel, Shield
+from zcluster.client.listing import Listing
 from zcluster.client.log import LOGGER
-from zcluster.client.lookup import Lookup
+from zcluster.client.lookup import Lookup, random_number
 from zcluster.client.pipeline import Pipeline
 from zcluster.client.requests import (
+    AtReplica,
     Bounded,
     Consistency,
     Op,
     OperationBuilder,
     Ops,
+    ScanLost,
     Versioned,
     bounded,
     checked_revision,
     consistency_code,
-    list_page,
     lists_and_writes,
     must_ask,
     only_reads,
-    take_page,
+    only_result,
     text,
     timeout_ns,
+    version_needed,
     versioned,
 )
 from zcluster.client.session import FRAMES_IN_FLIGHT, ClientSession, News
@@ -151,31 +154,75 @@ class KV:
         result: bytes = self._connected().write(op, size_bytes, timeout)
         return result
 
-    def increment(self, key: str, by: int = 1, *, timeout: float = 10) -> int:
+    def increment(self, key: str, by: int = 1, *, ttl: float | None = None, timeout: float = 10) -> int:
         """Add `by`, which may be negative, to the whole number that a key holds as text; a missing key counts as 0.
 
+        Args:
+            ttl: seconds until the key expires, if it is new or did not expire so far. A running ttl is left alone.
         Returns: the new number. Raises: InvalidInput, if the value is no number; NotSupported.
         """
-        return int(self._write_new(*self._builder.increment(key, by), timeout))
+        return int(self._write_new(*self._builder.increment(key, by, ttl), timeout))
+
+    def ttl(self, key: str, *, timeout: float = 10) -> float | None:
+        """Returns: the seconds until a key expires, or its lease unless that is kept alive. None: there is no such key,
+        or it does not expire. Raises: NotSupported."""
+        op, _ = self._builder.ttl(key)
+        left_ms = self._call_new(op, lambda: self._connected().read(op, "linearizable", timeout), timeout)
+        return None if left_ms is None else int(left_ms) / 1000
+
+    def renew(self, key: str, ttl: float | None = None, *, timeout: float = 10) -> bool:
+        """Start a key's ttl again, or give it a new one of `ttl` seconds. Its value and revision stay.
+
+        Returns: whether the key exists.
+        Raises: InvalidInput: the key belongs to a lease, or has no ttl and none is given; NotSupported.
+        """
+        return bool(self._write_new(*self._builder.renew(key, ttl), timeout))
 
     def list(
-        self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10
+        self,
+        prefix: str = "",
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        consistency: Consistency = "linearizable",
+        timeout: float = 10,
     ) -> dict[str, bytes]:
-        """All pairs whose key starts with `prefix`, in order of keys (by code point): a dictionary, so that `in`, `len`
-        and iteration work as on a list of the keys.
+        """The pairs whose key starts with `prefix`, as they were at one moment, in order of keys (by code point): a
+        dictionary, so that `in`, `len` and iteration work as on a list of the keys.
 
-        Large results come in pages of about 1 MiB: each page has the consistency asked for, the whole may see changes
-        made between two pages. `timeout` covers all of it.
+        Args:
+            after: only keys greater than this one.
+            limit: at most so many keys.
+            timeout: for all of it.
         """
-        prefix = text(prefix, "a prefix")
+        return (self._read_pages(Listing(prefix, after, limit, consistency, random_number()), timeout)).pairs
+
+    def count(self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10) -> int:
+        """Returns: how many keys started with `prefix` at one moment. Raises: NotSupported."""
+        listing = Listing(prefix, None, None, consistency, random_number(), with_values=False)
+        return int((self._call_new(listing.op, lambda: self._read_pages(listing, timeout), timeout)).count)
+
+    def _read_pages(self, listing: Listing, timeout: float) -> Listing:
         give_up = _monotonic_ns() + timeout_ns(timeout)
-        found: dict[str, bytes] = {}
-        after: str | None = None
-        while True:
+        while not listing.done:
             rest_s = max(give_up - _monotonic_ns(), 1) / 1e9
-            after = take_page(found, self._connected().read(list_page(prefix, after), consistency, rest_s))
-            if after is None:
-                return found
+            try:
+                listing.take(self._connected().read(listing.op, listing.consistency, rest_s))
+            except (ScanLost, NotSupported) as error:
+                listing.failed(error)
+        return listing
+
+    def delete_prefix(self, prefix: str, *, timeout: float = 10) -> int:
+        """Delete all keys that start with `prefix`, as one step; "" means every key. Watchers hear each deletion.
+
+        Returns: the number of keys deleted. Raises: NotSupported; else as `put`.
+        """
+        op, size_bytes = self._builder.delete_prefix(prefix)
+
+        def send_alone() -> Any:  # only an operation that has its frame to itself may take several turns
+            return only_result(self._connected().run_all([op], size_bytes, timeout))
+
+        return int(self._call_new(op, send_alone, timeout))
 
     def pipeline(self, *, timeout: float = 10) -> Pipeline:
         """Several operations in one round trip: ordered, sent as one, not atomic. See Pipeline."""
@@ -251,7 +298,7 @@ class KV:
                 return call()
             except NotSupported as error:
                 if _monotonic_ns() >= give_up:
-                    raise self._advised(error, wire.SINCE[op[0]]) from None
+                    raise self._advised(error, version_needed(op)) from None
             time.sleep(LEARN_AGAIN_S)
 
     def _advised(self, error: NotSupported, version: int) -> NotSupported:
@@ -442,7 +489,7 @@ class ThreadConnection(Connection):
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
         return self._call(lambda slot, until: self.session.write(op, slot, until, size_bytes), timeout)
 
-    def read(self, op: Op, consistency: Consistency, timeout: float) -> Any:
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
         code, bound_ms = consistency_code(consistency)
         return self._call(lambda slot, until: self.session.read(op, slot, until, code, bound_ms), timeout)
 

@@ -7,6 +7,7 @@ between its own. A pipeline that only reads is not written to the log.
 
 from __future__ import annotations
 
+import builtins
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
@@ -20,9 +21,9 @@ from zcluster.client.requests import (
     OperationBuilder,
     Ops,
     Versioned,
+    checked_range,
     list_page,
     take_page,
-    text,
     versioned,
 )
 from zcluster.errors import InvalidInput, TooLarge
@@ -41,7 +42,8 @@ _PENDING: Final = object()
 class PipelineResult(Generic[T]):
     """Stands for the result of one operation until the pipeline was executed, or the transaction committed."""
 
-    __slots__ = ("_value",)
+    __slots__ = ("_limit", "_value")
+    _limit: int | None  # of a listing
 
     def __init__(self) -> None:
         self._value: Any = _PENDING
@@ -71,7 +73,7 @@ class Operations(ABC):
     def __init__(self, builder: OperationBuilder) -> None:
         self._builder = builder
         self._ops: Ops = []
-        self._results: list[PipelineResult[Any]] = []
+        self._results: builtins.list[PipelineResult[Any]] = []
         self._size_bytes = 0
         self._asked: dict[HeldLease, int] = {}  # leases that are granted here, and by which operation
 
@@ -102,9 +104,31 @@ class Operations(ABC):
         """Result: the new value."""
         return self._add(self._builder.append(key, data))
 
-    def increment(self, key: str, by: int = 1) -> PipelineResult[int]:
-        """Result: the new number."""
-        return self._add(self._builder.increment(key, by))
+    def increment(self, key: str, by: int = 1, *, ttl: float | None = None) -> PipelineResult[int]:
+        """Result: the new number. `ttl`: see KV.increment."""
+        return self._add(self._builder.increment(key, by, ttl))
+
+    def renew(self, key: str, ttl: float | None = None) -> PipelineResult[bool]:
+        """Result: whether the key exists. See KV.renew."""
+        return self._add(self._builder.renew(key, ttl))
+
+    def count(self, prefix: str = "") -> PipelineResult[int]:
+        """Result: the number of keys with the prefix. More than 10,000 are TooLarge."""
+        return self._add(self._builder.count(prefix))
+
+    def delete_prefix(self, prefix: str) -> PipelineResult[int]:
+        """Result: the number of keys deleted. More than 10,000 are TooLarge, and none is deleted."""
+        return self._add(self._builder.delete_prefix(prefix))
+
+    def list(
+        self, prefix: str = "", *, after: str | None = None, limit: int | None = None
+    ) -> PipelineResult[dict[str, bytes]]:
+        """Result: as of KV.list. TooLarge, for this result alone, if that is more than about 1 MiB or 10,000 keys
+        (2,500 in a pipeline that only reads)."""
+        prefix, after, limit = checked_range(prefix, after, limit)
+        result = self._add((list_page(prefix, after, limit), len(prefix) + len(after or "") + OP_BYTES))
+        result._limit = limit
+        return result
 
     def _add(self, sized: tuple[Op, int]) -> PipelineResult[Any]:
         op, size_bytes = sized
@@ -126,7 +150,7 @@ def settle(ops: Ops, results: list[PipelineResult[Any]], values: list[Any]) -> l
         if op[0] == wire.OP_GET_META and type(value) is list:
             value = versioned(value)
         elif op[0] == wire.OP_LIST and type(value) is list:
-            value = _whole_page(value)
+            value = _whole_page(value, result._limit)
         values[i] = result._value = value
     return values
 
@@ -137,11 +161,11 @@ def settle_all(results: list[PipelineResult[Any]], error: Exception) -> None:
         result._value = error
 
 
-def _whole_page(page: list[Any]) -> dict[str, bytes] | TooLarge:
-    found: dict[str, bytes] = {}
-    if take_page(found, page) is None:
-        return found
-    return TooLarge("there is too much below this prefix for a pipeline; ask with kv.list()")
+def _whole_page(page: list[Any], limit: int | None) -> dict[str, bytes] | TooLarge:
+    pairs: dict[str, bytes] = {}
+    if limit == 0 or take_page(pairs, page) is None or len(pairs) == limit:
+        return pairs
+    return TooLarge("there is too much below this prefix for a pipeline or transaction; give a limit, or use kv.list()")
 
 
 class _Frame(NamedTuple):
@@ -181,10 +205,11 @@ class _PipelineOperations(Operations, Generic[Held]):
         self._asked[lease] = len(self) - 1
         return lease
 
-    def list(self, prefix: str = "") -> PipelineResult[dict[str, bytes]]:
-        """Result: as of KV.list. What is more than about 1 MiB or 10,000 keys is TooLarge."""
-        prefix = text(prefix, "a prefix")
-        return self._add((list_page(prefix, None), len(prefix) + OP_BYTES))
+    def revoke(self, lease: Held) -> PipelineResult[bool]:
+        """End a lease and delete its keys. It is not kept alive from this call on. Result: as of Lease.revoke."""
+        result = self._add(((wire.OP_REVOKE, lease.id), GRANT_BYTES))
+        lease._end()
+        return result
 
     def cas(self, key: str, expected: bytes | None, new: bytes | None) -> PipelineResult[bool]:
         """Result: whether `expected` (None: absent) was there and `new` (None: delete) took its place."""

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from zcluster import wire
 from zcluster.config import Settings
-from zcluster.errors import Busy, InvalidInput, LeaseExpired, TooLarge, WrongType
-from zcluster.types import MS, NEVER, Nanoseconds, ReplicaId
+from zcluster.errors import Busy, Error, InvalidInput, LeaseExpired, TooLarge, WrongType
+from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
 from zcluster.wire import BOUND_MS_MAX, COUNTER_MAX, LIST_COUNT_MAX, TTL_MS_MAX, TTL_MS_MIN
 
 if TYPE_CHECKING:
@@ -48,6 +48,8 @@ SILENCE_NS: Final = 250 * MS
 SILENCE_NS_MAX: Final = 2_000 * MS
 PAUSE_NS: Final = 10 * MS
 PAUSE_NS_MAX: Final = 320 * MS
+PINNED_TRIES: Final = 4
+"""A read for one particular replica goes to any other after so many attempts."""
 
 
 # -- consistency and time ---------------------------------------------------------------------------------------------
@@ -61,6 +63,16 @@ class Bounded:
 
     def __repr__(self) -> str:
         return f"bounded(ms={self.ms})"
+
+
+class AtReplica(NamedTuple):
+    """In place of a consistency: whatever this replica has. For the later pages of a listing."""
+
+    replica: ReplicaId
+
+
+class ScanLost(Error):
+    """The replica does not have a listing's revision. Callers never see this: the listing starts again."""
 
 
 Strong = Literal["linearizable", "lease"]
@@ -80,12 +92,17 @@ def bounded(ms: int = 50) -> Bounded:
     return Bounded(ms)
 
 
-def consistency_code(consistency: Consistency) -> tuple[int, int]:
-    """(code, bound in ms) for the wire. Raises: InvalidInput."""
+def consistency_code(consistency: Consistency | AtReplica) -> tuple[int, int]:
+    """(code, bound in ms) for the wire. An eventual read has no bound, and may name a replica in its place.
+
+    Raises: InvalidInput.
+    """
     if type(consistency) is Bounded:
         return wire.BOUNDED, consistency.ms
     code = _CODES.get(consistency) if isinstance(consistency, str) else None
     if code is None:
+        if type(consistency) is AtReplica:
+            return wire.EVENTUAL, consistency.replica
         raise InvalidInput(
             f'consistency {consistency!r}: use "linearizable", "lease", "eventual" or zcluster.bounded(ms=...)'
         )
@@ -111,6 +128,17 @@ def checked_revision(revision: Any) -> int:
     if type(revision) is not int or not 0 <= revision < 1 << 63:
         raise InvalidInput(f"a revision is a whole number from 0 on, not {revision!r}")
     return revision
+
+
+def checked_range(prefix: Any, after: Any, limit: Any) -> tuple[str, str | None, int | None]:
+    """The arguments of a listing. Raises: WrongType, InvalidInput."""
+    if limit is not None:
+        if isinstance(limit, bool) or not isinstance(limit, int):
+            raise WrongType(f"limit must be a whole number or None, not {type(limit).__name__}")
+        if limit < 0:
+            raise InvalidInput(f"limit: a number of keys from 0 on, or None for all, not {limit}")
+        limit = min(int(limit), COUNTER_MAX)
+    return text(prefix, "a prefix"), None if after is None else text(after, "after"), limit
 
 
 # -- operations -------------------------------------------------------------------------------------------------------
@@ -204,7 +232,7 @@ class OperationBuilder:
         key, data = self.key(key), self.value(data, "what is appended")
         return (wire.OP_APPEND, key, data), len(key) + len(data) + OP_BYTES
 
-    def increment(self, key: str, by: int) -> tuple[Op, int]:
+    def increment(self, key: str, by: int, ttl: float | None = None) -> tuple[Op, int]:
         if type(key) is not str or len(key) > self._short_key or not key.isascii():
             key = self.key(key)
         if type(by) is not int:
@@ -213,7 +241,25 @@ class OperationBuilder:
             by = int(by)
         if abs(by) > COUNTER_MAX:
             raise InvalidInput(f"by: {by} is too far from 0; at most {COUNTER_MAX}")
+        if ttl is not None:
+            return (wire.OP_INCREMENT_TTL, key, by, ttl_ms(ttl)), len(key) + 2 * OP_BYTES
         return (wire.OP_INCREMENT, key, by), len(key) + OP_BYTES
+
+    def ttl(self, key: str) -> tuple[Op, int]:
+        key = self.key(key)
+        return (wire.OP_TTL, key), len(key) + OP_BYTES
+
+    def renew(self, key: str, ttl: float | None) -> tuple[Op, int]:
+        key = self.key(key)
+        return (wire.OP_RENEW, key, None if ttl is None else ttl_ms(ttl)), len(key) + OP_BYTES
+
+    def count(self, prefix: str) -> tuple[Op, int]:
+        prefix = text(prefix, "a prefix")
+        return (wire.OP_COUNT, prefix), len(prefix) + OP_BYTES
+
+    def delete_prefix(self, prefix: str) -> tuple[Op, int]:
+        prefix = text(prefix, "a prefix")
+        return (wire.OP_DELETE_PREFIX, prefix), len(prefix) + OP_BYTES
 
 
 def held_id(lease: Any) -> int:
@@ -243,7 +289,23 @@ def text(value: Any, what: str) -> str:
 
 def only_reads(ops: Ops) -> bool:
     """Whether a pipeline needs no place in the log."""
-    return all(op[0] in (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST) for op in ops)
+    return all(op[0] in (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST, wire.OP_COUNT) for op in ops)
+
+
+def version_needed(op: Op) -> int:
+    """The cluster version that an operation needs; for a transaction, with all of its parts."""
+    if op[0] != wire.OP_TRANSACT:
+        return wire.SINCE.get(op[0], 1)
+    _, first, second = wire.decode(op[1])
+    codes = [wire.OP_SCAN if code == wire.OP_LIST else code for code, *_ in first + second]  # which came together
+    return max(wire.SINCE.get(code, 1) for code in (wire.OP_TRANSACT, *codes))
+
+
+def only_result(values: list[Any]) -> Any:
+    """The result of a pipeline of one operation. Raises: its error."""
+    if isinstance(values[0], Exception):
+        raise values[0]
+    return values[0]
 
 
 def lists_and_writes(ops: Ops) -> bool:
@@ -261,9 +323,9 @@ def must_ask(ops: Ops, learned: bool | None) -> bool:
     return lists_and_writes(ops) or (learned is None and any(op[0] in wire.SINCE for op in ops))
 
 
-def list_page(prefix: str, after: str | None) -> Op:
+def list_page(prefix: str, after: str | None, limit: int | None = None) -> Op:
     """One page of a listing; the cluster cuts it at about 1 MiB."""
-    return (wire.OP_LIST, prefix, after, LIST_COUNT_MAX)
+    return (wire.OP_LIST, prefix, after, LIST_COUNT_MAX if limit is None else max(1, min(limit, LIST_COUNT_MAX)))
 
 
 def take_page(found: dict[str, bytes], page: list[Any]) -> str | None:
@@ -328,6 +390,7 @@ class InFlightRequest:
         queue: where its batch was taken from; None: from nowhere.
         attempts: request number -> replica it went to, for attempts without an answer.
         forgotten: an attempt was dropped from `attempts`; it may have been applied.
+        pinned: the only replica that can answer it, as long as that seems to be there; else NO_REPLICA.
         retry_at: when the next attempt is due.
         tried: (leader, term) it was last sent under.
     """
@@ -341,6 +404,7 @@ class InFlightRequest:
         "forgotten",
         "frame_id",
         "kind",
+        "pinned",
         "queue",
         "retry_at",
         "session",
@@ -356,6 +420,7 @@ class InFlightRequest:
         self.batch = batch
         self.queue = queue
         self.to_leader = to_leader
+        self.pinned: ReplicaId = NO_REPLICA
         self.session = 0
         self.frame_id = 0
         self.attempts: dict[int, ReplicaId] = {}
@@ -374,11 +439,15 @@ class InFlightRequest:
     def sent(self, now: Nanoseconds) -> None:
         self.retry_at = now + min(SILENCE_NS << min(self._tries, 8), SILENCE_NS_MAX)
         self._tries += 1
+        if self._tries >= PINNED_TRIES:
+            self.pinned = NO_REPLICA
 
     def refused(self, now: Nanoseconds) -> None:
         """Not now, said a node: what the silence was before does not count any more."""
         self.retry_at = now + min(PAUSE_NS << min(self._refusals, 8), PAUSE_NS_MAX)
         self._refusals += 1
+        if self._refusals >= PINNED_TRIES:
+            self.pinned = NO_REPLICA
         self._tries = 0
 
     def nobody_to_ask(self, now: Nanoseconds) -> None:
@@ -555,6 +624,8 @@ class RequestQueue:
     def start(self, body: bytes, batch: Batch) -> InFlightRequest:
         """`body`, which carries `batch`, is in flight from now on, although not sent yet."""
         request = InFlightRequest(self.kind, body, batch, self, self.to_leader)
+        if not self.to_leader and self.group is not None and self.group[0] == wire.EVENTUAL:
+            request.pinned = self.group[1]
         self.in_flight.append(request)
         return request
 

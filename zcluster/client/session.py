@@ -50,6 +50,7 @@ from zcluster.client.requests import (
     Ops,
     RequestQueue,
     RequestQueues,
+    ScanLost,
 )
 from zcluster.client.standing import LEARN_NS, KeepAlive, LongPoll, StandingRequests
 from zcluster.errors import (
@@ -92,6 +93,10 @@ LOST_SESSION: Final = (
 REPLACED: Final = (
     "the cluster was removed before the write was answered, and another one made in its place: the write may have been "
     "applied to the old one"
+)
+LARGE_ANSWER: Final = (
+    "the transaction's answer would be larger than 8 MiB; nothing was changed. Read fewer values in it, or read them "
+    "before it and compare their revisions"
 )
 
 _encode = wire.encode
@@ -503,6 +508,8 @@ class ClientSession:
         """Make the next attempt, if there is anybody to send to."""
         nodes = self.nodes
         replica = nodes.leader if request.to_leader else nodes.read_target
+        if request.pinned and request.pinned in nodes.known:
+            replica = request.pinned
         if replica == NO_REPLICA:
             request.nobody_to_ask(now)
             return
@@ -629,7 +636,7 @@ class ClientSession:
             if request.batch is None and request.kind != wire.WRITE:
                 self._take_standing_answer(request, number, content, now)
             else:
-                self._take_result(request, content, now)
+                self._take_result(request, replica, content, now)
         elif kind == wire.NOT_LEADER:
             self._take_redirect(request, replica, content[0], content[1], now)
         elif kind == wire.BUSY:
@@ -683,7 +690,7 @@ class ClientSession:
         unknown = NotSupported(f"the cluster does not know {feature} yet")
         self.standing.fail(request, unknown if code == wire.E_BAD_REQUEST else make_error(code, text))
 
-    def _take_result(self, request: InFlightRequest, content: Any, now: Nanoseconds) -> None:
+    def _take_result(self, request: InFlightRequest, replica: ReplicaId, content: Any, now: Nanoseconds) -> None:
         batch = request.batch
         if type(content) is dict:
             self._take_refusal(request, content["code"], str(content.get("text", "")), now)
@@ -691,7 +698,7 @@ class ClientSession:
             self._ids.registered(content[0])
             self._drop(request)
         else:
-            results, again = outcome(batch, content)
+            results, again = outcome(batch, content, replica)
             self.results += results
             if again is not None and request.queue is not None:
                 request.queue.put_back(again)
@@ -779,6 +786,8 @@ def make_error(code: int, text: str) -> Error:
         return Busy(text)
     if code == wire.E_LIMIT:
         return LimitReached(text)
+    if code == wire.E_NO_SCAN:
+        return ScanLost(text)
     if code == wire.E_NO_LEASE:
         return LeaseExpired(text)
     if code in (wire.E_BAD_REQUEST, wire.E_NOT_A_NUMBER, wire.E_BAD_ARGUMENTS):
@@ -818,8 +827,10 @@ def makes_sense(kind: int, content: Any, request: InFlightRequest) -> bool:
     return kind == wire.BUSY
 
 
-def outcome(batch: Batch, values: list[Any]) -> tuple[list[tuple[Any, Any]], Batch | None]:
-    """What the `values` of a batch's operations mean to those who wait.
+def outcome(
+    batch: Batch, values: list[Any], replica: ReplicaId = NO_REPLICA
+) -> tuple[list[tuple[Any, Any]], Batch | None]:
+    """What the `values` of a batch's operations mean to those who wait. A scan's page gains the `replica` that sent it.
 
     Returns: (token, value or exception) of each that is done with; and what is to be asked once more: operations that
     were certainly not applied, because there was no room for their answers beside the others'. Later there is.
@@ -839,7 +850,9 @@ def outcome(batch: Batch, values: list[Any]) -> tuple[list[tuple[Any, Any]], Bat
         if token is GONE:
             continue
         if not is_error(value):
-            results.append((token, value))
+            results.append((token, [*value, replica] if batch.ops[i][0] == wire.OP_SCAN else value))
+        elif value[0] == wire.E_FULL and i == 0 and batch.ops[i][0] == wire.OP_TRANSACT:  # it had all the room
+            results.append((token, TooLarge(LARGE_ANSWER)))
         elif value[0] == wire.E_FULL:
             again.append(i)
         else:

@@ -35,10 +35,25 @@ class Figures(NamedTuple):
     sessions: int
 
 
+class Usage(Protocol):
+    """The size of the stored data as the quota counts it, and the quota in force (0: none)."""
+
+    @property
+    def size_bytes(self) -> int: ...
+
+    @property
+    def quota_bytes(self) -> int: ...
+
+
+class Unfinished(Exception):
+    """`Machine.apply` has done one slice of a long entry. Call it again with the same entry; until it returns, the
+    machine answers no query and must not be captured."""
+
+
 class Machine(Protocol):
     def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
         """Apply one log entry. Returns one encoded result body per frame (see zcluster.wire). Never raises for bad
-        input: that is a result. MemoryError and RecursionError stop the node."""
+        input: that is a result. MemoryError and RecursionError stop the node. Raises: Unfinished."""
 
     @property
     def version(self) -> int:
@@ -50,6 +65,10 @@ class Machine(Protocol):
     @property
     def leases(self) -> Leases:
         """What goes when its time is over, which a leader counts; another object after `restore`."""
+
+    @property
+    def usage(self) -> Usage:
+        """How full the store is."""
 
     @property
     def changes(self) -> History:

@@ -23,16 +23,19 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left, bisect_right
-from collections import defaultdict
-from collections.abc import Callable, Iterator
-from itertools import chain, islice
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate, chain, compress, islice, repeat
 from operator import add, itemgetter
 from struct import Struct
+from types import NoneType
 from typing import Any, Final, NamedTuple
 
-from zcluster.machines.api import Figures
+from zcluster.machines.api import Figures, Unfinished
 from zcluster.machines.history import BYTES_MAX, CHANGES_MAX, REVISION_BYTES, History
-from zcluster.machines.leases import LEASE_KEYS_MAX, LEASES_MAX, Leases, Tie
+from zcluster.machines.leases import LEASE_KEYS_MAX, LEASES_MAX, OWN, Leases, Tie
+from zcluster.machines.quota import KEY_BYTES, UNLIMITED, Quota, size_of, total_size
+from zcluster.machines.scans import Scan, Scans
 from zcluster.wire import (
     COUNTER_MAX,
     E_BAD_ARGUMENTS,
@@ -40,23 +43,35 @@ from zcluster.wire import (
     E_FULL,
     E_LIMIT,
     E_NO_LEASE,
+    E_NO_SCAN,
     E_NOT_A_NUMBER,
     E_TOO_LARGE,
     LIST_COUNT_MAX,
     OP_APPEND,
     OP_CAS,
+    OP_COUNT,
     OP_DELETE,
+    OP_DELETE_PREFIX,
     OP_EXPIRE,
     OP_GET,
     OP_GET_META,
     OP_GRANT,
+    OP_IDLE,
     OP_INCREMENT,
+    OP_INCREMENT_TTL,
     OP_LIST,
     OP_PUT,
     OP_PUT_LEASE,
     OP_PUT_TTL,
+    OP_QUOTA,
+    OP_RENEW,
+    OP_RESUME,
     OP_REVOKE,
+    OP_SCAN,
+    OP_TICK,
     OP_TRANSACT,
+    OP_TTL,
+    PREFIX_KEYS_MAX,
     TTL_MS_MAX,
     TTL_MS_MIN,
     decode,
@@ -80,6 +95,14 @@ INDEX_LAG_MAX: Final = 1_000
 """Up to this backlog, the index is brought up to date when somebody lists: half a millisecond."""
 GONE_MAX: Final = 5_000
 """A query that lists skips at most so many keys that are gone but still in the index."""
+COUNT_KEYS: Final = 10_000
+"""Keys in one page of a scan that only counts."""
+SKIP_KEYS_MAX: Final = 100_000
+"""A page of a scan passes over keys that are newer than the scan: twice as many as there were changes since its last
+page, so that writers cannot outrun it, but at most so many."""
+QUERY_KEYS: Final = 20_000
+"""When a query has passed so many keys, its further scans find E_FULL."""
+DELETE_SLICE: Final = 5_000
 CHUNK_BYTES: Final = 64 << 10
 
 BUCKET_KEYS_MAX: Final = 1024
@@ -94,9 +117,13 @@ TRANSACTION_OPS_MAX: Final = 1_000
 BAD_ARGUMENTS: Final = "wrong number or type of arguments"
 REVISIONS_SINCE: Final = 3
 """The cluster version from which on checkpoints hold the revisions of values."""
+QUOTA_SINCE: Final = 4
+"""The cluster version that begins the quota and the ttl clock."""
 
 UNKNOWN: Final = 0
 """No operation has this code; under it those are counted that are none."""
+
+_SCAN_TYPES: Final = ((str,), (str, NoneType), (int, NoneType), (int,), (int, NoneType), (bool,))
 
 Handlers = dict[int, Callable[[list[Any]], Any]]
 value_of: Final = itemgetter(slice(REVISION_BYTES, None))
@@ -113,6 +140,9 @@ class StateLimits(NamedTuple):
     transaction_ops_max: int = TRANSACTION_OPS_MAX
     history_changes: int = CHANGES_MAX
     history_bytes: int = BYTES_MAX
+    prefix_keys_max: int = PREFIX_KEYS_MAX
+    page_keys: int = PAGE_KEYS  # this and the next change how work is sliced, never a result
+    delete_slice: int = DELETE_SLICE
 
 
 DEFAULT_LIMITS: Final = StateLimits()
@@ -156,6 +186,20 @@ class NotNow(Exception):
     """A query would take too long before `maintain` has done more."""
 
 
+class FewKeys(NamedTuple):
+    """The keys that an operation is about, or its error."""
+
+    keys: list[str]
+    error: list[Any] | None
+
+
+class Deletion(NamedTuple):
+    """Progress of an OP_DELETE_PREFIX that takes several calls: keys deleted, and the last one that was looked at."""
+
+    deleted: int = 0
+    after: str | None = None
+
+
 class KvStore:
     """The map. `apply` runs writes and reads in order; `query` only reads."""
 
@@ -176,39 +220,11 @@ class KvStore:
         self._value_bytes_max = value_bytes_max
         self._short_number = min(COUNTER_MAX, 10 ** min(value_bytes_max - 1, COUNTER_DIGITS_MAX) - 1)  # with its sign
         self._reply_bytes = 0
-        self._queries: Handlers = {OP_GET: self._get, OP_LIST: self._list_soon}
-        self._operations: Handlers = {
-            OP_GET: self._get,
-            OP_LIST: self._list_at_once,
-            OP_PUT: self._put,
-            OP_DELETE: self._delete,
-            OP_CAS: self._cas,
-            OP_APPEND: self._append,
-        }
-        self._since: dict[int, Handlers] = {  # cluster version -> what came with it
-            2: {OP_INCREMENT: self._increment},
-            3: {
-                OP_GET_META: self._get_meta,
-                OP_TRANSACT: self._transact,
-                OP_GRANT: self._grant,
-                OP_REVOKE: self._revoke,
-                OP_PUT_LEASE: self._put_lease,
-                OP_PUT_TTL: self._put_ttl,
-                OP_EXPIRE: self._expire,
-            },
-        }
-        self._in_transactions: Handlers = {
-            OP_GET: self._get,
-            OP_GET_META: self._get_meta,
-            OP_PUT: self._put,
-            OP_PUT_LEASE: self._put_lease,
-            OP_PUT_TTL: self._put_ttl,
-            OP_DELETE: self._delete,
-            OP_APPEND: self._append,
-            OP_INCREMENT: self._increment,
-        }
+        self._alone = False  # whether the present operation has its frame to itself
+        self.deletion: Deletion | None = None
         self._version = 1
         self._listed = 0  # keys, since `maintain` was called last
+        self._listed_before = 0  # of these, before the present query
         self._may_list = False  # whether the present query may list
         self._awaited = False  # somebody got NotNow
         self._backlog = 0  # of the index, at the end of the last `maintain`
@@ -216,28 +232,62 @@ class KvStore:
         self._count_merged = 0  # at the last slice of `_drain`
         self._applied: defaultdict[int, int] = defaultdict(int)  # by code: those of them that took `_run`
         self._queried: defaultdict[int, int] = defaultdict(int)
-        self.replace(new_map(), 0, [], Leases(), self.new_history(0))
+        self.replace(new_map(), 0, [], Leases(), self.new_history(0), Quota())
+        self.understand(1)
 
     def understand(self, version: int) -> None:
         """From now on apply what that cluster version knows, and nothing newer: that is unknown, as to older code."""
-        for since, operations in self._since.items():
-            for code, handler in operations.items():
+        self._operations: Handlers = {}
+        self._queries: Handlers = {}
+        self._in_transactions: Handlers = {}
+        for since, code, handler, tables in self._handlers():
+            for table in tables:
                 if since <= version:
-                    self._operations[code] = handler
-                else:
-                    self._operations.pop(code, None)
-        if OP_GET_META in self._operations:
-            self._queries[OP_GET_META] = self._get_meta
-        else:
-            self._queries.pop(OP_GET_META, None)
+                    table[code] = handler
+        if self._version < QUOTA_SINCE <= version:
+            self.leases.starts = self.revision  # above the serials that were revisions
+        self.leases.has_clock = version >= QUOTA_SINCE
         if self._version < REVISIONS_SINCE <= version and self.revision:
             self._floor = _revision_bytes(self.revision)
         self._version = version
 
+    def _handlers(self) -> list[tuple[int, int, Callable[[list[Any]], Any], list[Handlers]]]:
+        """Every operation: (first cluster version, code, handler, the tables that it belongs in)."""
+        logged, queried, transacted = self._operations, self._queries, self._in_transactions
+        return [
+            (1, OP_GET, self._get, [logged, queried, transacted]),
+            (1, OP_LIST, self._list_at_once, [logged]),
+            (1, OP_LIST, self._list_soon, [queried]),
+            (1, OP_PUT, self._put, [logged, transacted]),
+            (1, OP_DELETE, self._delete, [logged, transacted]),
+            (1, OP_CAS, self._cas, [logged]),
+            (1, OP_APPEND, self._append, [logged, transacted]),
+            (2, OP_INCREMENT, self._increment, [logged, transacted]),
+            (3, OP_GET_META, self._get_meta, [logged, queried, transacted]),
+            (3, OP_TRANSACT, self._transact, [logged]),
+            (3, OP_GRANT, self._grant, [logged]),
+            (3, OP_REVOKE, self._revoke, [logged]),
+            (3, OP_PUT_LEASE, self._put_lease, [logged, transacted]),
+            (3, OP_PUT_TTL, self._put_ttl, [logged, transacted]),
+            (3, OP_EXPIRE, self._expire, [logged]),
+            (4, OP_LIST, self._list_at_once, [transacted]),
+            (4, OP_SCAN, self._scan, [queried]),
+            (4, OP_COUNT, self._count_at_once, [logged, transacted]),
+            (4, OP_COUNT, self._count_soon, [queried]),
+            (4, OP_DELETE_PREFIX, self._delete_prefix, [logged, transacted]),
+            (4, OP_TTL, self._ttl, [queried]),
+            (4, OP_RENEW, self._renew, [logged, transacted]),
+            (4, OP_INCREMENT_TTL, self._increment_ttl, [logged, transacted]),
+            (4, OP_TICK, self._tick, [logged]),
+            (4, OP_IDLE, self._mark_lease, [logged]),
+            (4, OP_RESUME, self._mark_lease, [logged]),
+            (4, OP_QUOTA, self._set_quota, [logged]),
+        ]
+
     # -- operations ---------------------------------------------------------------------------------------------------
     def apply(self, ops: list[Any]) -> list[Any]:
         """One result per op, in order. The loop serves the common cases without a call: a well-formed put, and an
-        increment of the key that the operation before has incremented."""
+        increment of the key that the operation before has incremented. Raises: Unfinished."""
         if type(ops) is Puts and ops:
             return self._put_all(ops)
         results: list[Any] = []
@@ -246,39 +296,50 @@ class KvStore:
         short_key, value_bytes_max, short_number = self._short_key, self._value_bytes_max, self._short_number
         owner, changes = self.leases.owner, self.changes.latest
         revision = self.revision
+        look_up = target.get if target is self._base and stale is None else self._stored
+        usage, scans = self.usage, self.scans
+        size, quota = usage.size_bytes, usage.quota_bytes or UNLIMITED
         counter, number, counted = None, 0, 0
-        self._reply_bytes = 0
+        self._reply_bytes, self._alone = 0, len(ops) == 1
         self._count += len(ops)
         for op in ops:
             if len(op) == 3:
                 code, key, value = op
                 if code == OP_PUT and type(key) is str and type(value) is bytes:
                     if len(key) <= short_key and len(value) <= value_bytes_max and key not in owner:
-                        revision += 1
-                        target[key] = stored = _revision_bytes(revision) + value
-                        changes += (key, stored)
-                        if stale is not None:
-                            stale.pop(key, None)
-                        results.append(revision)
-                        counter = None
-                        continue
+                        old = look_up(key)
+                        grown = size + len(value) + (REVISION_BYTES - len(old) if old else len(key) + KEY_BYTES)
+                        if grown <= quota:
+                            if scans and old:
+                                scans.preserve(key, old)
+                            size = grown
+                            revision += 1
+                            target[key] = stored = _revision_bytes(revision) + value
+                            changes += (key, stored)
+                            if stale is not None:
+                                stale.pop(key, None)
+                            results.append(revision)
+                            counter = None
+                            continue
                 elif code == OP_INCREMENT and counter is not None and key == counter and type(value) is int:
                     number += value
-                    if abs(number) <= short_number:
+                    if abs(number) <= short_number and size + COUNTER_DIGITS_MAX <= quota:
                         revision += 1
+                        old = target[counter]  # newer than any scan
                         target[counter] = stored = _revision_bytes(revision) + b"%d" % number
+                        size += len(stored) - len(old)
                         changes += (counter, stored)
                         results.append(number)
                         counted += 1
                         continue
-            self.revision = revision
+            self.revision, usage.size_bytes = revision, size
             result = _run(op, self._operations, self._applied)
             results.append(result)
             counter, number = (op[1], result) if type(result) is int and op[0] == OP_INCREMENT else (None, 0)
-            revision = self.revision
+            revision, size, quota = self.revision, usage.size_bytes, usage.quota_bytes or UNLIMITED
         if counted:
             self._applied[OP_INCREMENT] += counted
-        self.revision = revision
+        self.revision, usage.size_bytes = revision, size
         self.changes.settle()
         return results
 
@@ -286,10 +347,15 @@ class KvStore:
         """What `apply` does, column by column: no step of Python for each put, and half the time."""
         _, keys, values = zip(*puts, strict=True)
         fit = max(map(len, keys)) <= self._short_key and max(map(len, values)) <= self._value_bytes_max
-        if not fit or (self.leases.owner and not self.leases.owner.keys().isdisjoint(keys)):
+        usage = self.usage
+        added_bytes = sum(map(len, keys)) + sum(map(len, values)) + KEY_BYTES * len(keys)
+        fit = fit and usage.size_bytes + added_bytes <= (usage.quota_bytes or UNLIMITED)
+        if not fit or self.scans or (self.leases.owner and not self.leases.owner.keys().isdisjoint(keys)):
             return self.apply(list(map(list, puts)))
         revisions = list(range(self.revision + 1, self.revision + 1 + len(keys)))
         stored = list(map(add, map(_revision_bytes, revisions), values))
+        old = self._stored_all(keys) if len(set(keys)) == len(keys) else _replaced(keys, stored, self._stored)
+        usage.size_bytes += added_bytes - total_size(*_present(keys, old))
         self._target.update(zip(keys, stored, strict=True))
         if self._overlay and self._target is self._base:
             for key in keys:
@@ -306,7 +372,7 @@ class KvStore:
         """One result per op; operations that write are refused one by one. The loop serves a well-formed get without a
         call. Raises: NotNow."""
         self._reply_bytes = 0
-        self._may_list = False
+        self._may_list, self._listed_before = False, self._listed
         results: list[Any] = []
         look_up = self._stored if self._overlay or self._tombstones else self._base.get
         gets = 0
@@ -335,7 +401,7 @@ class KvStore:
     def _put(self, op: list[Any]) -> Any:
         if len(op) != 3 or type(op[1]) is not str or type(op[2]) is not bytes:
             return [E_BAD_REQUEST, BAD_ARGUMENTS]
-        return self._too_large(op[1], op[2]) or self._change(op[1], op[2])
+        return self._too_large(op[1], op[2]) or self._no_room(op[1], op[2]) or self._change(op[1], op[2])
 
     def _get(self, op: list[Any]) -> Any:
         if len(op) != 2 or type(op[1]) is not str:
@@ -377,6 +443,8 @@ class KvStore:
             return refused
         if self._value(key) != expected:
             return False
+        if new is not None and (refused := self._no_room(key, new)):
+            return refused
         if new is not None or expected is not None:
             self._change(key, new)
         return True
@@ -392,6 +460,8 @@ class KvStore:
         if refused := self._too_large(op[1], b""):
             return refused
         new = old + op[2]
+        if refused := self._no_room(op[1], new):
+            return refused
         self._change(op[1], new, stays_tied=True)
         self._reply_bytes += len(new)
         return new
@@ -414,8 +484,22 @@ class KvStore:
         data = b"%d" % new
         if len(data) > self._value_bytes_max:
             return [E_TOO_LARGE, self._large_value(len(data))]
+        if refused := self._no_room(key, data):
+            return refused
         self._change(key, data, stays_tied=True)
         return new
+
+    def _no_room(self, key: str, value: bytes) -> list[Any] | None:
+        """The error for a value that the quota has no room for. A transaction is judged at its end instead."""
+        if self._undo is not None:
+            return None
+        return self.usage.refusal(len(key) + len(value) + KEY_BYTES - size_of(key, self._stored(key)))
+
+    def _set_quota(self, op: list[Any]) -> Any:
+        if list(map(type, op)) != [int] * 2 or op[1] < 0:
+            return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
+        self.usage.quota_bytes = op[1]
+        return None
 
     def _change(self, key: str, value: bytes | None, *, stays_tied: bool = False) -> int:
         """Give a key another value, or delete one that exists (None). Returns: the revision.
@@ -423,10 +507,14 @@ class KvStore:
         Args:
             stays_tied: to its lease or ttl.
         """
+        old = self._stored(key)
         if self._undo is not None:
-            self._undo.append((key, self._stored(key), self.leases.tie_of(key)))
+            self._undo.append((key, old, self.leases.tie_of(key)))
+        if self.scans and old:
+            self.scans.preserve(key, old, deleted=value is None)
         self.revision += 1
         stored = b"" if value is None else _revision_bytes(self.revision) + value
+        self.usage.size_bytes += size_of(key, stored) - size_of(key, old)
         if value is None:
             self._remove(key)
         else:
@@ -445,10 +533,16 @@ class KvStore:
         return self.leases.grant(op[1], op[2])
 
     def _no_more_leases(self) -> list[Any] | None:
+        return self._no_more(self.leases.lease_count, "leases")
+
+    def _no_more_ttls(self) -> list[Any] | None:
+        return self._no_more(self.leases.ttl_key_count, "keys with a ttl")
+
+    def _no_more(self, count: int, what: str) -> list[Any] | None:
         most = self._limits.leases_max
-        if len(self.leases.ttls) < most:
-            return None
-        return [E_LIMIT, f"there are {most} leases and keys with a ttl; leases_max, a setting, allows no more"]
+        if self._version < QUOTA_SINCE:  # both kinds share the limit
+            count, what = len(self.leases.ttls), "leases and keys with a ttl"
+        return None if count < most else [E_LIMIT, f"there are {most} {what}; leases_max, a setting, allows no more"]
 
     def _put_lease(self, op: list[Any]) -> Any:
         if list(map(type, op)) != [int, str, bytes, int]:
@@ -461,6 +555,8 @@ class KvStore:
         most = self._limits.lease_keys_max
         if len(self.leases.keys_of(lease)) >= most and self.leases.owner.get(key) != lease:
             return [E_LIMIT, f"the lease has {most} keys; lease_keys_max, a setting, allows no more"]
+        if refused := self._no_room(key, value):
+            return refused
         revision = self._change(key, value)
         self.leases.bind(key, lease)
         return revision
@@ -471,11 +567,73 @@ class KvStore:
         _, key, value, ttl_ms = op
         if refused := self._too_large(key, value):
             return refused
-        if key not in self.leases.ttls and (refused := self._no_more_leases()):
+        if key not in self.leases.ttls and (refused := self._no_more_ttls()):
+            return refused
+        if refused := self._no_room(key, value):
             return refused
         revision = self._change(key, value)
-        self.leases.limit(key, ttl_ms, revision)
+        self._start_ttl(key, ttl_ms)
         return revision
+
+    def _start_ttl(self, key: str, ttl_ms: int) -> None:
+        """Give a ttl to a key that has neither a ttl nor a lease."""
+        if self._version < QUOTA_SINCE:
+            self.leases.limit(key, ttl_ms, self.revision)
+        else:
+            self.leases.starts += 1
+            self.leases.limit(key, ttl_ms, self.leases.starts)
+
+    def _increment_ttl(self, op: list[Any]) -> Any:
+        if list(map(type, op)) != [int, str, int, int] or not _is_ttl(op[3]):
+            return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
+        untied = op[1] not in self.leases.owner
+        if untied and (refused := self._no_more_ttls()):
+            return refused
+        number = self._increment(op[:3])
+        if untied and type(number) is int:
+            self._start_ttl(op[1], op[3])
+        return number
+
+    def _renew(self, op: list[Any]) -> Any:
+        """Start a key's ttl again. The key does not change: there is no revision, and watchers hear nothing."""
+        if list(map(type, op)) not in ([int, str, int], [int, str, NoneType]) or not (op[2] is None or _is_ttl(op[2])):
+            return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
+        _, key, ttl_ms = op
+        stored, owner = self._stored(key), self.leases.owner.get(key)
+        if stored is None:
+            return False
+        if owner is None and ttl_ms is None:
+            return [E_BAD_ARGUMENTS, "the key has no ttl to start again; give it one: renew(key, ttl=SECONDS)"]
+        if owner not in (None, OWN):
+            return [E_BAD_ARGUMENTS, "the key lives as long as its lease; to give it a ttl instead, put it with one"]
+        if owner is None and (refused := self._no_more_ttls()):
+            return refused
+        if self._undo is not None:
+            self._undo.append((key, stored, self.leases.tie_of(key)))
+        ttl_ms = ttl_ms or self.leases.ttls[key][0]
+        self.leases.release(key)
+        self._start_ttl(key, ttl_ms)
+        return True
+
+    def _ttl(self, op: list[Any]) -> Any:
+        if list(map(type, op)) != [int, str]:
+            return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
+        return self.leases.left_ms(op[1])
+
+    def _tick(self, op: list[Any]) -> Any:
+        if list(map(type, op)) != [int] * 4 or not op[1] < op[2] < 1 << 62:
+            return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
+        self.leases.tick(*op[1:])
+        return None
+
+    def _mark_lease(self, op: list[Any]) -> Any:
+        if list(map(type, op)) != [int] * 2:
+            return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
+        if op[0] == OP_IDLE:
+            self.leases.mark_idle(op[1])
+        else:
+            self.leases.resume(op[1])
+        return None
 
     def _revoke(self, op: list[Any]) -> Any:
         if list(map(type, op)) != [int] * 2:
@@ -487,10 +645,10 @@ class KvStore:
             return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
         return self._end(op[1], op[2])
 
-    def _end(self, lease: int | str, revision: int) -> bool:
-        """Delete the keys of a lease, or the key that was put with a ttl at that revision."""
+    def _end(self, lease: int | str, serial: int) -> bool:
+        """Delete the keys of a lease, or the key whose ttl started with that serial."""
         _, current = self.leases.ttls.get(lease, (0, None))
-        if current != revision:
+        if current != serial:
             return False
         for key in self.leases.end(lease) if type(lease) is int else [lease]:
             self._change(str(key), None)
@@ -507,7 +665,7 @@ class KvStore:
             return [E_LIMIT, f"it has {sum(map(len, found))} parts; transaction_ops_max, a setting, allows {most}"]
         succeeded = all(self._compare(*comparison) for comparison in comparisons)
         before, changes = self.revision, self.changes.latest
-        length = len(changes)
+        length, size_bytes, starts = len(changes), self.usage.size_bytes, self.leases.starts
         undo = self._undo = []
         results: list[Any] = []
         uncounted: defaultdict[int, int] = defaultdict(int)  # a transaction is one operation
@@ -516,7 +674,10 @@ class KvStore:
             if _is_error(results[-1]):
                 break
         self._undo = None
-        if not results or not _is_error(results[-1]):
+        growth_bytes, self.usage.size_bytes = self.usage.size_bytes - size_bytes, size_bytes
+        error = results[-1] if results and _is_error(results[-1]) else self.usage.refusal(growth_bytes)
+        if error is None:
+            self.usage.size_bytes += growth_bytes
             return [succeeded, results]
         for key, stored, tie in reversed(undo):
             if stored is not None:
@@ -524,13 +685,14 @@ class KvStore:
             elif self._exists(key):
                 self._remove(key)
             self.leases.tie_again(key, tie)
-        self.revision = before
+        self.revision, self.leases.starts = before, starts
         del changes[length:]
-        return results[-1]
+        return error
 
     def _compare(self, key: str, operand: bytes | int | None) -> bool:
         return (self._revision_of(key) if type(operand) is int else self._value(key)) == operand
 
+    # -- ranges of keys -----------------------------------------------------------------------------------------------
     def _list_at_once(self, op: list[Any]) -> Any:
         """In a frame that writes: all replicas must give the same answer, at this point of the log."""
         self._index_new_keys()
@@ -538,6 +700,11 @@ class KvStore:
         return self._list(op, LIST_COUNT_MAX, sys.maxsize)
 
     def _list_soon(self, op: list[Any]) -> Any:
+        self._begin_listing()
+        return self._list(op, PAGE_KEYS, GONE_MAX)
+
+    def _begin_listing(self) -> None:
+        """Bring the index up to date for a query. Raises: NotNow."""
         if not self._may_list:
             self._index_new_keys()
             if self._listed >= TURN_KEYS or self._index.missing > INDEX_LAG_MAX:
@@ -545,7 +712,6 @@ class KvStore:
                 raise NotNow
             self._complete_index()
             self._may_list = True
-        return self._list(op, PAGE_KEYS, GONE_MAX)
 
     def _complete_index(self) -> None:
         """Let it lack nothing, and hold few keys that are gone: where they come and go, every listing would pass all of
@@ -588,6 +754,143 @@ class KvStore:
                 self._reply_bytes += len(key) + len(value)
         return [pairs, False]
 
+    def _scan(self, op: list[Any]) -> Any:
+        """One page of a listing or count at one revision. Raises: NotNow."""
+        if len(op) != 7 or not all(type(part) in kinds for part, kinds in zip(op[1:], _SCAN_TYPES, strict=True)):
+            return [E_BAD_ARGUMENTS, BAD_ARGUMENTS]
+        _, prefix, after, limit, scan_id, revision, with_values = op
+        if limit is not None and limit < 1:
+            return [E_BAD_ARGUMENTS, "limit must be a whole number above 0"]
+        self._begin_listing()
+        if self._reply_bytes >= REPLY_BYTES_MAX or self._listed - self._listed_before >= QUERY_KEYS:
+            return [E_FULL, "the answer would be too large; list fewer prefixes at a time"]
+        name = scan_id, self.revision if revision is None else revision
+        scan = self.scans.get(name)
+        if scan is not None and scan.prefix == prefix and scan.can_page(after):
+            del self.scans[name]
+        elif revision is None:
+            scan = Scan(prefix, after, self.revision)
+        else:
+            return [E_NO_SCAN, "this node does not have the listing's revision; start again"]
+        keys, stored, cursor = self._page(scan, name[1], after, limit, with_values=with_values)
+        if cursor is not None:
+            self.scans.keep(name, scan)
+        if not with_values:
+            return [len(keys), cursor, name[1]]
+        pairs: list[Any] = keys * 2
+        pairs[::2], pairs[1::2] = keys, map(value_of, stored)
+        return [pairs, cursor, name[1]]
+
+    def _page(
+        self, scan: Scan, revision: int, after: str | None, limit: int | None, *, with_values: bool
+    ) -> tuple[list[str], list[bytes], str | None]:
+        """Returns: keys, their stored values, and the key to go on after; None: the scan is complete."""
+        page_keys = self._limits.page_keys * (1 if with_values else COUNT_KEYS // PAGE_KEYS)
+        count = page_keys if limit is None else min(limit, page_keys)
+        may_pass = page_keys + GONE_MAX + min(2 * (self.revision - scan.paged_at), SKIP_KEYS_MAX)
+        scan.paged_at = self.revision
+        page: list[str] = []
+        page_stored: list[bytes] = []
+        size_bytes = 0
+        for candidates in scan.candidates(after, self._index.ranges(scan.prefix, after, min(RANGE_KEYS, count))):
+            values = self._stored_all(candidates)
+            keys, stored = _present(
+                candidates, values if revision == self.revision else scan.rewind(candidates, values)
+            )
+            self._listed += len(candidates)
+            may_pass -= len(candidates)
+            take = min(len(keys), count - len(page))
+            if with_values and take:
+                ends = list(accumulate(map(add, map(len, keys), map(len, stored)), initial=size_bytes))
+                take = min(take, bisect_left(ends, LIST_BYTES_MAX))  # with the pair that fills the page
+                self._reply_bytes += ends[take] - size_bytes
+                size_bytes = ends[take]
+            page += keys[:take]
+            page_stored += stored[:take]
+            if len(page) == count or size_bytes >= LIST_BYTES_MAX:
+                return page, page_stored, None if len(page) == limit else page[-1]
+            if may_pass <= 0:
+                return page, page_stored, candidates[-1]
+        return page, page_stored, None
+
+    def _count_at_once(self, op: list[Any]) -> Any:
+        keys, error = self._few_keys(op, "count")
+        return error or len(keys)
+
+    def _count_soon(self, op: list[Any]) -> Any:
+        self._begin_listing()
+        return self._count_at_once(op)
+
+    def _few_keys(self, op: list[Any], call: str) -> FewKeys:
+        """The keys with the prefix of an operation that has to be done in one go."""
+        if list(map(type, op)) != [int, str]:
+            return FewKeys([], [E_BAD_ARGUMENTS, BAD_ARGUMENTS])
+        self._index_new_keys()
+        self._complete_index()
+        keys: list[str] = []
+        most = self._limits.prefix_keys_max
+        for candidates in self._index.ranges(op[1], None, RANGE_KEYS):
+            keys += self._existing(candidates)[0]
+            self._listed += len(candidates)
+            if len(keys) > most:
+                text = (
+                    f"more than {most} keys have this prefix: too many for a pipeline or transaction; use kv.{call}()"
+                )
+                return FewKeys([], [E_TOO_LARGE, text])
+        return FewKeys(keys, None)
+
+    def _delete_prefix(self, op: list[Any]) -> Any:
+        """Raises: Unfinished, only if the operation is alone in its frame: that can be applied again."""
+        if self._alone and self._undo is None and list(map(type, op)) == [int, str]:
+            return self._delete_slice(op[1])
+        keys, error = self._few_keys(op, "delete_prefix")
+        for key in keys:
+            self._change(key, None)
+        return error or len(keys)
+
+    def _delete_slice(self, prefix: str) -> int:
+        deleted, after = self.deletion or Deletion()
+        slice_keys = self._limits.delete_slice
+        self._index_new_keys()
+        if self._index.missing > DELETE_SLICE:
+            self._index.work(4 * DELETE_SLICE)
+        else:
+            self._index.complete()
+            ranges = self._index.ranges(prefix, after, min(RANGE_KEYS, slice_keys))
+            candidates = list(islice(chain.from_iterable(ranges), slice_keys))
+            keys, stored = self._existing(candidates)
+            self._delete_all(keys, stored)
+            if candidates:
+                self._index.cut(candidates[0], candidates[-1])
+            deleted += len(keys)
+            if len(candidates) < slice_keys:
+                self.deletion = None
+                return deleted
+            after = candidates[-1]
+        self.deletion = Deletion(deleted, after)
+        self.changes.settle()
+        self._count -= 1  # the operation is counted by the call that completes it
+        self._applied[OP_DELETE_PREFIX] -= 1
+        raise Unfinished
+
+    def _delete_all(self, keys: list[str], stored: list[bytes]) -> None:
+        """Delete keys that exist, as `_change` would, column by column, but leave the index to the caller."""
+        if self.scans:
+            for key, old in zip(keys, stored, strict=True):
+                self.scans.preserve(key, old, deleted=True)
+        for key in list(filter(self.leases.owner.__contains__, keys)) if self.leases.owner else ():
+            self.leases.release(key)
+        if self._overlay:
+            deque(map(self._overlay.pop, keys, repeat(None)), maxlen=0)
+        if self._view is None:
+            deque(map(self._base.pop, keys, repeat(None)), maxlen=0)
+        else:
+            self._tombstones.update(dict.fromkeys(filter(self._base.__contains__, keys)))
+        self._indexed = len(self._target)
+        self.usage.size_bytes -= total_size(keys, stored)
+        self.revision += len(keys)
+        self.changes.latest += chain.from_iterable(zip(keys, repeat(b"")))
+
     def _too_large(self, key: str, value: bytes) -> list[Any] | None:
         if len(key) > self._short_key:
             size_bytes = len(key.encode())
@@ -617,11 +920,10 @@ class KvStore:
 
     def _existing(self, keys: list[str]) -> tuple[list[str], list[bytes]]:
         """Those of `keys` that exist, and what is stored of their values."""
-        plain = not self._overlay and not self._tombstones
-        values = list(map(self._base.get if plain else self._stored, keys))
-        if None in values:
-            keys = [key for key, value in zip(keys, values, strict=True) if value is not None]
-        return keys, [value for value in values if value is not None]
+        return _present(keys, self._stored_all(keys))
+
+    def _stored_all(self, keys: Iterable[str]) -> list[bytes | None]:
+        return list(map(self._stored if self._overlay or self._tombstones else self._base.get, keys))
 
     def _store(self, key: str, stored: bytes) -> None:
         self._target[key] = stored
@@ -740,11 +1042,20 @@ class KvStore:
         self.changes = self.new_history(self.revision)
 
     def replace(
-        self, pairs: dict[str, bytes], revision: int, keys: list[list[str]], leases: Leases, changes: History
+        self,
+        pairs: dict[str, bytes],
+        revision: int,
+        keys: list[list[str]],
+        leases: Leases,
+        changes: History,
+        usage: Quota,
     ) -> None:
         """Become another map, the one of a snapshot. `keys`: those of `pairs`, in lists of at most some thousands."""
         self.revision = revision
-        self.leases, self.changes = leases, changes
+        self.leases, self.changes, self.usage = leases, changes, usage
+        leases.has_clock = self._version >= QUOTA_SINCE
+        self.scans = Scans()
+        self.deletion = None
         self._floor = b""
         self._base = pairs
         self._overlay, self._tombstones, self._view = {}, {}, None
@@ -761,6 +1072,21 @@ def _run(op: Any, handlers: Handlers, counts: defaultdict[int, int]) -> Any:
     if handler is None:
         return [E_BAD_REQUEST, f"operation {op[0]} is unknown, or not allowed here"]
     return handler(op)
+
+
+def _present(keys: Sequence[str], stored: list[bytes | None]) -> tuple[list[str], list[bytes]]:
+    """The keys that have a stored value, and these values."""
+    return list(compress(keys, stored)), list(filter(None, stored))
+
+
+def _replaced(keys: Sequence[str], stored: list[bytes], look_up: Callable[[str], bytes | None]) -> list[bytes | None]:
+    """The stored value that each of a run of puts replaces, where a key may come more than once."""
+    written: dict[str, bytes] = {}
+    replaced: list[bytes | None] = []
+    for key, new in zip(keys, stored, strict=True):
+        replaced.append(written.get(key) or look_up(key))
+        written[key] = new
+    return replaced
 
 
 def _is_error(result: Any) -> bool:
@@ -877,6 +1203,16 @@ class KeyIndex:
         """A key that has left the map."""
         self._removed.append(key)
         self.backlog += 1
+
+    def cut(self, first: str, last: str) -> None:
+        """Drop the keys from `first` to `last` at once: all of them have left the map, and none is `missing`."""
+        for at in reversed(range(bisect_right(self._starts, first) - 1, bisect_right(self._starts, last))):
+            bucket = self._buckets[at]
+            keys = _in_order(bucket)
+            del keys[bisect_left(keys, first) : bisect_right(keys, last)]
+            bucket.ordered = len(keys)
+            if not keys and at:
+                del self._buckets[at], self._starts[at]
 
     def work(self, cost: int) -> None:
         """Work in about as much of the backlog. Removals come last: what is removed has been placed by then."""

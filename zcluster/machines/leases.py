@@ -1,16 +1,20 @@
 """Which keys go, and when: leases with many keys, and keys that were put with a ttl of their own.
 
-    ttls    lease id, or such a key -> (ttl in ms, revision of the put; 0 for leases)
-    owner   key -> its lease, or OWN
+    ttls        lease id, or such a key -> (ttl in ms, serial; 0 for leases)
+    owner       key -> its lease, or OWN
+    deadlines   such a key, or an idle lease -> the value of the ttl clock at which it is over
+    undated     such keys and idle leases that get their deadline from the next tick
 
-Here is no clock: a lease ends by an entry of the log (`wire.OP_EXPIRE`), which the leader writes when it has counted
-the ttl (`node.leases`). The revision tells one put of a key from the next, so that an expiry that comes late takes
-nothing that was put again. Everything is kept in the order of the log, so that it is the same on all replicas.
+No time is measured here: a lease ends by an entry of the log (`wire.OP_EXPIRE`), which the leader writes when it has
+counted the ttl (`node.leases`). The serial tells one start of a key's ttl from the next, so that a late expiry takes
+nothing that was put again or renewed; before cluster version 4 it is the revision of the put. Deadlines tell the next
+leader how much of each ttl is left (`node.ttl_clock`). Everything is kept in the order of the log, so that it is the
+same on all replicas.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -18,12 +22,14 @@ LEASES_MAX: Final = 100_000
 LEASE_KEYS_MAX: Final = 10_000
 OWN: Final = 0
 """In place of a lease: the key goes by itself."""
+HELD: Final = -1
+"""In place of the deadline of a checkpoint's row that has none."""
 ROWS: Final = 1_000
 """Entries in one list of a checkpoint."""
 
 LeaseId = int | str
-Tie = tuple[int, tuple[int, int] | None] | None
-"""What ties a key: (its lease or OWN, what `ttls` says of the key itself)."""
+Tie = tuple[int, tuple[int, int] | None, int | None] | None
+"""What ties a key: (its lease or OWN, what `ttls` says of the key itself, its deadline)."""
 
 
 class Leases:
@@ -31,21 +37,49 @@ class Leases:
 
     Attributes:
         grants: how often a ttl has begun by an entry of the log, since this object was made.
+        has_clock: whether the cluster version in force has the ttl clock.
+        clock_ms: the ttl clock: time in service, as far as leaders have recorded it.
+        starts: the last serial that was given.
+        counted_ms: set by a leader: the time that it has left for a lease or key; None: it does not count that yet.
     """
 
-    __slots__ = ("_keys", "grants", "owner", "ttls")
+    __slots__ = (
+        "_keys",
+        "clock_ms",
+        "counted_ms",
+        "deadlines",
+        "grants",
+        "has_clock",
+        "owner",
+        "starts",
+        "ttls",
+        "undated",
+    )
 
     def __init__(self) -> None:
         self.ttls: dict[LeaseId, tuple[int, int]] = {}
         self.owner: dict[str, int] = {}
         self.grants = 0
         self._keys: dict[int, dict[str, None]] = {}
+        self.has_clock = False
+        self.clock_ms = self.starts = 0
+        self.deadlines: dict[LeaseId, int] = {}
+        self.undated: dict[LeaseId, None] = {}
+        self.counted_ms: Callable[[LeaseId], int | None] | None = None
+
+    @property
+    def lease_count(self) -> int:
+        return len(self._keys)
+
+    @property
+    def ttl_key_count(self) -> int:
+        return len(self.ttls) - len(self._keys)
 
     def since(self, grants: int) -> list[tuple[LeaseId, int, int]]:
-        """(id, ttl in ms, revision) of what was granted after so many grants; perhaps of a few older ones as well, if
+        """(id, ttl in ms, serial) of what was granted after so many grants; perhaps of a few older ones as well, if
         some have ended since."""
         newest = islice(reversed(self.ttls.items()), self.grants - grants)
-        return [(lease, ttl_ms, revision) for lease, (ttl_ms, revision) in newest]
+        return [(lease, ttl_ms, serial) for lease, (ttl_ms, serial) in newest]
 
     def grant(self, lease: int, ttl_ms: int) -> int:
         """Returns: the ttl; the old one if there is such a lease."""
@@ -58,6 +92,7 @@ class Leases:
     def end(self, lease: int) -> list[str]:
         """Returns: its keys, which are nobody's now."""
         del self.ttls[lease]
+        self._undate(lease)
         keys = list(self._keys.pop(lease))
         for key in keys:
             del self.owner[key]
@@ -71,10 +106,11 @@ class Leases:
         self.owner[key] = lease
         self._keys[lease][key] = None
 
-    def limit(self, key: str, ttl_ms: int, revision: int) -> None:
+    def limit(self, key: str, ttl_ms: int, serial: int) -> None:
         """A key that is nobody's gets a ttl of its own."""
         self.owner[key] = OWN
-        self.ttls[key] = ttl_ms, revision
+        self.ttls[key] = ttl_ms, serial
+        self.undated[key] = None
         self.grants += 1
 
     def release(self, key: str) -> None:
@@ -82,45 +118,114 @@ class Leases:
         lease = self.owner.pop(key, None)
         if lease == OWN:
             del self.ttls[key]
+            self._undate(key)
         elif lease is not None:
             del self._keys[lease][key]
+
+    # -- the ttl clock ------------------------------------------------------------------------------------------------
+    def tick(self, from_ms: int, to_ms: int, serial: int) -> None:
+        """Advance the clock, unless it has moved since the leader read it, and date the ttls up to that serial."""
+        if self.clock_ms != from_ms:
+            return
+        self.clock_ms = to_ms
+        undated, self.undated = self.undated, {}
+        for lease in undated:
+            ttl_ms, started = self.ttls[lease]
+            if started <= serial:
+                self.deadlines[lease] = to_ms + ttl_ms
+            else:
+                self.undated[lease] = None
+
+    def is_idle(self, lease: int) -> bool:
+        """Whether the lease must be resumed through the log before it can be kept alive."""
+        return lease in self.deadlines or lease in self.undated
+
+    def mark_idle(self, lease: int) -> None:
+        if lease in self.ttls and not self.is_idle(lease):
+            self.undated[lease] = None
+
+    def resume(self, lease: int) -> None:
+        """Give an idle lease its whole ttl again, as a new grant."""
+        if self.is_idle(lease):
+            self._undate(lease)
+            self.ttls[lease] = self.ttls.pop(lease)[0], 0
+            self.grants += 1
+
+    def recorded_ms(self, lease: LeaseId) -> int:
+        """The time that is left at most, according to the log."""
+        deadline = self.deadlines.get(lease)
+        return self.ttls[lease][0] if deadline is None else max(0, deadline - self.clock_ms)
+
+    def left_ms(self, key: str) -> int | None:
+        """The time until the key expires, by itself or with its lease; None: it does not."""
+        owner = self.owner.get(key)
+        if owner is None:
+            return None
+        lease = key if owner == OWN else owner
+        counted_ms = self.counted_ms(lease) if self.counted_ms is not None else None
+        return self.recorded_ms(lease) if counted_ms is None else counted_ms
+
+    def _undate(self, lease: LeaseId) -> None:
+        self.deadlines.pop(lease, None)
+        self.undated.pop(lease, None)
 
     # -- for transactions that fail -----------------------------------------------------------------------------------
     def tie_of(self, key: str) -> Tie:
         lease = self.owner.get(key)
-        return None if lease is None else (lease, self.ttls.get(key))
+        return None if lease is None else (lease, self.ttls.get(key), self.deadlines.get(key))
 
     def tie_again(self, key: str, tie: Tie) -> None:
         self.release(key)
         if tie is None:
             return
-        lease, own = tie
+        lease, own, deadline = tie
         if own is not None:
             self.limit(key, *own)
         else:
             self.bind(key, lease)
+        if deadline is not None:
+            del self.undated[key]
+            self.deadlines[key] = deadline
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
     def capture(self) -> Iterator[list[Any]]:
         """What there is now, in lists that `load` takes."""
-        return _rows(self.ttls.copy(), self.owner.copy())
+        return _rows(self.ttls.copy(), self.owner.copy(), self.deadlines.copy(), self.undated.copy())
 
     def load(self, rows: list[Any]) -> None:
         """Take one of `capture`'s lists. Raises: ValueError, TypeError, KeyError."""
         for row in rows:
-            if len(row) == 3:
-                lease, ttl_ms, revision = row
-                self.ttls[lease] = int(ttl_ms), int(revision)
-                if type(lease) is int:
-                    self._keys[lease] = {}
-            else:
-                key, lease = row
-                self.owner[key] = lease
-                if lease != OWN:
-                    self._keys[lease][key] = None
+            if len(row) != 2:
+                self._load_ttl(*row)
+                continue
+            key, lease = row
+            self.owner[key] = lease
+            if lease != OWN:
+                self._keys[lease][key] = None
+
+    def _load_ttl(self, lease: LeaseId, ttl_ms: int, serial: int, deadline: int | None = HELD) -> None:
+        self.ttls[lease] = int(ttl_ms), int(serial)
+        if type(lease) is int:
+            self._keys[lease] = {}
+        if deadline is not None and deadline != HELD:
+            self.deadlines[lease] = int(deadline)
+        elif deadline is None or type(lease) is not int:
+            self.undated[lease] = None
 
 
-def _rows(ttls: dict[LeaseId, tuple[int, int]], owner: dict[str, int]) -> Iterator[list[Any]]:
-    rows = chain(((lease, *ttl) for lease, ttl in ttls.items()), owner.items())
+def _rows(
+    ttls: dict[LeaseId, tuple[int, int]],
+    owner: dict[str, int],
+    deadlines: dict[LeaseId, int],
+    undated: dict[LeaseId, None],
+) -> Iterator[list[Any]]:
+    """Rows [id, ttl, serial], with the deadline if there is one (nil for an idle lease without), then [key, lease]."""
+
+    def row(lease: LeaseId) -> tuple[Any, ...]:
+        if lease in deadlines or (type(lease) is int and lease in undated):
+            return lease, *ttls[lease], deadlines.get(lease)
+        return lease, *ttls[lease]
+
+    rows = chain(map(row, ttls), owner.items())
     while part := list(islice(rows, ROWS)):
         yield part

@@ -29,6 +29,7 @@ from zcluster.errors import FormatTooNew
 from zcluster.machines.history import History
 from zcluster.machines.kv import CHUNK_BYTES
 from zcluster.machines.leases import Leases
+from zcluster.machines.quota import Quota
 from zcluster.machines.sessions import Session, Sessions, session_rows
 from zcluster.machines.state_machine import SessionMachine
 from zcluster.wire import VERSION, decode, encode
@@ -57,6 +58,7 @@ class PlainMachine(SessionMachine):
         self._plain = new()
         self.leases = Leases()  # a plain object has none
         self.changes = History()
+        self.usage = Quota()  # not measured, and not limited
 
     def query(self, ops: list[Any]) -> bytes:
         """See Machine.query."""

@@ -15,13 +15,15 @@ A snapshot is a stream of chunks. Each chunk is
     [ CRC-32 of the rest, 4 bytes little endian ][ MessagePack: [sequence number, kind, content] ]
 
     kind 0  header    [version, index, log time in ms, revision, registrations]   always first, readable by all versions
-    kind 4  leases    [[lease, ttl in ms, revision], ..., [key, lease], ...]                (machines.leases)
+    kind 4  leases    [[lease, ttl in ms, serial], ..., [key, lease], ...]                  (machines.leases)
     kind 1  pairs     [key, value, key, value, ...]
     kind 2  sessions  [[session, nonce, last use in ms, floor, [id, result, ...]], ...]    least recently used first
     kind 5  changes   [revision before them, key, value, key, value, ...]                   the last (machines.history)
     kind 3  end       [number of pairs, number of sessions]                 always last
 
 Since cluster version 3 there are kinds 4 and 5, and a value begins with the revision that made it (`machines.kv`).
+Since version 4 the header goes on with [quota in bytes, ttl clock in ms, last serial], and rows of kind 4 may end with
+a deadline.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ from zcluster.machines.api import Figures
 from zcluster.machines.history import BYTES_MAX, BYTES_MIN, History
 from zcluster.machines.kv import (
     DEFAULT_LIMITS,
+    QUOTA_SINCE,
     REVISIONS_SINCE,
     KvStore,
     NotNow,
@@ -51,11 +54,12 @@ from zcluster.machines.kv import (
     pairs_of,
 )
 from zcluster.machines.leases import Leases
+from zcluster.machines.quota import Quota, total_size
 from zcluster.machines.sessions import Session, Sessions, refusal, session_rows
 from zcluster.wire import (
     E_BAD_REQUEST,
     FRAME_BYTES_MAX,
-    OP_EXPIRE,
+    LEADER_OPS,
     OP_HASH,
     OP_INDEX,
     OP_MARK,
@@ -105,6 +109,9 @@ class _Header(msgspec.Struct, frozen=True, array_like=True):
     now_ms: _Natural
     revision: _Natural
     registrations: _Natural
+    quota_bytes: _Natural = 0
+    ttl_clock_ms: _Natural = 0
+    ttl_starts: _Natural = 0
 
 
 _decode_frame = msgspec.msgpack.Decoder(_Frame[list[Any]]).decode
@@ -133,13 +140,17 @@ class SessionMachine:
         self.version = 1
         self._apply_operations = apply_operations
         self._marked = False
+        self._results: list[bytes] = []  # of the entry that is being applied, so far
 
     def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
         """See Machine.apply."""
         self.index = index
         self.sessions.advance(log_time_ms)
-        apply_frame = self._apply_frame
-        return [apply_frame(data) for data in frames]
+        results = self._results  # not empty if this entry was `Unfinished` after some of its frames
+        for data in frames[len(results) :] if results else frames:
+            results.append(self._apply_frame(data))
+        self._results = []
+        return results
 
     def _decode(self, data: bytes) -> _Frame[Any] | None:
         """None: it is malformed. Which of the two checks finds that depends on the stack's depth."""
@@ -162,7 +173,7 @@ class SessionMachine:
                 return encode([self.index])
             if ops == [[OP_REGISTER]]:
                 return encode([self.sessions.register(frame.session)])
-            if self.version >= REVISIONS_SINCE and ops and all(op[:1] == [OP_EXPIRE] for op in ops):
+            if ops and all(op and LEADER_OPS.get(op[0], VERSION + 1) <= self.version for op in ops):
                 return encode(self._apply_operations(ops))
             return _BAD_REGISTRATION
         verdict = self.sessions.admit(frame.session, frame_id, frame.floor)
@@ -205,6 +216,12 @@ class ClusterMachine(SessionMachine):
         self.kv = KvStore(key_bytes_max, value_bytes_max, limits)
         super().__init__(self.kv.apply, sessions_max)
 
+    def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
+        """See Machine.apply."""
+        if self.kv.scans:
+            self.kv.scans.close_idle(log_time_ms)
+        return super().apply(index, log_time_ms, frames)
+
     def _decode(self, data: bytes) -> _Frame[Any] | None:
         if len(data) < PUTS_BYTES_MIN:
             return super()._decode(data)
@@ -224,6 +241,11 @@ class ClusterMachine(SessionMachine):
         return self.kv.leases
 
     @property
+    def usage(self) -> Quota:
+        """See Machine.usage."""
+        return self.kv.usage
+
+    @property
     def changes(self) -> History:
         """See Machine.changes."""
         return self.kv.changes
@@ -236,6 +258,8 @@ class ClusterMachine(SessionMachine):
         """See Machine.query."""
         if type(ops) is not list or len(ops) > OPS_MAX:
             return refusal(E_BAD_REQUEST, f"a read is a list of at most {OPS_MAX} operations")
+        if self.kv.deletion is not None:
+            return None
         try:
             results = self.kv.query(ops)
         except NotNow:
@@ -255,6 +279,8 @@ class ClusterMachine(SessionMachine):
         """See Machine.state_hash. Covers all but the last changes, which follow from the rest of the log."""
         digest = hashlib.blake2b(digest_size=16)
         digest.update(encode((self.version, self.kv.revision, self.sessions.now_ms, self.sessions.registrations)))
+        if self.version >= QUOTA_SINCE:
+            digest.update(encode(self._header_additions()))
         for pair in self.kv.items(as_in_checkpoints=True):
             digest.update(encode(pair))
         for rows in self.leases.capture():
@@ -262,10 +288,16 @@ class ClusterMachine(SessionMachine):
         self.sessions.hash_into(digest)
         return digest.hexdigest()
 
+    def _header_additions(self) -> list[int]:
+        return [self.usage.quota_bytes, self.leases.clock_ms, self.leases.starts]
+
     # -- snapshots ----------------------------------------------------------------------------------------------------
     def capture(self) -> MachineSnapshot:
         """See Machine.capture."""
         header = [self.version, self.index, self.sessions.now_ms, self.kv.revision, self.sessions.registrations]
+        assert self.kv.deletion is None, "captured in the middle of an entry"
+        if self.version >= QUOTA_SINCE:
+            header += self._header_additions()
         leases: Iterator[list[Any]] = iter(())
         changes: Iterator[list[Any]] = iter(())
         if self.version >= REVISIONS_SINCE:
@@ -333,7 +365,10 @@ class ClusterMachine(SessionMachine):
         self.index = header.index
         self._begin(header.version)
         self.sessions = sessions
-        self.kv.replace(pairs, header.revision, keys, leases, changes)
+        leases.clock_ms, leases.starts = header.ttl_clock_ms, header.ttl_starts
+        size_bytes = total_size(pairs, pairs.values())
+        self._results = []
+        self.kv.replace(pairs, header.revision, keys, leases, changes, Quota(size_bytes, header.quota_bytes))
 
 
 def limits_of(settings: Settings) -> StateLimits:

@@ -21,6 +21,7 @@ from zcluster.config import ClusterSpec, load_spec
 from zcluster.entry import check_arguments
 from zcluster.errors import Error, StorageError
 from zcluster.node import start
+from zcluster.node.memory import default_quota
 from zcluster.node.observe import log
 from zcluster.node.replica import NameOf, Replica
 from zcluster.node.server import Server
@@ -88,7 +89,15 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
 
     def make_replica(verify_death: Callable[[int, int], bool], name_of: NameOf, now: Nanoseconds) -> Replica:
         return start.new_replica(
-            spec, store, machine, incarnation, verify_death, now, name_of=name_of, locked_at=locked_at
+            spec,
+            store,
+            machine,
+            incarnation,
+            verify_death,
+            now,
+            name_of=name_of,
+            locked_at=locked_at,
+            default_quota=default_quota,
         )
 
     pid = os.getpid()

@@ -14,6 +14,7 @@ running replica does none of this. Who is asked, when, and what is done about a 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,7 @@ import msgspec
 from zcluster import wire
 from zcluster.config import FORMAT, ClusterSpec, Settings
 from zcluster.errors import Corrupt, StorageError
+from zcluster.machines.api import Unfinished
 from zcluster.machines.state_machine import ClusterMachine, SnapshotSummary, machine_for, summary_of
 from zcluster.node.replica import Applied
 from zcluster.storage.backup_file import Backup, Manifest
@@ -135,7 +137,9 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
     for entry in entries:
         if entry.index != applied.index + 1:
             break  # a hole: what lies behind it may have been chosen, but what it was to be applied to is not known
-        applied.apply(entry)
+        while applied.index < entry.index:
+            with suppress(Unfinished):
+                applied.apply(entry)
     return Rebuilt(
         machine=machine,
         index=applied.index,

@@ -1,6 +1,6 @@
 """The time of leases: counted by the leader, in its memory, and by nobody else. Pure.
 
-    begins to lead      every lease has a fresh ttl
+    begins to lead      every lease has a fresh ttl; keys and idle leases have what the log says is left of theirs
     granted             counted from the turn that applied it
     KEEP_ALIVE          --read barrier--> RESULT [true]: a fresh ttl from this answer on; [false]: it is gone
     over                --OP_EXPIRE in an entry of the log--> applied: the lease is gone, with its keys
@@ -16,6 +16,11 @@ being ended cannot be kept alive; its client hears BUSY, asks again, and learns 
 a value that only its proposer has accepted may be found and chosen much later, by a third proposer, unless the second
 has decided that slot. It has decided the first slot that was open before it answers anything, and no others.
 
+**Time that one leader has counted is not lost to the next** (from cluster version 4). Keys with a ttl get a deadline on
+the replicated ttl clock (`node.ttl_clock`). A lease cannot have one, since keep-alives are not in the log. So a new
+leader marks the leases that it inherits as *idle* unless they are kept alive at once, by the rules of an expiry. An
+idle lease gets a deadline, and its next keep-alive hears BUSY until OP_RESUME has taken the mark away.
+
 Leases that end within the same tenth of a second stand in one list, under that tick. One that is kept alive stays where
 it stands and is moved on when its list is due, so keeping it alive costs two look-ups.
 
@@ -26,10 +31,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from heapq import heapify, heappop, heappush
-from typing import Final
+from typing import Any, Final
 
 from zcluster import wire
 from zcluster.machines.leases import LeaseId, Leases
+from zcluster.node.ttl_clock import TtlClock
 from zcluster.types import MS, NEVER, Index, Nanoseconds, Term
 
 TICK: Final[Nanoseconds] = 100 * MS
@@ -41,6 +47,9 @@ KEYS_MAX: Final = 10_000
 """Keys that go with them, unless a single lease has more."""
 LOOKED_AT_MAX: Final = 10_000
 """Leases that one turn looks at, to end them or move them on."""
+IDLE_AFTER: Final[Nanoseconds] = 1_000 * MS
+IDLE_MAX: Final = 5_000
+"""Leases that one entry marks as idle."""
 SPARE: Final = 1_000
 
 
@@ -51,6 +60,7 @@ class LeaseClock:
         counting: whether there is anything to count.
         due: when to look for leases that are over; NEVER while the end of others is under way.
         over: leases to be ended, unless they are kept alive meanwhile.
+        ttl_clock: None while there is nothing to count, or the cluster version has none.
     """
 
     def __init__(self) -> None:
@@ -64,12 +74,16 @@ class LeaseClock:
         self._grants = 0
         self._expected_at: Nanoseconds = NEVER  # when the next turn is due at the latest
         self._known: dict[LeaseId, tuple[int, int]] = {}  # what the machine said of each; every grant is a new object
-        self._ends: dict[LeaseId, int] = {}  # the tick at which it is over; it stands in a list of that tick or before
+        self._ends: dict[LeaseId, Nanoseconds] = {}  # when it is over; it stands in a list of that tick or before
         self._lists: dict[int, list[LeaseId]] = {}
         self._ticks: list[int] = []  # of the lists, as a heap
         self._standing = 0  # entries in the lists, those of leases that have gone included
-        self._ending: dict[LeaseId, int] = {}  # lease -> revision, in an entry that is under way
+        self._ending: dict[LeaseId, int | None] = {}  # in an entry that is under way: serial; None: marked as idle
         self._ending_at: Index = 0
+        self.ttl_clock: TtlClock | None = None
+        self._unheard: dict[int, None] = {}  # inherited leases that were not kept alive yet
+        self._idle_at: Nanoseconds = NEVER  # when they are marked
+        self._resumed: dict[int, None] = {}  # idle leases whose holders have asked
 
     def stop(self) -> None:
         """Somebody else leads."""
@@ -94,36 +108,76 @@ class LeaseClock:
             self._renew(leases, now)
         elif leases.grants != self._grants:
             self._take_granted(leases, now)
+        if leases.has_clock:
+            self.ttl_clock = self.ttl_clock or TtlClock(leases.clock_ms, now)
+            if self.ttl_clock.follow(leases, applied, now):  # the log of earlier leaders is still being applied
+                self._renew(leases, now)
         if self._ending and applied >= self._ending_at:
             self._settle(leases)
         if not self._ending and not self.over:
             self._find_over(leases, now)
         self._set_due()
 
+    def inherit(self, leases: Leases, now: Nanoseconds) -> None:
+        """The entries of earlier leaders are applied: mark their leases as idle soon, unless they are kept alive."""
+        self._unheard = dict.fromkeys(lease for lease in leases.ttls if type(lease) is int)
+        self._idle_at = now + IDLE_AFTER
+        self._set_due()
+
+    def wants_entry(self, now: Nanoseconds) -> bool:
+        """Whether `end` has something to propose."""
+        return bool(self.over) or (not self._ending and now >= self._mark_at())
+
+    def _mark_at(self) -> Nanoseconds:
+        return self._idle_at if self._unheard and self.ttl_clock is not None else NEVER
+
+    def left_ms(self, leases: Leases, lease: LeaseId, now: Nanoseconds) -> int | None:
+        """The time that a lease or key has left; None: it is not counted yet."""
+        if self._known.get(lease) != leases.ttls[lease]:
+            return None
+        return max(0, self._ends[lease] - now) // MS
+
+    def take_resumed(self) -> list[list[Any]]:
+        """Operations that take the mark from idle leases whose holders have asked."""
+        resumed, self._resumed = self._resumed, {}
+        return [[wire.OP_RESUME, lease] for lease in resumed]
+
     def keep(self, leases: Leases, asked: Sequence[int], now: Nanoseconds) -> list[bool] | None:
-        """Give leases a fresh ttl. Returns: whether each is alive; None: the end of one of them is under way."""
+        """Give leases a fresh ttl. Returns: whether each is alive; None: one of them is being ended, or is idle."""
         if self._ending and not self._ending.keys().isdisjoint(asked):
             return None
         ttls, known = leases.ttls, self._known
         for lease in asked:
             granted = ttls.get(lease)
             if granted is not None and known.get(lease) is granted:  # else its time has not even begun
-                self._ends[lease] = _tick(now, granted[0])
+                self._ends[lease] = now + granted[0] * MS
+            self._unheard.pop(lease, None)
+        if idle := dict.fromkeys(filter(leases.is_idle, asked)):
+            self._resumed |= idle
+            return None
         return [lease in ttls for lease in asked]
 
     def end(self, leases: Leases, now: Nanoseconds) -> bytes | None:
-        """The frame that ends what is `over`; `proposed` or `refused` is to follow. None: nothing is, any more."""
+        """The frame that ends what is `over`, and marks leases as idle; `proposed` or `refused` is to follow. None:
+        there is nothing to do any more."""
         over, self.over = self.over, []
         for lease in over:
             if lease not in leases.ttls:
                 self._forget(lease)
-            elif self._ends[lease] * TICK > now:
+            elif self._ends[lease] > now:
                 self._stand(lease, self._ends[lease])
             else:
                 self._ending[lease] = leases.ttls[lease][1]
+        for _ in range(min(len(self._unheard), IDLE_MAX) if now >= self._mark_at() else 0):
+            lease, _ = self._unheard.popitem()
+            if lease in leases.ttls and not leases.is_idle(lease):
+                self._ending.setdefault(lease, None)
         self._set_due()
-        ops = [[wire.OP_EXPIRE, lease, revision] for lease, revision in self._ending.items()]
-        return wire.encode((1, 0, 0, ops)) if ops else None
+        ops = [
+            [wire.OP_IDLE, lease] if serial is None else [wire.OP_EXPIRE, lease, serial]
+            for lease, serial in self._ending.items()
+        ]
+        return wire.leader_frame(ops) if ops else None
 
     def proposed(self, index: Index) -> None:
         """The frame of `end` is in the log there."""
@@ -132,7 +186,7 @@ class LeaseClock:
     def refused(self, now: Nanoseconds) -> None:
         """The frame of `end` is not in the log: try again a little later."""
         for lease in self._ending:
-            self._stand(lease, _tick(now, 0) + 1)
+            self._stand(lease, now + TICK)
         self._ending = {}
         self._set_due()
 
@@ -147,7 +201,7 @@ class LeaseClock:
                 lease = standing.pop()
                 if lease not in leases.ttls:
                     self._forget(lease)
-                elif self._ends[lease] * TICK > now:
+                elif self._ends[lease] > now:
                     self._stand(lease, self._ends[lease])
                 else:
                     self.over.append(lease)
@@ -166,27 +220,33 @@ class LeaseClock:
         self._ending = {}
 
     def _set_due(self) -> None:
-        self.due = NEVER if self._ending or not self._ticks else self._ticks[0] * TICK
+        self.due = NEVER if self._ending else min(self._ticks[0] * TICK if self._ticks else NEVER, self._mark_at())
 
     def _renew(self, leases: Leases, now: Nanoseconds) -> None:
-        """Give every lease a fresh ttl."""
+        """Count everything from now on: a fresh ttl, or what the log says is left. Keys have no keep-alives that could
+        have been missed, so with a ttl clock they keep what was counted for them already."""
         self._grants = leases.grants
+        known, ends, deadlines = self._known, self._ends, leases.deadlines
         self._known = dict(leases.ttls)
-        ticks = {ttl_ms: _tick(now, ttl_ms) for ttl_ms in {ttl_ms for ttl_ms, _ in leases.ttls.values()}}
-        self._ends = {lease: ticks[ttl_ms] for lease, (ttl_ms, _) in leases.ttls.items()}
+        self._ends = {lease: now + ttl_ms * MS for lease, (ttl_ms, _) in leases.ttls.items()}
+        clock_ms = leases.clock_ms
+        self._ends.update((lease, now + (deadline - clock_ms) * MS) for lease, deadline in deadlines.items())
+        for key, granted in known.items() if leases.has_clock else ():
+            if type(key) is str and leases.ttls.get(key) == granted:
+                self._ends[key] = min(self._ends[key], ends[key])
         self._place_all()
 
     def _take_granted(self, leases: Leases, now: Nanoseconds) -> None:
         known, ends = self._known, self._ends
-        for lease, ttl_ms, revision in leases.since(self._grants):
+        for lease, ttl_ms, serial in leases.since(self._grants):
             before, granted = known.get(lease), leases.ttls[lease]
-            if before is granted or (revision and before == granted):
+            if before is granted or (serial and before == granted):
                 continue  # an older one, named again
             known[lease] = granted
-            tick, stands_at = _tick(now, ttl_ms), ends.get(lease, NEVER)
-            ends[lease] = tick
-            if tick < stands_at:
-                self._stand(lease, tick)
+            end, stands_at = now + ttl_ms * MS, ends.get(lease, NEVER)
+            ends[lease] = end
+            if end < stands_at:
+                self._stand(lease, end)
         self._grants = leases.grants
         if self._standing > 2 * len(leases.ttls) + SPARE:  # most of them have gone
             self._known = dict(leases.ttls)
@@ -195,7 +255,8 @@ class LeaseClock:
 
     def _place_all(self) -> None:
         lists: dict[int, list[LeaseId]] = {}
-        for lease, tick in self._ends.items():
+        for lease, end in self._ends.items():
+            tick = _tick(end)
             if tick in lists:
                 lists[tick].append(lease)
             else:
@@ -204,7 +265,8 @@ class LeaseClock:
         heapify(self._ticks)
         self._standing = len(self._ends)
 
-    def _stand(self, lease: LeaseId, tick: int) -> None:
+    def _stand(self, lease: LeaseId, end: Nanoseconds) -> None:
+        tick = _tick(end)
         self._standing += 1
         if tick in self._lists:
             self._lists[tick].append(lease)
@@ -217,6 +279,6 @@ class LeaseClock:
         self._known.pop(lease, None)
 
 
-def _tick(now: Nanoseconds, ttl_ms: int) -> int:
-    """The first tick at which a ttl that begins `now` is over."""
-    return -(-(now + ttl_ms * MS) // TICK)
+def _tick(end: Nanoseconds) -> int:
+    """The first tick at which that moment has come."""
+    return -(-end // TICK)

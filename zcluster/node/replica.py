@@ -25,10 +25,13 @@ from zcluster import wire
 from zcluster.consensus.api import AnyMessage, AppendReply, Consensus, InstallSnapshot, Ready
 from zcluster.consensus.log import ENTRY_OVERHEAD_BYTES
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader
-from zcluster.machines.api import Machine, Snapshot
+from zcluster.machines.api import Machine, Snapshot, Unfinished
 from zcluster.machines.history import PREVIOUS_SINCE
+from zcluster.machines.kv import QUOTA_SINCE
+from zcluster.machines.leases import LeaseId
 from zcluster.node.handover import HandoverPolicy
 from zcluster.node.leases import LeaseClock
+from zcluster.node.quota import QuotaCheck, QuotaOf, no_quota
 from zcluster.node.requests import (
     Backlog,
     KeepAlive,
@@ -279,7 +282,7 @@ class Applied:
         """The next entry of the log takes effect.
 
         Returns: the encoded result of each of its frames; nothing for entries of other kinds.
-        Raises: FormatTooNew, and whatever the machine raises; nothing has advanced then.
+        Raises: Unfinished: apply it again; FormatTooNew, and whatever the machine raises. Nothing has advanced then.
         """
         assert entry.index == self.index + 1, f"entry {entry.index} after {self.index}"
         results: Sequence[bytes] = ()
@@ -357,11 +360,13 @@ class Replica:
         apply_bytes: int = APPLY_BYTES,
         watchers_max: int = WATCHERS_MAX,
         knows: int = wire.VERSION,
+        quota_of: QuotaOf = no_quota,
     ) -> None:
         """`applied`: what `machine` has already been restored from (index 0: nothing). `verify_death`: asks the system
         whether that incarnation of a replica has exited; used only when a peer claims so. `handover`: None: it leads
         for as long as it can. `apply_bytes`: a turn applies committed entries until they are as large as that.
-        `knows`: less than the newest cluster version in simulations of older code."""
+        `knows`: less than the newest cluster version in simulations of older code. `quota_of`: the quota that it sets
+        as a leader."""
         self.core = core
         self.cluster_id = cluster_id
         self.applied_total = 0  # frames, in this life
@@ -374,7 +379,9 @@ class Replica:
         self._apply_bytes = apply_bytes
         self._apply_room = 0
         self._committed: deque[Entry] = deque()  # to be applied
+        self._unfinished = False  # the first of them is applied in part
         self._apply_at: Nanoseconds = 0  # not before
+        self._quota = QuotaCheck(quota_of)
         self._backlog = Backlog()
         self._proposals = Proposals()
         self._reads = Reads()
@@ -382,6 +389,8 @@ class Replica:
         self.leases = LeaseClock()
         self.watches = Watches(watchers_max, machine.changes)
         self._writes_wait = False  # until the log is quiet, so that leases can end
+        self._led_term: Term = 0
+        self._inherited_index: Index | None = None  # the end of the log when that term began, until it is applied
         self._now = now  # of the turn
         self._after_persist = AfterPersistQueue()
         self._announced: tuple[ReplicaId, Term] = (0, 0)
@@ -493,7 +502,7 @@ class Replica:
     def capture_now(self, now: Nanoseconds) -> bool:
         """Ask for a checkpoint of what is applied. False: there is nothing new, one is being written, or it would say
         that there are no members, because this newcomer has not come to the entry that names them."""
-        if self.checkpoints.capturing is not None or self.digests.running is not None:
+        if self.checkpoints.capturing is not None or self.digests.running is not None or self._unfinished:
             return False
         if self.applied.index == self.checkpoints.index or not self.applied.configuration.voters:
             return False
@@ -517,6 +526,8 @@ class Replica:
             due = min(due, self.digests.next_deadline(self.applied_total), self._handover.next_deadline(self.core))
             if self.leases.due < due and not self._writes_wait:  # else the next commit is awaited
                 due = self.leases.due
+            if self.leases.ttl_clock is not None and not self._writes_wait:
+                due = min(due, self.leases.ttl_clock.due)
         return due
 
     # -- the turn -----------------------------------------------------------------------------------------------------
@@ -531,6 +542,8 @@ class Replica:
             self._apply()
         if core.is_leader and self.applied.machine.version < self.applied.knows:
             self._raise_version(now, wall_ms)
+        if core.is_leader and self.applied.machine.version >= QUOTA_SINCE:
+            self._set_quota(now, wall_ms)
         if self._backlog.frames:
             self._propose(now, wall_ms)
         if reads.count:
@@ -539,6 +552,8 @@ class Replica:
         self._drain(None, None)
         if self.applied.machine.leases.ttls or self.leases.counting:
             self._writes_wait = self._end_leases(now, wall_ms)
+        if core.is_leader and (core.term != self._led_term or self._inherited_index is not None):
+            self._inherit_leases(now)
         while self._backlog.frames and self._propose(now, wall_ms):  # room again: what was applied has left the window
             self._drain(None, None)
         if self._changes and not self._committed:  # they start from the configuration that is committed
@@ -592,6 +607,43 @@ class Replica:
                 index, term = self.core.propose(wire.encode_version(wall_ms, version), now)
                 self._raising = term, index
 
+    def _set_quota(self, now: Nanoseconds, wall_ms: int) -> None:
+        members = self.applied.configuration
+        replicas = max(1, len(members.voters) + len(members.learners))
+        quota_bytes = self._quota.change(self.applied.machine.usage, replicas, self.core.term, now)
+        if quota_bytes is not None:
+            self._propose_own(wire.leader_frame([[wire.OP_QUOTA, quota_bytes]]), now, wall_ms)
+
+    def _propose_own(self, frame: bytes, now: Nanoseconds, wall_ms: int) -> Index | None:
+        """Propose a frame that no client waits for. Returns: its index; None: it was refused."""
+        try:
+            return self.core.propose(wire.encode_payload(0, wall_ms, [frame]), now)[0]
+        except (NotLeader, Busy):
+            return None
+
+    def _record_time(self, now: Nanoseconds, wall_ms: int) -> None:
+        """Propose a tick of the ttl clock if one is due, and resume the idle leases that are kept alive."""
+        ttl_clock, resumed = self.leases.ttl_clock, self.leases.take_resumed()
+        for start in range(0, len(resumed), wire.OPS_MAX):
+            self._propose_own(wire.leader_frame(resumed[start : start + wire.OPS_MAX]), now, wall_ms)
+        if ttl_clock is not None and now >= ttl_clock.due:
+            frame = wire.leader_frame([ttl_clock.tick(self.applied.machine.leases, now)])
+            if (index := self._propose_own(frame, now, wall_ms)) is not None:
+                ttl_clock.proposed(index)
+        elif not resumed:
+            return
+        self._drain(None, None)
+
+    def _inherit_leases(self, now: Nanoseconds) -> None:
+        if self.core.term != self._led_term:
+            self._led_term, self._inherited_index = self.core.term, self.core.status().last_index
+        if self._inherited_index is not None and self.applied.index >= self._inherited_index:
+            self._inherited_index = None
+            self.leases.inherit(self.applied.machine.leases, now)
+
+    def _counted_ms(self, lease: LeaseId) -> int | None:
+        return self.leases.left_ms(self.applied.machine.leases, lease, self._now)
+
     def _end_leases(self, now: Nanoseconds, wall_ms: int) -> bool:
         """Count the leases of a leader, and propose the end of those that are over.
 
@@ -602,19 +654,23 @@ class Replica:
             return False
         leases = self.applied.machine.leases
         self.leases.update(leases, self.core.term, self.applied.index, now)
-        if not self.leases.over:
+        leases.counted_ms = self._counted_ms
+        if not self.leases.wants_entry(now):
+            self._record_time(now, wall_ms)
             return False
         if self.core.commit_index < self.core.status().last_index:
             return True
+        if self._committed and leases.has_clock:  # one of them may resume an idle lease
+            return True
         frame = self.leases.end(leases, now)
         if frame is not None:
-            try:
-                index, _ = self.core.propose(wire.encode_payload(0, wall_ms, [frame]), now)
-            except (NotLeader, Busy):
+            index = self._propose_own(frame, now, wall_ms)
+            if index is None:
                 self.leases.refused(now)
             else:
                 self.leases.proposed(index)
                 self._drain(None, None)
+        self._record_time(now, wall_ms)
         return False
 
     def _answer_watches(self) -> None:
@@ -681,6 +737,7 @@ class Replica:
         """Replace the state by a received checkpoint. A capture of the old state still counts for nothing newer."""
         assert meta.index > self.applied.index, "a checkpoint must not take the state back"
         self.applied.replace(machine, meta)
+        self._unfinished = False
         self._committed.clear()  # the core takes no checkpoint that is older than what is committed
         self._proposals.forget(meta.index)
         self.checkpoints.replaced()
@@ -695,7 +752,13 @@ class Replica:
             entry = self._committed.popleft()
             size_bytes = len(entry.data) + ENTRY_OVERHEAD_BYTES
             self._apply_room -= size_bytes
-            results = apply(entry)
+            try:
+                results = apply(entry)
+            except Unfinished:  # the next turn goes on with it
+                self._committed.appendleft(entry)
+                self._unfinished, self._apply_room = True, 0
+                return
+            self._unfinished = False
             if entry.kind == KIND_FRAMES:
                 self.applied_total += len(results)
                 self.checkpoints.bytes_since += size_bytes
@@ -806,7 +869,7 @@ class Replica:
             return
         alive = self.leases.keep(self.applied.machine.leases, asked.leases, self._now)
         if alive is None:
-            self._out.refuse(waiter, Busy("one of these leases is being ended; retry"))
+            self._out.refuse(waiter, Busy("one of these leases is being ended or resumed; retry"))
         else:
             self._out.result(waiter, alive)
 
@@ -853,7 +916,7 @@ class Replica:
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
     def _checkpoint(self, now: Nanoseconds) -> None:
-        if self.applied.machine.is_merging:
+        if self.applied.machine.is_merging or self._unfinished:
             return
         if not self.capture_now(now):  # nothing new to write
             for waiter in self.checkpoints.end(now, self.checkpoints.index):

@@ -22,6 +22,7 @@ from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
 from zcluster.machines.state_machine import machine_for
 from zcluster.node.handover import HandoverPolicy
+from zcluster.node.quota import QuotaOf, no_quota
 from zcluster.node.replica import NameOf, Replica, unnamed
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.storage.checkpoint import read_checkpoint
@@ -194,8 +195,10 @@ def new_replica(
     name_of: NameOf = unnamed,
     knows: int = wire.VERSION,
     locked_at: Nanoseconds = NEVER,
+    default_quota: QuotaOf = no_quota,
 ) -> Replica:
-    """The consensus core as the disk remembers it, and the replica around it. `locked_at`: see `recovered_core`."""
+    """The consensus core as the disk remembers it, and the replica around it. `locked_at`: see `recovered_core`.
+    `default_quota`: for a cluster whose settings name none."""
     replica_id = store.identity.replica_id
     initial = store.identity.configuration
     settings = settings or core_settings(spec)
@@ -225,6 +228,7 @@ def new_replica(
         apply_bytes=settings.batch_bytes_max,
         watchers_max=spec.settings.watchers_max,
         knows=knows,
+        quota_of=lambda replicas: spec.settings.quota_bytes or default_quota(replicas),
     )
 
 

@@ -24,6 +24,7 @@ from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, TooLarg
 from zcluster.machines.api import Snapshot
 from zcluster.machines.history import History
 from zcluster.machines.leases import Leases
+from zcluster.machines.quota import Quota
 from zcluster.machines.state_machine import ClusterMachine
 from zcluster.node.replica import APPLY_DELAY, AfterPersistQueue, Applied, Effects, Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
@@ -43,6 +44,7 @@ class EchoMachine:
         self.busy = False
         self.is_merging = False
         self.leases = Leases()
+        self.usage = Quota()
         self.changes = History()
 
     def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:

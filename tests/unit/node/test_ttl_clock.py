@@ -1,0 +1,145 @@
+"""Ttls make progress across changes of the leader, and never end early; leaders set the quota."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.unit.node.shared_state import SECOND, A, Leader
+from zcluster import wire
+from zcluster.node.leases import IDLE_AFTER, TICK
+from zcluster.node.ttl_clock import INTERVAL_MAX, INTERVAL_MIN
+from zcluster.types import MS
+
+LEASE = 17
+STEP = 10 * MS
+
+
+def serve(leader: Leader, span: int, step: int = STEP) -> int:
+    """Commit whatever is proposed. Returns: the number of entries."""
+    until, before = leader.now + span, leader.core.commit_index
+    while leader.now < until:
+        leader.run_until(leader.now + step)
+        leader.core.commit_all()
+        leader.turn()
+    return leader.core.commit_index - before
+
+
+def successor(leader: Leader) -> Leader:
+    """A leader in another process, with another clock, that has the same state."""
+    restarted = Leader(version=4)
+    restarted.machine.restore(leader.machine.capture().chunks())
+    restarted.now = 10**6 * SECOND
+    restarted.turn()
+    return restarted
+
+
+def read(leader: Leader, *op: Any) -> Any:
+    leader.ask(wire.READ, wire.LINEARIZABLE, 0, [op])
+    leader.turn()
+    leader.core.confirm()
+    [(_, _, _, [result])] = leader.turn()
+    return result
+
+
+def served_until_gone(leader: Leader, term_span: int) -> int:
+    """The time in service after which the key "k" is gone, under leaders that each last `term_span`."""
+    served = 0
+    while read(leader, wire.OP_GET, "k") is not None:
+        assert served < 60 * SECOND, "it never ends"
+        serve(leader, STEP)
+        served += STEP
+        if served % term_span == 0:
+            leader = successor(leader)
+    return served
+
+
+def test_key_ends_although_no_leader_lasts_for_its_ttl() -> None:
+    leader = Leader(version=4)
+    leader.apply([wire.OP_PUT_TTL, "k", b"v", 5_000])
+    leader.turn()
+    assert 5 * SECOND <= served_until_gone(leader, 2 * SECOND) <= 5 * SECOND + 3 * INTERVAL_MIN + TICK
+
+
+def test_lease_of_a_dead_holder_ends_although_no_leader_lasts_for_its_ttl() -> None:
+    leader = Leader(version=4)
+    leader.turn()
+    leader.apply([wire.OP_GRANT, LEASE, 5_000], [wire.OP_PUT_LEASE, "k", b"v", LEASE])
+    leader.turn()
+    assert 5 * SECOND <= served_until_gone(leader, 2 * SECOND) <= 10 * SECOND
+
+
+def test_idle_lease_is_resumed_in_the_log_before_it_is_kept_alive() -> None:
+    leader = Leader(version=4)
+    leader.apply([wire.OP_GRANT, LEASE, 10_000], [wire.OP_PUT_LEASE, "k", b"v", LEASE])
+    leader = successor(leader)
+    serve(leader, IDLE_AFTER + 4 * SECOND)
+    kinds = []
+    for _ in range(2):
+        leader.ask(wire.KEEP_ALIVE, LEASE)
+        leader.turn()
+        leader.core.confirm()
+        kinds += [kind for _, _, kind, _ in leader.turn()]
+        leader.core.commit_all()
+        leader.turn()
+    assert kinds == [wire.BUSY, wire.RESULT]
+    assert serve(leader, 3 * SECOND) == 0, "a held lease costs no write"
+    assert read(successor(leader), wire.OP_TTL, "k") == 10_000
+
+
+def test_lease_granted_by_this_leader_costs_no_write() -> None:
+    leader = Leader(version=4)
+    leader.turn()
+    leader.apply([wire.OP_GRANT, LEASE, 10_000])
+    assert serve(leader, 3 * SECOND) == 0
+
+
+def test_key_put_between_ticks_is_not_dated_back() -> None:
+    leader = Leader(version=4)
+    leader.apply([wire.OP_PUT_TTL, "old", b"v", 3_600_000])
+    serve(leader, 100 * SECOND, step=SECOND)
+    while not leader.core.log:
+        leader.run_until(leader.now + STEP)
+    leader.run_until(leader.now + 5 * SECOND)  # the tick is slow to commit
+    leader.apply([wire.OP_PUT_TTL, "k", b"v", 8_000])
+    serve(leader, SECOND)
+    assert 7_000 <= read(successor(leader), wire.OP_TTL, "k") < 8_000
+
+
+def test_ttl_is_read_from_the_leaders_count_and_a_pause_does_not_restart_it() -> None:
+    leader = Leader(version=4)
+    leader.apply([wire.OP_PUT_TTL, "k", b"v", 60_000])
+    leader.turn()
+    leader.now += 12_345 * MS
+    assert [read(leader, wire.OP_TTL, "k") for _ in range(2)] == [47_655] * 2
+
+
+def test_replayed_log_gives_what_is_left() -> None:
+    leader = Leader(version=4)
+    leader.apply([wire.OP_PUT_TTL, "k", b"v", 60_000])
+    leader.turn()
+    leader.apply([wire.OP_TICK, 0, 250, 1], [wire.OP_TICK, 250, 50_250, 1])
+    leader.turn()
+    assert read(leader, wire.OP_TTL, "k") == 10_000
+
+
+def test_idle_cluster_writes_rarely() -> None:
+    leader = Leader(version=4)
+    leader.apply([wire.OP_PUT_TTL, "k", b"v", wire.TTL_MS_MAX])
+    serve(leader, 1_000 * SECOND, step=5 * SECOND)
+    assert serve(leader, 20 * INTERVAL_MAX, step=5 * SECOND) in range(15, 21)
+
+
+def test_long_deletion_takes_several_turns_and_no_checkpoint_falls_between() -> None:
+    leader = Leader(version=4)
+    leader.apply(*([wire.OP_PUT, f"{number}", b""] for number in range(12_000)))
+    session = leader.machine.sessions.register(1)
+    leader.replica.client_message(A, wire.WRITE, 9, wire.encode((session, 1, 1, [[wire.OP_DELETE_PREFIX, ""]])), 0)
+    leader.turn()
+    leader.core.commit_all()
+    turns = 0
+    while not (answers := leader.turn()):
+        turns += 1
+        assert leader.replica.next_deadline() == 0
+        assert not leader.replica.capture_now(0)
+    assert turns >= 2
+    assert answers == [(A, 9, wire.RESULT, [12_000])]

@@ -1,0 +1,98 @@
+"""The requests of one `kv.list` or `kv.count`, page after page. PURE: no clock, no sockets.
+
+    first page (the caller's consistency) --> the answering replica pins its revision
+    further pages --> that replica, that revision --> it has lost the revision: start again
+
+A cluster older than version 4 cannot pin a revision. There a listing reads pages that are each of their own moment.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from zcluster import wire
+from zcluster.client.requests import (
+    AtReplica,
+    Consistency,
+    Op,
+    ScanLost,
+    checked_range,
+    consistency_code,
+    list_page,
+    take_page,
+)
+from zcluster.errors import NotSupported
+
+ONE_PAGE_KEYS: Final = 1_000
+"""A listing with a limit up to this first tries a plain page, which every cluster version answers."""
+
+
+class Listing:
+    """Send `op` with `consistency` and hand the outcome to `take` or `failed`, until `done`.
+
+    Attributes:
+        pairs: the result; empty if only keys are counted.
+        count: the number of keys.
+    """
+
+    def __init__(
+        self,
+        prefix: str,
+        after: str | None,
+        limit: int | None,
+        consistency: Consistency,
+        scan_id: int,
+        *,
+        with_values: bool = True,
+    ) -> None:
+        """Raises: WrongType, InvalidInput."""
+        self._prefix, self._after, self._limit = checked_range(prefix, after, limit)
+        consistency_code(consistency)
+        self._asked_consistency = consistency
+        self._scan_id = scan_id
+        self._with_values = with_values
+        self._can_scan = True
+        self._start(scan=self._limit is None or self._limit > ONE_PAGE_KEYS)
+        self.done = self._limit == 0
+
+    def _start(self, *, scan: bool) -> None:
+        self.pairs: dict[str, bytes] = {}
+        self.count = 0
+        self.consistency: Consistency | AtReplica = self._asked_consistency
+        self._scans = scan
+        self._cursor = self._after
+        self._revision: int | None = None
+
+    @property
+    def op(self) -> Op:
+        missing = None if self._limit is None else self._limit - self.count
+        if not self._scans:
+            return list_page(self._prefix, self._cursor, missing)
+        return wire.OP_SCAN, self._prefix, self._cursor, missing, self._scan_id, self._revision, self._with_values
+
+    def take(self, page: list[Any]) -> None:
+        if not self._scans:
+            self._take_plain(page)
+            return
+        content, self._cursor, self._revision, replica = page  # the session adds who answered
+        if self._with_values:
+            self.pairs.update(zip(content[::2], content[1::2], strict=True))
+        self.count = len(self.pairs) if self._with_values else self.count + content
+        self.consistency = AtReplica(replica)
+        self.done = self._cursor is None
+
+    def _take_plain(self, page: list[Any]) -> None:
+        self._cursor = take_page(self.pairs, page)
+        self.count = len(self.pairs)
+        self.done = self._cursor is None or self.count == self._limit
+        if not self.done and self._can_scan:
+            self._start(scan=True)
+
+    def failed(self, error: ScanLost | NotSupported) -> None:
+        """Start again. Raises: NotSupported, if keys are counted."""
+        if isinstance(error, NotSupported):
+            if not self._with_values:
+                self._start(scan=True)
+                raise error
+            self._can_scan = False
+        self._start(scan=self._can_scan)

@@ -1,0 +1,46 @@
+"""The size of the store and its quota. Both follow from the log alone, so all replicas refuse the same writes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Any, Final
+
+from zcluster.machines.history import REVISION_BYTES
+from zcluster.wire import E_LIMIT
+
+KEY_BYTES: Final = 160
+"""Memory that a key takes besides its characters and its value: two objects, a revision, places in map and index."""
+ENTRY_BYTES: Final = KEY_BYTES - REVISION_BYTES
+"""The same, besides the *stored* value, which includes the revision."""
+UNLIMITED: Final = 1 << 59
+
+
+def size_of(key: str, stored: bytes | None) -> int:
+    """Bytes that a key counts with this stored value; None or empty: it does not exist."""
+    return len(key) + len(stored) + ENTRY_BYTES if stored else 0
+
+
+def total_size(keys: Collection[str], stored: Iterable[bytes]) -> int:
+    """The sum of `size_of` over keys that exist and their stored values."""
+    return sum(map(len, keys)) + sum(map(len, stored)) + ENTRY_BYTES * len(keys)
+
+
+class Quota:
+    """Implements zcluster.machines.api.Usage."""
+
+    __slots__ = ("quota_bytes", "size_bytes")
+
+    def __init__(self, size_bytes: int = 0, quota_bytes: int = 0) -> None:
+        self.size_bytes = size_bytes
+        self.quota_bytes = quota_bytes
+
+    def refusal(self, growth_bytes: int) -> list[Any] | None:
+        """The error for a write that would add this much; None: it may."""
+        if growth_bytes <= 0 or not self.quota_bytes or self.size_bytes + growth_bytes <= self.quota_bytes:
+            return None
+        return [
+            E_LIMIT,
+            f"the store is full: it holds {self.size_bytes:,} bytes, this write adds {growth_bytes:,}, and the quota "
+            f"is {self.quota_bytes:,}. Nothing was changed. Delete keys, or stop the cluster and start it with a "
+            "higher quota_bytes",
+        ]
