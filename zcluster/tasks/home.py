@@ -45,13 +45,14 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import msgspec
 
 from zcluster import syscalls
-from zcluster.tasks import interrupt, startup
+from zcluster.tasks import interrupt, log_channel, startup
 from zcluster.tasks.direct import Answers
 from zcluster.tasks.failures import FailedRun, failed_run
 from zcluster.tasks.loan import MESSAGE_BYTES_MAX, decode_task
 from zcluster.tasks.protocol import ANSWERED, CLAIM, DIRECT, RAISED, RETURNED, SHARED_FILES, Context, Definition, pack
 from zcluster.tasks.running import RunningTask, worker_of
 from zcluster.tasks.shared_files import HomeFiles, places, write_parts
+from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     from zcluster.tasks.namespace import Namespace
@@ -289,14 +290,21 @@ class Home:
         self._board = board
         self._record = record
         self._namespace = namespace
-        # What it imports is no run time: its task begins when that is done, at the latest after PREPARE_NS.
-        namespace.on_prepare = lambda: record.set(*record.get()[:3], time.monotonic_ns() + PREPARE_NS)
-        namespace.on_ready = lambda: record.set(*record.get()[:3], time.monotonic_ns())
+        namespace.on_prepare, namespace.on_ready = self._on_prepare, self._on_ready
         self._answers = answers
         self._files = files
         self._generation = 0
         self._read = 0  # of the library
         self._tenant: Tenant | None = None
+
+    def _on_prepare(self) -> None:
+        """Imports and the initializer are no part of the task: it begins after them, at the latest after PREPARE_NS."""
+        liveness.pool_task = None
+        self._record.set(*self._record.get()[:3], time.monotonic_ns() + PREPARE_NS)
+
+    def _on_ready(self) -> None:
+        liveness.pool_task = began = time.monotonic_ns()
+        self._record.set(*self._record.get()[:3], began)
 
     def run(self, keep: bool = False) -> bool:
         """Until the worker says so or is gone, or the program's pool wants a new process.
@@ -365,6 +373,7 @@ class Home:
         readings = self._board.readings()
         self._record.set(client, number, flags, began)
         files = self._files.of(client, number) if flags & SHARED_FILES else None
+        liveness.pool_task = began
         status, payload, parts = namespace.run(function, context, payload, segments, flags, files)
         del segments
         _after_task()
@@ -389,6 +398,7 @@ class Home:
             if board.withdrawn() == batch.number:
                 break
             files = self._files.of(client, number) if flags & SHARED_FILES else None
+            liveness.pool_task = began
             status, payload, parts = namespace.run(function, context, payload, None, flags, files)
             _after_task()
             if status != RETURNED or namespace.chunk_failures:
@@ -466,9 +476,12 @@ _replaced_streams: Final[list[object]] = []
 
 
 def _after_task() -> None:
-    """Send a task's output ahead of its result. Raises: Interrupted, if the task was; it has no result then."""
+    """Send a task's output and records ahead of its result. Raises: Interrupted, if it was; it has no result then."""
     if interrupt.requested:
         raise interrupt.Interrupted
+    liveness.pool_task = None
+    if log_channel.unconfirmed:
+        log_channel.flush()
     flush_output()
 
 
@@ -545,5 +558,6 @@ def _exit(code: int) -> NoReturn:
         util._exit_function()  # type: ignore[attr-defined]
         flush_output()
         _c_flush(None)
+        log_channel.flush()
     finally:
         os._exit(code)
