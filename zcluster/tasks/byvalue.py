@@ -41,6 +41,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from typing import Any, Final, Protocol
 
+from zcluster.tasks import reducers
 from zcluster.tasks.protocol import Definition
 from zcluster.tasks.watch import is_being_changed, is_frozen
 
@@ -569,7 +570,7 @@ def _sharing() -> Any:
 
 
 @functools.cache
-def _reducers(of_globals: bool, shared: int) -> Mapping[type, Callable[[Any], Any]]:
+def _reducers(of_globals: bool, shared: int) -> ChainMap[type, Callable[[Any], Any]]:
     """`shared`: changes when there are more of `sharing`."""
     own = {**REDUCERS, **GLOBAL_REDUCERS} if of_globals else dict(REDUCERS)
     return ChainMap(own, _sharing().reducers() if shared else {}, cloud.Pickler.dispatch_table)
@@ -589,6 +590,7 @@ class Pickler(pickle.Pickler):
 
     _shares_data = False
     """Data is copied, as arguments are, though it may be the value of a global as well."""
+    _use: reducers.Use = "result"
     dispatch_table: Any
 
     def __init__(
@@ -601,7 +603,9 @@ class Pickler(pickle.Pickler):
         lenient: bool = False,
     ) -> None:
         sharing = _sharing()
-        self.dispatch_table = _reducers(self._shares_data, 0 if sharing is None else sharing.count_reducers())
+        self._registered = reducers.tables().by_value[self._use]
+        own = _reducers(self._shares_data, 0 if sharing is None else sharing.count_reducers())
+        self.dispatch_table = own.new_child(self._registered)
         super().__init__(file, 5, buffer_callback=buffer_callback)
         self.reads: dict[Name, None] = {}
         self.functions: list[types.FunctionType] = []
@@ -624,7 +628,7 @@ class Pickler(pickle.Pickler):
             return self._function(value, ("", ""), 0)
         if isinstance(value, type):
             return self._class(value, ("", ""))
-        if isinstance(value, BaseException):
+        if isinstance(value, BaseException) and kind not in self._registered:
             return reduce_exception(value)
         if kind is types.ModuleType and goes_by_value(value.__name__):
             return self._module(value)
@@ -760,6 +764,8 @@ def _content(cell: types.CellType) -> tuple[Any, ...]:
 class TaskPickler(Pickler):
     """For tasks: they share the program's objects of `multiprocessing`."""
 
+    _use: reducers.Use = "argument"
+
     def dump(self, value: Any) -> None:
         sharing = _sharing()
         with nullcontext() if sharing is None else sharing.sending():
@@ -770,6 +776,7 @@ class GlobalPickler(TaskPickler):
     """For the value of a global: lists and dictionaries that other globals hold as well stay the same object."""
 
     _shares_data = True
+    _use = "global"
 
     def persistent_id(self, value: Any) -> Name | None:
         if type(value) in CONTAINERS:
@@ -854,6 +861,7 @@ FRESH: Final = 4  # the same, unpickled for each call: it carries data as argume
 SCATTERED: Final = 5  # a value that was sent ahead
 SURROUNDINGS: Final = 6  # what has changed since the program was introduced
 INITIALIZER: Final = 7  # (function, arguments) to be called before the first task
+LOG_CODE: Final = 32  # the filters and formatters of `logging`; see `logs`
 
 _HEAD: Final = struct.Struct("<BHH")
 

@@ -31,11 +31,12 @@ import traceback
 import types
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any, Final
 
-from zcluster.tasks import byvalue, surroundings
+from zcluster.tasks import byvalue, logs, surroundings
 from zcluster.tasks import payload as values
 from zcluster.tasks.byvalue import (
     ABSENT,
@@ -140,22 +141,27 @@ class Namespace:
         self._calls.clear()
         self._context = b""
         holding: dict[Name, Unpacked] = {}
-        around = None
+        around = log_code = None
         for need in context.needs:
             known = self._definitions[need]
             if known.kind <= LEFT_OUT:
                 holding[known.name] = known
             elif known.kind == SURROUNDINGS:
                 around = known
+            elif known.kind == byvalue.LOG_CODE:
+                log_code = known
         self._holding = holding
         if (around.key if around else b"") != self._surroundings_key:
             new = pickle.loads(around.data) if around else self._program["surroundings"]
             self._enter_surroundings(around.key if around else b"", new)
         bound = self._bound
         self.need([name for name, known in holding.items() if bound.get(name, known.key) != known.key])
+        if log_code is not None:
+            logs.use_code(pickle.loads(log_code.data))
         self._context = key
         if not self._prepared:
             self._prepared = True
+            logs.undo_imports()  # after the program's modules have been imported, before the initializer
             self._initialize(context)
 
     def need(self, names: Iterable[Name]) -> None:
@@ -256,7 +262,10 @@ class Namespace:
                 self.finished = True
                 return UNPREPARED, self._failure, None
             self.on_ready()
-        result = values.run_call(found, payload, segments, flags, self._dump_by_value, files, self.chunk_failures)
+        reload = None if function in self._calls else partial(load, self._definitions[function])
+        result = values.run_call(
+            found, payload, segments, flags, self._dump_by_value, files, self.chunk_failures, reload
+        )
         self._modules.note_new()
         if self._left is not None:
             self._left -= 1
@@ -355,8 +364,8 @@ def modules_to_preload(program: bytes) -> list[str]:
 
 
 def use_path(program: bytes) -> None:
-    """Let this process find the modules that the program finds."""
-    sys.path[:] = pickle.loads(program)["surroundings"]["path"]
+    """Let this process import modules as the program does."""
+    surroundings.enter_for_imports(pickle.loads(program)["surroundings"])
 
 
 # -- modules that have changed on disk ---------------------------------------------------------------------------------

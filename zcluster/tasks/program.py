@@ -34,12 +34,13 @@ import time
 import types
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.errors import Unpicklable
-from zcluster.tasks import byvalue, payload, startup
+from zcluster.tasks import byvalue, logs, payload, startup
 from zcluster.tasks.byvalue import Name
 from zcluster.tasks.payload import Segments
 from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Context, Definition, Options
@@ -164,6 +165,7 @@ class Program:
     Args:
         initializer: called once in each home, before its first task, with `initargs`.
         tasks_max: a home ends after so many tasks.
+        environment: variables that its homes have instead of the program's own.
         seeds: a seed that the top of the script gives to `numpy.random` holds in the homes, as with `multiprocessing`.
     """
 
@@ -175,8 +177,10 @@ class Program:
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
         tasks_max: int | None = None,
+        environment: Mapping[str, str] | None = None,
         seeds: bool = True,
     ) -> None:
+        self._environment = {os.fsencode(name): os.fsencode(value) for name, value in (environment or {}).items()}
         self._seeds = seeds
         self._initializer = initializer
         self._initargs = initargs
@@ -195,6 +199,10 @@ class Program:
         self._common: list[Definition] = []  # in every context: the initializer
         self._surroundings = Surroundings()
         self._changed_surroundings: Definition | None = None
+        self._log_code: list[Definition] = []  # in every context
+        self._log_code_of: Surroundings | None = None
+        self._log_code_reads = False  # it refers to globals of the program
+        self._first_log_number = 0
         self._opened: set[bytes] = set()  # functions that were given objects of the program
         self._whole: Selection | None = None
         self._closed: OrderedDict[tuple[Name, ...], Selection] = OrderedDict()
@@ -225,6 +233,7 @@ class Program:
             address: where the forked process takes requests for homes.
         """
         self._fork_address = address
+        self._first_log_number = logs.before_fork()
 
     # -- what callers use ---------------------------------------------------------------------------------------------
     def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> Ready:
@@ -302,7 +311,8 @@ class Program:
             function = byvalue.load_definition(ready.function)
         except BaseException as error:
             return payload.failed_call(error)
-        return payload.run_call(function, data, segments, flags, byvalue.dump_for_here)
+        reload = partial(byvalue.load_definition, ready.function) if ready.function.blob[0] == byvalue.FRESH else None
+        return payload.run_call(function, data, segments, flags, byvalue.dump_for_here, reload=reload)
 
     # -- looking at the program ---------------------------------------------------------------------------------------
     def _same_big(self, selection: Selection) -> bool:
@@ -342,11 +352,13 @@ class Program:
         if not self._surroundings.all_same():
             self._surroundings = Surroundings()
             if self._definition is not None:
-                data = plain_pickle(self._surroundings.described())
+                data = plain_pickle(self._surroundings.described(self._environment))
                 self._changed_surroundings = self._variables.define(byvalue.SURROUNDINGS, ("", ""), data)
         self.definition()
         if self._initializer is not None and not self._common:
             self._define_initializer()
+        if self._log_code_of is not self._surroundings:
+            self._define_log_code()
         target = self._find_target(function)
         selection = self._select(target)
         scope = self._scope(selection, options, target.handles)
@@ -423,7 +435,7 @@ class Program:
         """What a call of it may come by."""
         reached = self._variables.collect(target.reads, True)
         closed = target.harmless and not self._common and target.definition.key not in self._opened
-        if closed and all(variable.closed for variable in reached.values()):
+        if closed and not self._log_code_reads and all(variable.closed for variable in reached.values()):
             known = self._closed.get(target.reads)
             if known is None or known.variables != reached:
                 known = self._closed[target.reads] = Selection(reached)
@@ -456,7 +468,7 @@ class Program:
             around = [] if self._changed_surroundings is None else [self._changed_surroundings]
             sent = {h.definition.key: h.definition for v in selection.variables.values() for h in v.handles}
             scope = selection.scopes[options] = self._make_scope(
-                [*around, *self._common, *own, *sent.values()], options
+                [*around, *self._log_code, *self._common, *own, *sent.values()], options
             )
         return self._add_handles(scope, handles)
 
@@ -519,7 +531,7 @@ class Program:
             **startup.describe(fork_address=self._fork_address, keep=self is not Program._current, shared=self._shared),
             "main": {name: main[name] for name in ("__name__", "__file__", "__doc__", "__package__") if name in main},
             "spec": getattr(spec, "name", None),
-            "surroundings": self._surroundings.described(),
+            "surroundings": self._surroundings.described(self._environment),
             "authkey": bytes(process.current_process().authkey),
             "tasks_max": self._tasks_max,
             "preload": modules_in_use(),
@@ -529,6 +541,13 @@ class Program:
             blob = plain_pickle(described)
             return Definition(blake2b(blob, digest_size=16).digest(), blob, SHARED)
         return Definition(self._variables.key(), plain_pickle(described))
+
+    def _define_log_code(self) -> None:
+        with noting() as met:
+            code = logs.dump_code(lambda one: self._variables.dump_by_value(one, None, False), self._first_log_number)
+        self._variables.wanted.update(met.reads)
+        self._log_code = [self._variables.define(byvalue.LOG_CODE, ("", ""), plain_pickle(code))] if code else []
+        self._log_code_of, self._log_code_reads = self._surroundings, bool(met.reads)
 
     def _define_initializer(self) -> None:
         """As it is when the first task is submitted. Raises: Unpicklable."""

@@ -18,6 +18,8 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from zcluster.tasks import logs
+
 if TYPE_CHECKING:
     import logging
 
@@ -28,12 +30,6 @@ _environment: Final[dict[bytes, bytes]] = getattr(os.environ, "_data", {})
 
 _getcwd: Final = os.getcwd
 WARNING: Final = 30  # the level of `logging` that nobody has configured
-
-Handler = tuple[str, int, str | None, str | None]
-"""(stdout, stderr or a file, level, format, format of dates)"""
-Settings = tuple[int, bool, bool, list[Handler]]
-"""Of a logger: (level, whether it propagates, whether it is disabled, handlers)"""
-_UNSET: Final[Settings] = (0, True, False, [])
 
 
 class Surroundings:
@@ -65,13 +61,13 @@ class Surroundings:
         self._formatters = [handler.formatter for handler in self._handlers]
         self._mark = object()
         self._set_mark()
-        self._loggers = _describe_loggers()
+        self._loggers = logs.describe()
         self._filters = list(_filters())
 
     def all_same(self) -> bool:
         """Is everything still like this?"""
         self._set_mark()
-        return self.same() and self._loggers == _describe_loggers()
+        return self.same() and self._loggers == logs.describe()
 
     def _set_mark(self) -> None:
         """`logging` clears this cache of the root whenever the level of any logger is set."""
@@ -104,14 +100,21 @@ class Surroundings:
             return False
         return not handlers or self._formatters == [handler.formatter for handler in handlers]
 
-    def described(self) -> dict[str, Any]:
-        """For `enter`."""
+    def _absolute(self, entry: str) -> str:
+        """An entry of `sys.path` that is no file may be a marker for a path hook, as in editable installs."""
+        if not entry or not isinstance(entry, str):
+            return entry
+        joined = os.path.join(self.cwd, entry)
+        return joined if os.path.exists(os.path.join(self.cwd, entry.partition(os.sep)[0])) else entry
+
+    def described(self, overrides: dict[bytes, bytes]) -> dict[str, Any]:
+        """Return them for `enter`, with some environment variables replaced."""
         return {
-            "path": [os.path.join(self.cwd, entry) if entry else entry for entry in self.path],
+            "path": [self._absolute(entry) for entry in self.path],
             "cwd": self.cwd,
-            "environment": self.environment,
+            "environment": self.environment | overrides,
             "arguments": self.arguments,
-            "logging": self._loggers,
+            "logging": logs.serve(self._loggers),
             "warnings": [found for one in self._filters if (found := _dump_filter(one))],
         }
 
@@ -122,23 +125,6 @@ def working_directory() -> str:
         return os.getcwd()
     except FileNotFoundError:
         return ""
-
-
-def _describe_loggers() -> dict[str, Settings]:
-    """Those that somebody has set up, by name; the root's is empty."""
-    module = sys.modules.get("logging")
-    if module is None:
-        return {"": (WARNING, True, False, [])}
-    found = {"": _settings(module.root)}
-    for name, logger in module.root.manager.loggerDict.copy().items():
-        if isinstance(logger, module.Logger) and (settings := _settings(logger)) != _UNSET:
-            found[name] = settings
-    return found
-
-
-def _settings(logger: logging.Logger) -> Settings:
-    handlers = [found for handler in logger.handlers if (found := _describe(handler)) is not None]
-    return logger.level, logger.propagate, logger.disabled, handlers
 
 
 def _filters() -> list[Any]:
@@ -156,27 +142,6 @@ def _dump_filter(one: object) -> bytes:
     return b"" if b"__main__" in data else data
 
 
-def _describe(handler: logging.Handler) -> Handler | None:
-    import logging
-
-    if type(handler) is logging.FileHandler:
-        target = handler.baseFilename
-    elif isinstance(handler, logging.StreamHandler):
-        name = getattr(handler.stream, "name", "")
-        if handler.stream is sys.stdout or name == "<stdout>":
-            target = "stdout"
-        elif handler.stream is sys.stderr or name == "<stderr>":
-            target = "stderr"
-        else:
-            return None
-    else:
-        return None
-    formatter = handler.formatter
-    if formatter is None:
-        return target, handler.level, None, None
-    return target, handler.level, getattr(formatter, "_fmt", None), formatter.datefmt
-
-
 def enter(new: dict[str, Any], old: dict[str, Any] | None) -> None:
     """Make this process's surroundings those that were `described`; only what differs from `old`, the ones before."""
     before = old or {}
@@ -189,9 +154,15 @@ def enter(new: dict[str, Any], old: dict[str, Any] | None) -> None:
         sys.argv[:] = new["arguments"]
     _enter_environment(new["environment"], dict(os.environb) if old is None else old["environment"])
     if new["logging"] != before.get("logging"):
-        _enter_logging(new["logging"], before.get("logging", {}))
+        logs.enter(new["logging"])
     if new["warnings"] != before.get("warnings"):
         _enter_warnings(new["warnings"])
+
+
+def enter_for_imports(new: dict[str, Any]) -> None:
+    """Enter only the path and the environment. Libraries read their thread limits when they are imported."""
+    sys.path[:] = new["path"]
+    _enter_environment(new["environment"], dict(os.environb))
 
 
 def _enter_environment(new: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:
@@ -214,58 +185,6 @@ def _enter_warnings(filters: list[bytes]) -> None:
             found.append(pickle.loads(data))
     warnings.resetwarnings()
     warnings.filters[:] = found  # type: ignore[index]
-
-
-_handlers: Final[dict[logging.Handler, logging.Logger]] = {}
-"""Those that were made here for the program's."""
-
-
-def _enter_logging(new: dict[str, Settings], old: dict[str, Settings]) -> None:
-    import logging
-
-    for handler, logger in _handlers.items():
-        logger.removeHandler(handler)
-    _handlers.clear()
-    for name in {**old, **new}:
-        logger = logging.getLogger(name)
-        level, logger.propagate, logger.disabled, handlers = new.get(name, _UNSET)
-        logger.setLevel(level)
-        for described in handlers:
-            with suppress(OSError):
-                _add_handler(logger, described)
-
-
-def _add_handler(logger: logging.Logger, described: Handler) -> None:
-    import logging
-
-    target, level, text, dates = described
-    made: logging.Handler
-    made = logging.StreamHandler(getattr(sys, target)) if target in _STREAMS else logging.FileHandler(target)
-    made.setLevel(level)
-    if text is not None:
-        made.setFormatter(logging.Formatter(text, dates, _style(text)))
-
-    def is_needed(_: logging.LogRecord) -> bool:
-        """Not where a module sets up its logger when it is imported: it has done so here as well."""
-        return not any(other not in _handlers and _describe(other) == described for other in logger.handlers)
-
-    made.addFilter(is_needed)
-    logger.addHandler(made)
-    _handlers[made] = logger
-
-
-_STREAMS: Final = ("stdout", "stderr")
-
-
-def _style(text: str) -> Any:
-    """Which of the three ways to write a format this one is."""
-    import logging
-
-    for style in ("%", "{", "$"):
-        with suppress(ValueError):
-            logging.Formatter(text, None, style)
-            return style
-    return "%"
 
 
 # -- installed modules -------------------------------------------------------------------------------------------------
