@@ -68,6 +68,7 @@ from zcluster.tasks.protocol import (
     Context,
     Definition,
     Loan,
+    Options,
     Output,
     TaskId,
 )
@@ -79,6 +80,11 @@ Segments = list[bytes] | None
 
 BACKOFF_NS_MAX: Final = 3_600_000 * MS
 CANCELLED_BY_OTHERS: Final = b"somebody has cancelled the task"
+
+
+def backoff_ns(options: Options, retried: int) -> Nanoseconds:
+    """Return the pause before the next run of a task that has been retried so often."""
+    return min(options.backoff_ns << min(retried, 40), max(options.backoff_ns, BACKOFF_NS_MAX))
 
 
 # -- records ----------------------------------------------------------------------------------------------------------
@@ -193,7 +199,7 @@ class Task:
         options = self.context.options
         if self.retried >= options.retries:
             return False
-        self.rest_ns = min(options.backoff_ns << min(self.retried, 40), max(options.backoff_ns, BACKOFF_NS_MAX))
+        self.rest_ns = backoff_ns(options, self.retried)
         self.retried += 1
         self.attempt = max(self.attempt, self.retried + 1)
         return True

@@ -75,8 +75,9 @@ def read(program: bytes) -> Startup:
 
 
 # -- in a runner -------------------------------------------------------------------------------------------------------
-worker_name = ""
-"""In a runner: its worker, as "n1.w2"."""
+settings = Startup()
+worker_name = ""  # as "n1.w2"
+directory = ""  # of the worker's cluster
 _worker_number: int | None = None
 
 
@@ -89,7 +90,7 @@ def worker_number() -> int | None:
     return _worker_number
 
 
-def _number_of(worker: str, directory: str) -> int:
+def _number_of(worker: str) -> int:
     node, _, place = worker.partition(".w")
     if not (node[1:].isdigit() and place.isdigit()):
         return 0
@@ -100,12 +101,13 @@ def _number_of(worker: str, directory: str) -> int:
     return (int(node[1:]) - 1) * load_spec(directory).settings.workers + int(place) - 1
 
 
-def run_as_worker_process(loop: Callable[[], None], startup: Startup, worker: str, directory: str) -> int:
+def run_as_worker_process(loop: Callable[[], None], startup: Startup, worker: str, cluster: str) -> int:
     """Call `loop` as the body of a child process of `multiprocessing`. Returns: the exit code."""
     from multiprocessing.process import BaseProcess
 
-    global worker_name, _worker_number
-    worker_name, _worker_number = worker, _number_of(worker, directory)
+    global settings, worker_name, directory, _worker_number
+    settings, worker_name, directory = startup, worker, cluster
+    _worker_number = _number_of(worker)
     _start_coverage(startup)
     process: Any = BaseProcess(target=loop, name=f"ZclusterProcess-{_worker_number + 1}", daemon=False)
     process._identity = (_worker_number + 1,)

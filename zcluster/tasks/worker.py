@@ -496,6 +496,10 @@ def _uncount(record: RunningTask, result: home.ResultFields) -> home.ResultField
     return (client, number, status, *result[3:])
 
 
+def timeout_text(timeout_ns: Nanoseconds) -> str:
+    return f"the task was ended after its timeout of {timeout_ns / 1e9:g} s"
+
+
 def describe_exit(code: int) -> str:
     """Return an exit code, negative for a signal, in words."""
     if code >= 0:
@@ -1163,7 +1167,7 @@ class Worker:
             if self._overdue(now):
                 self._take_back()  # so that nothing else runs when it is killed
             if timeout_ns := self._overdue(now):
-                current.interrupt(p.TIMED_OUT, f"the task was ended after its timeout of {timeout_ns / 1e9:g} s")
+                current.interrupt(p.TIMED_OUT, timeout_text(timeout_ns))
         if current is not None:
             current.enforce(now)
         if now >= self._cancel_at:
