@@ -16,6 +16,8 @@ from zcluster.coordination.queue import Claim, Queue
 from zcluster.coordination.steps import Steps
 from zcluster.machines.history import History
 from zcluster.machines.leases import Leases
+from zcluster.machines.quota import Quota
+from zcluster.machines.scans import Scan
 from zcluster.node import leases
 from zcluster.node.leases import LeaseClock
 from zcluster.sim.applied import KeyValueModel
@@ -57,6 +59,7 @@ def test_clients_ask_for_all_that_the_store_has_learned(calm: Run) -> None:
     asked = {operation[0] for operation in model.unnamed}
     asked |= {execution.ops[execution.place][0] for execution in model.executed.values()}
     assert asked >= {wire.OP_TRANSACT, wire.OP_GRANT, wire.OP_REVOKE, wire.OP_PUT_LEASE, wire.OP_PUT_TTL}
+    assert asked >= {wire.OP_DELETE_PREFIX, wire.OP_RENEW, wire.OP_INCREMENT_TTL, wire.OP_TICK}
 
 
 @pytest.mark.shows(mistake="a lock's slow holder writes after its lease has expired")
@@ -147,6 +150,22 @@ def impatient(patch: Patch) -> None:
     patch.setattr(Queue, "enter", enter)
 
 
+def listing_of_many_moments(patch: Patch) -> None:
+    """The later pages of a listing show the present values."""
+    patch.setattr(Scan, "rewind", lambda self, keys, current: current)
+
+
+def quota_ignored(patch: Patch) -> None:
+    """Writes go on beyond the quota."""
+    patch.setattr(Quota, "refusal", lambda self, growth_bytes: None)
+
+
+def progress_overstated(patch: Patch) -> None:
+    """A new leader takes most of each ttl that it inherits for spent."""
+    recorded_ms = Leases.recorded_ms
+    patch.setattr(Leases, "recorded_ms", lambda self, lease: recorded_ms(self, lease) // 8)
+
+
 MISTAKES: dict[Callable[[Patch], None], int] = {
     half_undone: 8,
     unguarded_put: 1,
@@ -158,6 +177,9 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
     missed: 1,
     silent_gap: 1,
     impatient: 1,
+    listing_of_many_moments: 1,
+    quota_ignored: 1,
+    progress_overstated: 1,
 }
 """Where the search for each begins: the seeds before were seen to find nothing."""
 SEEDS_MAX = 20
@@ -171,7 +193,7 @@ def test_a_planted_mistake_is_found(plant: Callable[[Patch], None], monkeypatch:
         outcome = run_case(Case(seed=seed, nodes=3, later=True))
         if outcome.property:
             break
-    assert outcome.property in ("results", "lease", "watch", "lock"), outcome.detail
+    assert outcome.property in ("results", "lease", "watch", "lock", "stale read"), outcome.detail
 
 
 def test_an_earlier_holder_that_writes_behind_a_later_one_is_found() -> None:

@@ -17,8 +17,9 @@ from __future__ import annotations
 import copy
 import re
 from abc import ABC, abstractmethod
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol, cast
 
 from zcluster import wire
@@ -264,7 +265,7 @@ class FrameModel(ABC):
             frame = wire.decode_frame(data)
             if result[0] in _MAP:
                 continue
-            if frame.id == 0 and frame.ops[0][0] == wire.OP_EXPIRE:  # a leader's; it says itself what it is good for
+            if frame.id == 0 and frame.ops[0][0] in wire.LEADER_OPS:  # needs no session, and may be repeated
                 self.run(index, frame.ops, wire.decode(result))
                 continue
             if frame.id == 0:
@@ -301,8 +302,10 @@ class Execution(NamedTuple):
     results: list[Any]
 
 
-READS: Final = (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST)
+READS: Final = (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST, wire.OP_SCAN, wire.OP_COUNT, wire.OP_TTL)
 DEFAULTS: Final = Settings()
+KEY_OVERHEAD_BYTES: Final = 160
+"""Each key counts this much toward the quota, besides its characters and its value."""
 
 
 def written(op: Sequence[Any]) -> bytes | None:
@@ -316,11 +319,19 @@ def written(op: Sequence[Any]) -> bytes | None:
 
 
 class Ttl(NamedTuple):
-    """Of a lease, or of a key, that was put at `revision`. begun: the entry that gave it."""
+    """Of a lease or a key. serial: tells one start of a key's ttl from the next. begun: the entry that gave it."""
 
     ms: int
-    revision: int
+    serial: int
     begun: Index
+
+
+class Moment(NamedTuple):
+    """The store from the entry `since` on: its revision, and the ttl in ms of each key that expires."""
+
+    since: Index
+    revision: int
+    ttls_ms: dict[str, int]
 
 
 class Refused(Exception):
@@ -363,6 +374,10 @@ class KeyValueModel(FrameModel):
         self.changes: list[tuple[str, bytes | None]] = []
         self.since: dict[int, Index] = {}
         self.oldest = 0
+        self.quota_bytes = 0
+        self._ttl_starts = 0  # the last serial given
+        self._in_transaction = False
+        self._moments = [Moment(0, 0, {})]
         self._value_bytes_max = value_bytes_max
         self._settings = settings
         self._versions = 0  # so many of `changes` are in these
@@ -373,6 +388,14 @@ class KeyValueModel(FrameModel):
     @property
     def revision(self) -> int:
         return self.first_revision + len(self.changes)
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(len(key) + len(value) + KEY_OVERHEAD_BYTES for key, value in self.values.items())
+
+    @property
+    def _can_renew(self) -> bool:
+        return self.version >= wire.SINCE[wire.OP_RENEW]
 
     def copy(self) -> KeyValueModel:
         """One that goes on by itself."""
@@ -393,6 +416,8 @@ class KeyValueModel(FrameModel):
             self.since[begun] = index
             if begun == wire.SINCE[wire.OP_GET_META]:
                 self.oldest = self.revision
+            if begun == wire.SINCE[wire.OP_RENEW]:
+                self._ttl_starts = self.revision
         super().understand(version, index)
 
     # -- operations ---------------------------------------------------------------------------------------------------
@@ -413,17 +438,21 @@ class KeyValueModel(FrameModel):
         if answers != expected:
             raise Violation("results", f"index {index}, {ops}: answered {answers}, right is {expected}")
         self._note_versions(index)
+        self._note_moment(index)
 
     def _run(self, index: Index, op: list[Any], answer: Any) -> Any:
         """The result; the words of an error are the machine's own."""
         if op[0] not in _EXECUTE:
             return answer  # others are not modelled
         try:
-            if wire.SINCE.get(op[0], 1) > self.version:
-                raise Refused(wire.E_BAD_REQUEST)
-            return _EXECUTE[op[0]](self, index, op)
+            return self._execute(index, op)
         except Refused as refused:
             return [refused.code, answer[1] if type(answer) is list and len(answer) == 2 else "..."]
+
+    def _execute(self, index: Index, op: list[Any]) -> Any:
+        if wire.SINCE.get(op[0], 1) > self.version:
+            raise Refused(wire.E_BAD_REQUEST)
+        return _EXECUTE[op[0]](self, index, op)
 
     def _put(self, index: Index, op: list[Any]) -> int:
         self._check_size(op[2])
@@ -468,11 +497,30 @@ class KeyValueModel(FrameModel):
         self._change(op[1], b"%d" % new, stays_tied=True)
         return new
 
+    def _count_keys(self, index: Index, op: list[Any]) -> int:
+        return sum(key.startswith(op[1]) for key in self.values)
+
+    def _delete_prefix(self, index: Index, op: list[Any]) -> int:
+        keys = sorted(key for key in self.values if key.startswith(op[1]))
+        for key in keys:
+            self._change(key, None)
+        return len(keys)
+
+    def _set_quota(self, index: Index, op: list[Any]) -> None:
+        self.quota_bytes = op[1]
+
+    def _check_quota(self, before_bytes: int, after_bytes: int) -> None:
+        if self.quota_bytes and after_bytes > max(before_bytes, self.quota_bytes):
+            raise Refused(wire.E_LIMIT)
+
     def _check_size(self, value: bytes) -> None:
         if len(value) > self._value_bytes_max:
             raise Refused(wire.E_TOO_LARGE)
 
     def _change(self, key: str, value: bytes | None, *, stays_tied: bool = False) -> int:
+        if self.quota_bytes and value is not None and not self._in_transaction:
+            replaced_bytes = len(self.values[key]) if key in self.values else -len(key) - KEY_OVERHEAD_BYTES
+            self._check_quota(self.size_bytes, self.size_bytes + len(value) - replaced_bytes)
         self.changes.append((key, value))
         if value is None:
             del self.values[key], self.made[key]
@@ -487,22 +535,47 @@ class KeyValueModel(FrameModel):
     def _grant(self, index: Index, op: list[Any]) -> int:
         _, lease, ttl_ms = op
         if lease not in self.ttls:
-            self._check_room()
+            self._check_room(int)
             self.ttls[lease] = Ttl(ttl_ms, 0, index)
         return self.ttls[lease].ms
 
-    def _check_room(self) -> None:
-        if len(self.ttls) >= self._settings.leases_max:
+    def _check_room(self, kind: type) -> None:
+        """Leases (int) and keys with a ttl (str) share the limit until cluster version 4."""
+        if sum(type(lease) is kind or not self._can_renew for lease in self.ttls) >= self._settings.leases_max:
             raise Refused(wire.E_LIMIT)
 
     def _put_ttl(self, index: Index, op: list[Any]) -> int:
         _, key, value, ttl_ms = op
         self._check_size(value)
         if key not in self.ttls:
-            self._check_room()
+            self._check_room(str)
         revision = self._change(key, value)
-        self.tied[key], self.ttls[key] = self.OWN, Ttl(ttl_ms, revision, index)
+        self._start_ttl(index, key, ttl_ms)
         return revision
+
+    def _start_ttl(self, index: Index, key: str, ttl_ms: int) -> None:
+        self._ttl_starts = self._ttl_starts + 1 if self._can_renew else self.revision
+        self.tied[key], self.ttls[key] = self.OWN, Ttl(ttl_ms, self._ttl_starts, index)
+
+    def _count_with_ttl(self, index: Index, op: list[Any]) -> int:
+        _, key, _, ttl_ms = op
+        if key in self.tied:
+            return self._count(index, op)
+        self._check_room(str)
+        number = self._count(index, op)
+        self._start_ttl(index, key, ttl_ms)
+        return number
+
+    def _renew(self, index: Index, op: list[Any]) -> bool:
+        _, key, ttl_ms = op
+        if key not in self.values:
+            return False
+        if key not in self.ttls:
+            if key in self.tied or ttl_ms is None:
+                raise Refused(wire.E_BAD_ARGUMENTS)
+            self._check_room(str)
+        self._start_ttl(index, key, ttl_ms or self.ttls[key].ms)
+        return True
 
     def _put_lease(self, index: Index, op: list[Any]) -> int:
         _, key, value, lease = op
@@ -527,9 +600,9 @@ class KeyValueModel(FrameModel):
         self.expired.setdefault(index, []).append((op[1], ttl))
         return True
 
-    def _end(self, lease: int | str, revision: int) -> bool:
+    def _end(self, lease: int | str, serial: int) -> bool:
         """A key that was put again is another one."""
-        if lease not in self.ttls or self.ttls[lease].revision != revision:
+        if lease not in self.ttls or self.ttls[lease].serial != serial:
             return False
         if isinstance(lease, str):
             self._change(lease, None)
@@ -542,6 +615,7 @@ class KeyValueModel(FrameModel):
     def _transact(self, index: Index, op: list[Any]) -> list[Any]:
         """All or nothing."""
         comparisons, *branches = wire.decode(op[1])
+        ttl_starts, size_bytes = self._ttl_starts, self.size_bytes
         if len(comparisons) + sum(map(len, branches)) > self._settings.transaction_ops_max:
             raise Refused(wire.E_LIMIT)
         holds = all(
@@ -550,15 +624,21 @@ class KeyValueModel(FrameModel):
         )
         state = ("values", "made", "tied", "ttls")
         before, length = [self.__dict__[name].copy() for name in state], len(self.changes)
+        self._in_transaction = True
         try:
-            return [holds, [_EXECUTE[step[0]](self, index, step) for step in branches[0 if holds else 1]]]
+            results = [self._execute(index, step) for step in branches[0 if holds else 1]]
+            self._check_quota(size_bytes, self.size_bytes)
+            return [holds, results]
         except Refused:
+            self._ttl_starts = ttl_starts
             self.__dict__.update(zip(state, before, strict=True))
             for key, _ in reversed(self.changes[length:]):  # tied anew: the keys of a lease end in this order
                 if key in self.tied:
                     self.tied[key] = self.tied.pop(key)
             del self.changes[length:]
             raise
+        finally:
+            self._in_transaction = False
 
     # -- versions -----------------------------------------------------------------------------------------------------
 
@@ -577,6 +657,16 @@ class KeyValueModel(FrameModel):
                 values.append(value)
                 made.append(revision)
         self._versions = len(self.changes)
+
+    def _note_moment(self, index: Index) -> None:
+        ttls_ms = {key: self.ttls[lease or key].ms for key, lease in self.tied.items()}
+        if self._moments[-1].since == index:
+            self._moments.pop()  # reads see whole entries only
+        self._moments.append(Moment(index, self.revision, ttls_ms))
+
+    def _moments_between(self, low: Index, high: Index) -> list[Moment]:
+        first, end = (bisect_right(self._moments, index, key=attrgetter("since")) for index in (low, high))
+        return self._moments[first - 1 : end]
 
     def changed_between(self, prefix: str, after: int, up_to: int) -> list[tuple[str, bytes | None, int]]:
         """(key, new value, revision) of all changes in (after, up_to] of keys with that prefix."""
@@ -638,6 +728,31 @@ class KeyValueModel(FrameModel):
             at = self.together_since(wanted, min(exists), high)
         return at
 
+    def scan_since(self, op: Any, page: list[Any], low: Index, high: Index) -> Index | None:
+        """The first index in [low, high] with the revision of this page, if the page holds exactly the keys of its
+        range at that revision; `op`, `page`: see wire.OP_SCAN."""
+        _, prefix, after, _, _, asked_revision, with_values = op
+        content, cursor, revision = page[:3]
+        moments = self._moments_between(low, high)
+        place = bisect_left(moments, revision, key=attrgetter("revision"))
+        if place == len(moments) or moments[place].revision != revision or asked_revision not in (None, revision):
+            return None
+        index = max(moments[place].since, low)
+        pairs: list[str | bytes] = []
+        for key in sorted(self._version_index):
+            value = self._version_value[key][bisect_right(self._version_index[key], index) - 1]
+            if value is not None and key.startswith(prefix) and (after or "") < key <= (cursor or key):
+                pairs += key, value
+        return index if content == (pairs if with_values else len(pairs) // 2) else None
+
+    def ttl_since(self, key: str, left_ms: int | None, low: Index, high: Index) -> Index | None:
+        """The first index in [low, high] at which the key can have had this much time left."""
+        for moment in self._moments_between(low, high):
+            ttl_ms = moment.ttls_ms.get(key)
+            if ttl_ms == left_ms or (ttl_ms is not None and left_ms is not None and 0 <= left_ms <= ttl_ms):
+                return max(moment.since, low)
+        return None
+
     def _exists_since(self, key: str, low: Index, high: Index) -> Index | None:
         indices, values = self._version_index[key], self._version_value[key]
         for position in range(bisect_right(indices, low) - 1, len(indices)):
@@ -669,11 +784,17 @@ _EXECUTE: Final[dict[int, Callable[[KeyValueModel, Index, list[Any]], Any]]] = {
     wire.OP_PUT_LEASE: KeyValueModel._put_lease,
     wire.OP_PUT_TTL: KeyValueModel._put_ttl,
     wire.OP_EXPIRE: KeyValueModel._expire,
+    wire.OP_COUNT: KeyValueModel._count_keys,
+    wire.OP_DELETE_PREFIX: KeyValueModel._delete_prefix,
+    wire.OP_RENEW: KeyValueModel._renew,
+    wire.OP_INCREMENT_TTL: KeyValueModel._count_with_ttl,
+    wire.OP_QUOTA: KeyValueModel._set_quota,
 }
 REFUSALS: Final[dict[int, type[Exception]]] = {
     wire.E_TOO_LARGE: TooLarge,
     wire.E_BAD_REQUEST: NotSupported,
     wire.E_NOT_A_NUMBER: InvalidInput,
+    wire.E_BAD_ARGUMENTS: InvalidInput,
     wire.E_NO_LEASE: LeaseExpired,
     wire.E_LIMIT: LimitReached,
 }

@@ -15,7 +15,8 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 
 from zcluster import wire
-from zcluster.client.requests import take_page
+from zcluster.client.listing import Listing
+from zcluster.client.requests import AtReplica, take_page
 from zcluster.client.session import ClientSession
 from zcluster.sim.cluster import Cluster, client_endpoint
 from zcluster.sim.network import Network
@@ -104,7 +105,9 @@ class SimulatedClient:
         low, high = load.timeout
         deadline = now + (high if patient else low + draw.randrange(high - low + 1))
         level, bound_ms = wire.LINEARIZABLE, 0
-        if like is not None:
+        if ask.replica != NO_REPLICA:
+            level, bound_ms = wire.EVENTUAL, ask.replica  # an eventual read names its replica in place of a bound
+        elif like is not None:
             level, bound_ms = like.consistency, like.bound_ms
         elif ask.level >= 0 and not patient:
             level = ask.level
@@ -227,6 +230,7 @@ class SimulatedClient:
 
 
 PROGRAM_OPS_MAX: Final = 6
+TTLS_MS: Final = (100, 300, 1000, 4000)
 
 
 class Load(msgspec.Struct, kw_only=True):
@@ -266,12 +270,14 @@ def draw_load(draw: Random, *, drifts: bool) -> Load:
 
 class Ask(NamedTuple):
     """One thing that a caller wants. program: the operations go as one, alone. only_reads: not through the log.
-    level: consistency of reads; -1: any for a single read, linearizable for a pipeline."""
+    level: consistency of reads; -1: any for a single read, linearizable for a pipeline. replica: the one that has
+    the revision of a listing."""
 
     ops: tuple[Op, ...]
     program: bool = False
     only_reads: bool = False
     level: int = -1
+    replica: ReplicaId = NO_REPLICA
 
 
 class KeyValueWork:
@@ -283,6 +289,7 @@ class KeyValueWork:
         self._number = number
         self._random = draw
         self._serial = 0
+        self._listings: dict[int, Listing] = {}  # by scan id
 
     def choose(self) -> Ask:
         draw, load = self._random, self._load
@@ -312,6 +319,10 @@ class KeyValueWork:
     def _later(self) -> Ask:
         """What came after cluster version 1."""
         draw = self._random
+        if draw.random() < 0.15:
+            return (
+                self._listing() if draw.random() < 0.7 else Ask(((wire.OP_TTL, self._passing_key()),), only_reads=True)
+            )
         dice = draw.random()
         if dice < 0.3:
             key = self._key() if draw.random() < 0.3 else self._passing_key()
@@ -320,8 +331,32 @@ class KeyValueWork:
             return Ask((self._increment(),))
         return Ask((self._transaction() if dice < 0.7 else self._passing(),))
 
+    def _listing(self) -> Ask:
+        """The first page of a listing or a count."""
+        draw = self._random
+        self._serial += 1
+        prefix, after = draw.choice(("", "", "k", PASSING)), draw.choice((None, None, self._key()))
+        listing = Listing(prefix, after, None, "linearizable", self._serial, with_values=draw.random() < 0.8)
+        self._listings[self._serial] = listing
+        return Ask((tuple(listing.op),), only_reads=True)
+
+    def _next_page(self, scan_id: int, page: Any) -> Ask | None:
+        listing = self._listings.pop(scan_id)
+        if isinstance(page, Exception):
+            return None
+        listing.take(page)
+        if listing.done:
+            return None
+        assert isinstance(listing.consistency, AtReplica)
+        self._listings[scan_id] = listing
+        return Ask((tuple(listing.op),), only_reads=True, replica=listing.consistency.replica)
+
     def _increment(self) -> Op:
-        return (wire.OP_INCREMENT, f"{COUNTER}{self._random.randrange(2)}", self._random.randint(-3, 9))
+        draw = self._random
+        key, by = f"{COUNTER}{draw.randrange(2)}", draw.randint(-3, 9)
+        if draw.random() < 0.2:
+            return (wire.OP_INCREMENT_TTL, key, by, draw.choice(TTLS_MS))
+        return (wire.OP_INCREMENT, key, by)
 
     def _passing_key(self) -> str:
         return f"{PASSING}{self._random.randrange(self._load.keys)}"
@@ -331,12 +366,14 @@ class KeyValueWork:
         draw = self._random
         key, value, dice = self._passing_key(), self._value(), draw.random()
         if dice < 0.35:
-            return (wire.OP_PUT_TTL, key, value, draw.choice((100, 300, 1000, 4000)))
+            return (wire.OP_PUT_TTL, key, value, draw.choice(TTLS_MS))
+        if dice < 0.45:
+            return (wire.OP_RENEW, key, draw.choice((None, *TTLS_MS)))
         if dice < 0.7:
             leases = self._promises.leases()
             return (wire.OP_PUT_LEASE, key, value, draw.choice(leases) if leases and draw.random() < 0.9 else 1)
         if dice < 0.8:
-            return (wire.OP_DELETE, key)
+            return (wire.OP_DELETE, key) if dice < 0.76 else (wire.OP_DELETE_PREFIX, draw.choice((PASSING, key)))
         return (draw.choice((wire.OP_PUT, wire.OP_APPEND)), key, value)
 
     def _transaction(self) -> Op:
@@ -358,6 +395,8 @@ class KeyValueWork:
             return self._passing()
         if dice < 0.7:
             return (self._random.choice((wire.OP_GET, wire.OP_GET_META)), self._passing_key())
+        if dice < 0.75:
+            return (wire.OP_COUNT, self._random.choice(("", PASSING)))
         return self._increment() if dice < 0.9 else (wire.OP_INCREMENT, self._passing_key(), 1)
 
     def _key(self) -> str:
@@ -385,12 +424,14 @@ class KeyValueWork:
     def following(self, call: Call, result: Any) -> Ask | None:
         """What the caller asks for next without a pause: the next page of a listing."""
         op = call.ops[0]
+        if op[0] == wire.OP_SCAN:
+            return self._next_page(op[4], result)
         if op[0] != wire.OP_LIST or isinstance(result, Exception):
             return None
         after = take_page({}, result)
         return None if after is None else Ask(((*op[:2], after, op[3]),), only_reads=True)
 
     def last(self) -> tuple[Ask, Ask]:
-        """A fresh write and a fresh read, which must get through once everything is well."""
+        """A fresh write and a fresh read, which must get an answer once everything is well."""
         write = (wire.OP_PUT, "last", b"c%d.last;" % self._number)
         return Ask((write,)), Ask(((wire.OP_GET, "last"),), only_reads=True)

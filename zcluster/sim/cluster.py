@@ -141,7 +141,7 @@ class Cluster:
 
         old = self._world.now < options.upgraded_at
         if old:
-            self.loop.old_code.add((node.id, incarnation))
+            self.loop.old_code[node.id, incarnation] = options.old_version
         replica = start.new_replica(
             self.spec,
             store,
@@ -151,7 +151,7 @@ class Cluster:
             self.loop.local_time(node),
             settings=options.core,
             core_class=options.core_class,
-            knows=1 if old else wire.VERSION,
+            knows=options.old_version if old else wire.VERSION,
         )
         life = Life(node, store, writer, incarnation, replica)
         life.watched = watched

@@ -15,6 +15,7 @@ import msgspec
 from zcluster.config import FORMAT, ClusterSpec, NodeSpec, Settings, parse_durability
 from zcluster.consensus.api import CoreSettings
 from zcluster.machines.api import Machine
+from zcluster.machines.state_machine import ClusterMachine, limits_of
 from zcluster.node.backup import SeedState, seed_nodes
 from zcluster.sim.applied import FrameModel
 from zcluster.sim.checkers import Checkers
@@ -40,6 +41,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     election_timeout: Nanoseconds
     durability: str
     new_machine: Callable[[ClusterSpec], Machine]
+    old_version: int = 1
     latency: tuple[Nanoseconds, Nanoseconds] | None
     drifts: bool
 
@@ -145,6 +147,7 @@ def draw_options(plan: Plan, spec: ClusterSpec, core_class: EngineClass, draw: R
         drift={n.replica_id: draw.randrange(100_000_000) for n in spec.nodes} if plan.drifts else {},
         notices_lost=draw.choice((0.0, 0.0, 0.3, 1.0)),
         upgraded_at=START + draw.choice((0, 0, draw.randrange(10_000) * MS)),
+        old_version=plan.old_version,
     )
 
 
@@ -168,14 +171,22 @@ def draw_settings(
 
 
 def draw_limits(settings: Settings, draw: Random) -> Settings:
-    """Of leases, transactions and watches: in most worlds so low that they are met."""
+    """Of leases, transactions, watches and the store's size: in most worlds so low that they are met."""
     return msgspec.structs.replace(
         settings,
         leases_max=draw.choice((5, 12, 100_000)),
         lease_keys_max=draw.choice((1, 2, 10_000)),
         transaction_ops_max=draw.choice((6, 1_000)),
         history_changes=draw.choice((32, 32, 200, 100_000)),
+        quota_bytes=draw.choice((0, 0, 1_500, 3_000)),
     )
+
+
+def finely_sliced_machine(spec: ClusterSpec) -> Machine:
+    """The production machine with tiny slices, so that a few keys take several pages to list and turns to delete."""
+    settings = spec.settings
+    limits = limits_of(settings)._replace(page_keys=2, delete_slice=2)
+    return ClusterMachine(settings.key_bytes_max, settings.value_bytes_max, settings.sessions_max, limits)
 
 
 def spec_of(cluster_id: str, replicas: tuple[int, ...], settings: Settings) -> ClusterSpec:

@@ -49,7 +49,7 @@ class Options(msgspec.Struct, kw_only=True):
 
     service: from one turn of a node to the next; disk: bounds of one write with its sync; drift: local nanoseconds a
     world's second that a node's clock gains, by replica; notices_lost: share of lost news about exits. upgraded_at:
-    processes that start before run older code, which knows the first cluster version only.
+    processes that start before run older code, which knows the cluster versions up to old_version.
     """
 
     spec: ClusterSpec
@@ -63,6 +63,7 @@ class Options(msgspec.Struct, kw_only=True):
     drift: dict[ReplicaId, int] = {}
     notices_lost: float = 0.0
     upgraded_at: Nanoseconds = 0
+    old_version: int = 1
 
 
 class Capture:
@@ -190,7 +191,8 @@ class _Handler:
 
 class Loop:
     """Of all nodes. guard: runs a part of a process, which may end in it. on_reply: told of every answer to a client.
-    exited: (replica, incarnation) whose process is no more, as the kernel knows; old_code: those that run it."""
+    exited: (replica, incarnation) whose process is no more, as the kernel knows; old_code: those that run
+    older code, with the newest cluster version that it knows."""
 
     def __init__(
         self,
@@ -204,7 +206,7 @@ class Loop:
     ) -> None:
         self.on_reply: Callable[[bytes, ReplicaId, bytes, bytes], None] = _nothing
         self.exited: dict[tuple[ReplicaId, int], None] = {}
-        self.old_code: set[tuple[ReplicaId, int]] = set()
+        self.old_code: dict[tuple[ReplicaId, int], int] = {}
         self.guard = guard
         self._world = world
         self.network = network
@@ -272,7 +274,7 @@ class Loop:
             for sender, incarnation, body in received:
                 if incarnation > life.watched.get(sender, -1):
                     life.watched[sender] = incarnation
-                    replica.versions[sender] = 1 if (sender, incarnation) in self.old_code else wire.VERSION
+                    replica.versions[sender] = self.old_code.get((sender, incarnation), wire.VERSION)
                     if (sender, incarnation) in self.exited:
                         life.lost.append((sender, incarnation))
                 replica.peer_message(sender, incarnation, _decode(body), now)

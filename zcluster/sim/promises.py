@@ -11,8 +11,9 @@ have taken effect at an index behind everything that had returned before it was 
     linearizable, lease    the value stood at an index >= all that had returned before the call
     bounded(ms)            ... all that had returned `ms` before the call
     eventual               the value stood at some time; a node that has just joined may know of nothing yet
-    several reads at once  (a pipeline that only reads, a page of a listing) all stood at one such index; the pages of
-                           a long listing are asked for one after the other, each keeps the promise for itself
+    several reads at once  (a pipeline that only reads, a page of a listing) all stood at one such index
+    listing, count         the first page names a revision that keeps the promise; every page holds exactly the keys of
+                           its range at that revision
 
 A cluster that is restored begins another *life*, with the log up to some index of an earlier one (see `restores`). An
 operation is judged by the log of the life in which it was answered: that of its call, or, if it was under way when
@@ -25,6 +26,7 @@ from bisect import bisect_right
 from typing import Any, Final, NamedTuple
 
 from zcluster import wire
+from zcluster.client.requests import ScanLost
 from zcluster.errors import Busy, NoQuorum, NotSupported, Timeout, Unknown
 from zcluster.sim.applied import READS, REFUSALS, AppliedLog, KeyValueModel, is_told_as, written
 from zcluster.sim.checkers import Checkers
@@ -287,7 +289,8 @@ class Promises:
 
     def _failed(self, call: Call, error: Exception) -> None:
         if all(op[0] in READS for op in call.ops):
-            if not isinstance(error, Timeout | Busy):
+            is_later_page = call.ops[0][0] == wire.OP_SCAN and call.consistency == wire.EVENTUAL
+            if not isinstance(error, Timeout | Busy) and not (is_later_page and isinstance(error, ScanLost)):
                 raise Violation("client", f"a read ended with {error!r}")
             call.status = "fail"
         elif isinstance(error, NoQuorum | Busy):
@@ -355,6 +358,10 @@ class Promises:
             return self._place_ignorance(life, call, low)
         if call.ops[0][0] == wire.OP_LIST:
             index = model.page_since(call.ops[0], values[0], low, high)
+        elif call.ops[0][0] == wire.OP_SCAN:
+            index = model.scan_since(call.ops[0], values[0], low, high)
+        elif call.ops[0][0] == wire.OP_TTL:
+            index = model.ttl_since(call.ops[0][1], values[0], low, high)
         else:
             index = model.together_since([(op[1], v) for op, v in zip(call.ops, values, strict=True)], low, high)
         if index is None:

@@ -193,7 +193,9 @@ def check_contents(name: str, machine: ClusterMachine, model: KeyValueModel) -> 
         raise Violation(name, f"{differ} hold {[found.get(key) for key in differ]}, not what the log says")
     if machine.kv.revision != model.revision:
         raise Violation(name, f"its revision is {machine.kv.revision}, that of the log {model.revision}")
-    ttls = {lease: (ttl.ms, ttl.revision) for lease, ttl in model.ttls.items()}
+    if machine.usage.size_bytes != model.size_bytes:
+        raise Violation(name, f"its size is {machine.usage.size_bytes} bytes, that of the log {model.size_bytes}")
+    ttls = {lease: (ttl.ms, ttl.serial) for lease, ttl in model.ttls.items()}
     if (machine.leases.ttls, machine.leases.owner) != (ttls, model.tied):
         raise Violation(name, f"it has the leases {machine.leases.ttls}, the log {ttls}")
 

@@ -25,7 +25,6 @@ from zcluster.consensus import engine_class
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
 from zcluster.machines.api import Machine
-from zcluster.node.start import new_machine
 from zcluster.sim.applied import FrameModel, KeyValueModel
 from zcluster.sim.checkers import Checkers
 from zcluster.sim.clients import CALM, KeyValueWork, Load, SimulatedClient, Work, draw_load
@@ -43,13 +42,13 @@ from zcluster.sim.faults import (
     draw_restores,
     draw_schedule,
 )
-from zcluster.sim.generation import Generation, Plan, draw_limits, draw_settings, spec_of
+from zcluster.sim.generation import Generation, Plan, draw_limits, draw_settings, finely_sliced_machine, spec_of
 from zcluster.sim.locks import CONTENDERS_MAX, Contender, check_tokens
 from zcluster.sim.operator import Operator
 from zcluster.sim.process import core_of
 from zcluster.sim.promises import Call, Promises, Record
 from zcluster.sim.restores import ARCHIVIST, Archive, Restores, Successor
-from zcluster.sim.tenants import Holder, Tenant, Terms, is_nothing_left
+from zcluster.sim.tenants import Holder, Tenant, Terms, TtlStarts, is_nothing_left
 from zcluster.sim.world import START, Violation, World
 from zcluster.types import MS, PAXOS, RAFT, Nanoseconds
 
@@ -84,7 +83,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     span: Nanoseconds = 0  # of the safety phase; 0: drawn
     calm: bool = False  # light load, no faults: for measuring
     core_class: EngineClass = Raft
-    new_machine: Callable[[ClusterSpec], Machine] = new_machine
+    new_machine: Callable[[ClusterSpec], Machine] = finely_sliced_machine
     workload: Workload | None = None
     check_history: HistoryCheck | None = None
     later: bool | None = None
@@ -129,12 +128,14 @@ class Run:
         self.uses_later = self._uses_later(later)
         if self.uses_later:
             settings = draw_limits(settings, later)
+            self.plan = msgspec.structs.replace(self.plan, old_version=later.choice((1, wire.VERSION - 1)))
         spec = spec_of(f"simulated-{case.seed}", replicas, settings)
         if NETWORK in case.groups and not case.calm:
             self.plan = msgspec.structs.replace(self.plan, latency=draw.choice(LATENCIES))
         new_model = partial(_new_model, case, spec)
         self.generation = Generation(self.world, self.plan, spec, case.core_class, draw, new_model)
         self.former: list[Generation] = []
+        self._ttl_starts: TtlStarts = {}
         judge = Promises if case.workload is None else CustomPromises
         self.promises: Promises | CustomPromises = judge(self.world, self.checkers)
         self.load = self._draw_load(draw)
@@ -243,7 +244,7 @@ class Run:
         contenders: list[Contender] = []
         for client in (self.clients * 2)[:CONTENDERS_MAX]:
             contenders.append(Contender(self.world, client, self.promises, contenders))
-        self.terms = Terms(self.world, self.checkers.applied_log, [*tenants, *contenders])
+        self.terms = Terms(self.world, self.checkers.applied_log, [*tenants, *contenders], self._ttl_starts)
         return [*tenants, *contenders]
 
     def _connect(self) -> None:

@@ -28,7 +28,7 @@ from zcluster import wire
 from zcluster.client.lease import HeldLease
 from zcluster.client.watch import Change, Reader
 from zcluster.errors import Compacted, NotSupported, Timeout
-from zcluster.sim.applied import AppliedLog, KeyValueModel
+from zcluster.sim.applied import AppliedLog, KeyValueModel, Ttl
 from zcluster.sim.clients import Ask, SimulatedClient
 from zcluster.sim.promises import PASSING, Promises
 from zcluster.sim.world import Violation, World
@@ -284,23 +284,28 @@ class Tenant(Holder):
             raise Violation("watch", f"compacted up to {revision}, asked from {since}, the last is {model.revision}")
 
 
+TtlStarts = dict[tuple[int | str, Ttl], Nanoseconds]
+"""When each ttl started. Shared by all clusters of a world, since a restore keeps the progress of a ttl."""
+
+
 class Terms:
     """Of what ends by itself in one cluster: none ends early. `holders` are asked whether they agree."""
 
-    def __init__(self, world: World, log: AppliedLog, holders: Sequence[Holder]) -> None:
+    def __init__(self, world: World, log: AppliedLog, holders: Sequence[Holder], starts: TtlStarts) -> None:
         self._world = world
         self._log = log
         self._holders = holders
         self._begun = world.now
-        self._applied_at: dict[Index, Nanoseconds] = {}
+        self._starts = starts
         log.on_first = self._applied
 
     def _applied(self, index: Index) -> None:
         model, now = self._log.model, self._world.now
         assert isinstance(model, KeyValueModel)
-        self._applied_at[index] = now
+        for lease, ttl in model.ttls.items():
+            self._starts.setdefault((lease, ttl), now if ttl.begun == index else self._begun)
         for lease, ttl in model.expired.get(index, ()):
-            lasted = now - self._applied_at.get(ttl.begun, self._begun)
+            lasted = now - self._starts.get((lease, ttl), now if ttl.begun == index else self._begun)
             if lasted < ttl.ms * MS:
                 raise Violation("lease", f"{lease}, of {ttl.ms} ms, ended after {lasted // MS} ms, at {index}")
         for holder in self._holders:
