@@ -24,6 +24,8 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.escaping import escape_json
+
 FILE: Final = "logs/events.jsonl"
 QUEUE_MAX: Final = 1000
 LINE_BYTES_MAX: Final = 64 << 10
@@ -42,7 +44,14 @@ def new_event(event: str, node: str | None, facts: dict[str, Any]) -> Event:
 
 def encode(event: Event) -> bytes:
     """One line. What has no JSON is written as its text."""
-    return msgspec.json.encode(event, enc_hook=str) + b"\n"
+    try:
+        line = msgspec.json.encode(event, enc_hook=str).decode()
+    except UnicodeEncodeError:  # a path that is not UTF-8
+        import json
+
+        line = json.dumps(event, ensure_ascii=False, separators=(",", ":"), default=str)
+        line = line.encode(errors="replace").decode()
+    return escape_json(line).encode() + b"\n"
 
 
 def record(directory: Path | str, event: str, node: str | None = None, **facts: Any) -> None:
@@ -110,7 +119,7 @@ def parse(line: bytes | str) -> Event | None:
     data = line.encode(errors="surrogateescape") if isinstance(line, str) else line
     start = data.rfind(_BEGINNING)
     for candidate in (data, data[start:] if start > 0 else b""):
-        with suppress(msgspec.DecodeError, UnicodeDecodeError):
+        with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             found = msgspec.json.decode(candidate)
             if isinstance(found, dict) and isinstance(found.get("event"), str) and type(found.get("time_ms")) is int:
                 return found

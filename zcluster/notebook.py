@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from zcluster import engine_words as words
 from zcluster.errors import Error, InvalidInput, NotRunning, NotSupported
+from zcluster.escaping import escape_lines
 from zcluster.status import age_text
 
 EVERY_S_MIN: Final = 0.1
@@ -34,7 +35,7 @@ def tag(name: str, *parts: str, style: str = "") -> Html:
     >>> tag("b", "1 < 2", tag("i", "&"))
     '<b>1 &lt; 2<i>&amp;</i></b>'
     """
-    content = "".join(part if isinstance(part, Html) else escape(part) for part in parts)
+    content = "".join(part if isinstance(part, Html) else escape(escape_lines(part)) for part in parts)
     attribute = f' style="{escape(style)}"' if style else ""
     return Html(f"<{name}{attribute}>{content}</{name}>")
 

@@ -2,7 +2,8 @@
 
 Not here: any logic that a Python program might want as well; that lives in the layers below.
 
-    main        the command group, global options, errors and exit codes; completion, version
+    main        the command group, global options, errors and exit codes; completion, version, help
+    mistakes    mistyped options and commands
     app         what every verb is handed: the chosen cluster, and how to speak
     arguments   "10s", "5%", selectors, files of results
     table       rows, sizes and ages as text
@@ -20,6 +21,6 @@ Not here: any logic that a Python program might want as well; that lives in the 
     demo        a cluster surviving its leader's death, on the user's own machine; `words` is its task
 
 Rules. Data go to standard output, everything else to standard error; with --json exactly one object goes to standard
-output. `--help` loads `main` and `app` alone. Modules with verbs import only click and the standard library at their
+output. `--help` loads no verbs outside `main`. Modules with verbs import only click and the standard library at their
 top, where they can; zmq, rich and the layers below are imported inside the functions that need them.
 """

@@ -1,6 +1,7 @@
 """`App`: what every verb is handed. The values of the global options, the cluster they choose, and how to speak.
 
 Invariant: with --json exactly one object reaches standard output, through `emit`, which `main` checks for errors too.
+All text for people is escaped on its way out (`zcluster.escaping`); only `styled` can add colours.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+
+from zcluster.escaping import escape, escape_json, escape_lines
 
 if TYPE_CHECKING:
     from threading import Timer
@@ -37,6 +40,34 @@ INTERRUPTED: Final = 130
 
 NOTICE_S: Final = 0.2
 """What takes longer than this is said on a terminal."""
+
+
+class Styled(str):
+    """Text with our own colour codes, safe to print. Plain text that is added to it with `+` is escaped."""
+
+    def __add__(self, other: str) -> Styled:
+        return Styled(f"{self}{_printable(other)}")
+
+    def __radd__(self, other: str) -> Styled:
+        return Styled(f"{_printable(other)}{self}")
+
+
+_ERASE_LINE: Final = Styled("\r\033[K")
+
+
+def styled(text: str, color: str | None = None, *, bold: bool | None = None) -> Styled:
+    return Styled(click.style(escape(text), fg=color, bold=bold))
+
+
+def _printable(text: str) -> str:
+    return text if isinstance(text, Styled) else escape_lines(text)
+
+
+def json_line(fields: Mapping[str, Any]) -> str:
+    """One object on one line, with no control character left raw."""
+    import json
+
+    return escape_json(json.dumps(fields, ensure_ascii=False, default=str))
 
 
 class App:
@@ -136,12 +167,12 @@ class App:
     def error(self, text: str) -> None:
         """Standard error, also with -q."""
         self.clear_transient()
-        self.tell(click.style("error:", fg="red", bold=True) + f" {text}\n", color=self.color)
+        self.tell(styled("error:", "red", bold=True) + f" {text}\n", color=self.color)
 
     def tell(self, text: str, *, color: bool | None = None) -> None:
         """On standard error. Nobody may hear it any more, and a message is no reason to leave things half done."""
         with suppress(OSError):
-            click.echo(text, err=True, nl=False, color=color)
+            click.echo(_printable(text), err=True, nl=False, color=color)
 
     def show(self, text: str = "") -> None:
         """A result for people: standard output, unless --json (which `emit`s it instead)."""
@@ -150,7 +181,7 @@ class App:
                 self.say(text)
         elif not self.json:
             self.clear_transient()
-            click.echo(text, color=self.color)
+            click.echo(_printable(text), color=self.color)
 
     def show_bytes(self, data: bytes) -> None:
         """Exactly these bytes on standard output."""
@@ -159,16 +190,20 @@ class App:
         stream.write(data)
         stream.flush()
 
+    def show_value(self, data: bytes) -> None:
+        """A user's data: exact in a pipe or file, but with control characters escaped on a terminal."""
+        if sys.stdout.isatty():
+            data = escape_lines(data.decode(errors="backslashreplace")).encode()
+        self.show_bytes(data)
+
     def emit(self, fields: Mapping[str, Any]) -> None:
         """The one object of --json; does nothing without it."""
         if not self.json or self.emitted:
             return
-        import json
-
         self.emitted = True
         self.clear_transient()
         merged = {"version": VERSION, **{k: v for k, v in fields.items() if k not in ("version", "format")}}
-        click.echo(json.dumps(merged, ensure_ascii=False, default=str), err=self.output_taken)
+        click.echo(json_line(merged), err=self.output_taken)
 
     def transient(self, text: str) -> None:
         """A line on a terminal that whatever is said next is drawn over; nothing elsewhere."""
@@ -190,7 +225,7 @@ class App:
         self._call_off_notice()
         if self._drawn:
             self._drawn = False
-            self.tell("\r\033[K")
+            self.tell(_ERASE_LINE)
 
     def _call_off_notice(self) -> None:
         """It has been drawn, or never will be."""
@@ -201,19 +236,18 @@ class App:
 
     def _draw(self, text: str) -> None:
         self._drawn = True
-        self.tell("\r\033[K" + text[: _columns() - 1])
+        self.tell(_ERASE_LINE + escape(text)[: _columns() - 1])
 
     def step(self, text: str, detail: str = "", seconds: float | None = None) -> None:
         """A step done: ` ✓ 3 nodes started          n1 n2 n3               0.4s`."""
-        tick = click.style("✓", fg="green")
         took = f"{seconds:.1f}s" if seconds is not None else ""
-        self.say(f" {tick} {text:<24} {detail:<22} {took}".rstrip())
+        self.say(" " + styled("✓", "green") + escape(f" {text:<24} {detail:<22} {took}".rstrip()))
 
     def confirm(self, question: str) -> None:
         """Ask on a terminal; --yes, and anything that is no terminal, means yes. Raises: click.Abort."""
         if not self.yes and not self.json and sys.stdin.isatty():
             self.clear_transient()
-            click.confirm(question, abort=True, err=True)
+            click.confirm(escape(question), abort=True, err=True)
 
 
 def _columns() -> int:

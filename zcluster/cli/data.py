@@ -21,6 +21,7 @@ from zcluster.cli.app import NOT_FOUND, NOT_SWAPPED, App, pass_app
 from zcluster.cli.arguments import DURATION, complete_selector, parse_duration
 from zcluster.cli.main import LITERAL, verb
 from zcluster.cli.table import plain_table, plural, size_text
+from zcluster.escaping import escape_json
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -120,7 +121,10 @@ def parse_consistency(text: str) -> Any:
 @pass_app
 @click.pass_context
 def get(ctx: click.Context, app: App, key: str, consistency: str, meta: bool, timeout: float) -> None:
-    """Write the value of KEY to standard output, byte for byte; exit 9 if there is none."""
+    """Write the value of KEY to standard output, byte for byte; exit 9 if there is none.
+
+    Only on a terminal are control characters escaped.
+    """
     from zcluster.errors import Timeout
 
     how = parse_consistency(consistency)
@@ -140,7 +144,7 @@ def get(ctx: click.Context, app: App, key: str, consistency: str, meta: bool, ti
             app.error(f"no key {key!r}")
         ctx.exit(NOT_FOUND)
     if not app.json:
-        app.show_bytes(value)
+        app.show_value(value)
         if sys.stdout.isatty() and not value.endswith(b"\n"):
             app.say()  # for the prompt's sake; what goes to a file or pipe has the stored bytes alone
         if meta:
@@ -189,7 +193,7 @@ def line_text(text: str) -> str:
     >>> line_text("a key"), line_text("two\\nlines")
     ('a key', '"two\\\\nlines"')
     """
-    return text if text.isprintable() else json.dumps(text, ensure_ascii=False)
+    return text if text.isprintable() else escape_json(json.dumps(text, ensure_ascii=False))
 
 
 @verb("incr", context_settings=LITERAL)

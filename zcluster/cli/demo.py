@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from zcluster import engine_words as words
-from zcluster.cli.app import CHECK_FAILED, App, pass_app
+from zcluster.cli.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.main import verb
 
 if TYPE_CHECKING:
@@ -226,8 +226,8 @@ def _kill(app: App, cluster: LocalCluster, client: Client, written: dict[str, by
     story.acknowledged, story.unknown = len(writer.acknowledged), writer.unknown
     written |= writer.acknowledged
     app.step("service is back", f"{story.new_leader} leads now")
-    text = click.style(f"{story.without_service_ms:.0f} ms", bold=True)
-    app.say(f"     {text} without service, as the writer saw it")
+    text = styled(f"{story.without_service_ms:.0f} ms", bold=True)
+    app.say("     " + text + " without service, as the writer saw it")
 
 
 def _read_back(app: App, client: Client, written: dict[str, bytes], story: Story) -> None:

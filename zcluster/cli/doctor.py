@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from zcluster import syscalls
-from zcluster.cli.app import CHECK_FAILED, App, pass_app
+from zcluster.cli.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.main import verb
 from zcluster.cli.table import size_text
 
@@ -251,5 +251,5 @@ def doctor(ctx: click.Context, app: App) -> None:
     app.emit({"ok": not failed, "checks": fields})
     for finding in findings:
         mark, color = _MARKS[finding.verdict]
-        app.show(f" {click.style(mark, fg=color)} {finding.name:<10} {finding.text}")
+        app.show(" " + styled(mark, color) + f" {finding.name:<10} {finding.text}")
     ctx.exit(app.outcome)

@@ -24,9 +24,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from zcluster import engine_words as words
-from zcluster.cli.app import INTERRUPTED, App, pass_app, pause
+from zcluster.cli.app import INTERRUPTED, App, pass_app, pause, styled
 from zcluster.cli.arguments import complete_selector
 from zcluster.cli.main import verb
+from zcluster.escaping import escape
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
@@ -75,7 +76,7 @@ def _show_event(app: App, found: list[Event], teller: Teller) -> None:
 # -- events as people read them ---------------------------------------------------------------------------------------
 def who(event: Event) -> str:
     """The process or node that an event is about."""
-    return str(event.get("process") or event.get("node") or "")
+    return escape(str(event.get("process") or event.get("node") or ""))
 
 
 def sentence(event: Event, engine: str = words.RAFT) -> str:
@@ -84,9 +85,9 @@ def sentence(event: Event, engine: str = words.RAFT) -> str:
     known = _SENTENCES.get(event["event"])
     if known is not None:
         with suppress(KeyError, TypeError, ValueError, AttributeError):  # a newer or a foreign line: show what there is
-            return known({**event, _ENGINE: engine})
+            return escape(known({**event, _ENGINE: engine}))
     shown = [f"{k} {_value(v)}" for k, v in event.items() if k not in _FRAME]
-    return ", ".join([event["event"].replace("_", " "), *shown])
+    return escape(", ".join([event["event"].replace("_", " "), *shown]))
 
 
 _ENGINE: Final = "engine"
@@ -352,7 +353,7 @@ def print_lines(app: App, lines: Iterable[Line]) -> None:
     """`n1.w1 | text`, a colour a process."""
     for line in lines:
         color = _PALETTE[sum(line.process.encode()) % len(_PALETTE)]
-        app.show(click.style(f"{line.process:<10}", fg=color) + "| " + line.text)
+        app.show(styled(f"{line.process:<10}", color) + "| " + line.text)
     sys.stdout.flush()
 
 

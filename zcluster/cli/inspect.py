@@ -18,6 +18,7 @@ from zcluster.cli.app import CHECK_FAILED, DEGRADED, App, pass_app
 from zcluster.cli.arguments import DURATION, complete_selector
 from zcluster.cli.main import verb
 from zcluster.cli.table import count_text, plain_table, plural, size_text
+from zcluster.escaping import escape
 from zcluster.status import age_text
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ def inspect(app: App, node: str, count: int) -> None:
         shown += [
             f"{'Logs' if not i else '':<{_LABEL_WIDTH}}{line.process} | {line.text}" for i, line in enumerate(lines)
         ]
-        app.show("\n".join(shown))
+        app.show("\n".join(escape(line, keep="\t") for line in shown))
 
 
 def _one_node(cluster: Cluster, selector: str) -> str:

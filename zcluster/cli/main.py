@@ -17,6 +17,7 @@ import click
 
 import zcluster
 from zcluster.cli.app import INTERRUPTED, App, pass_app
+from zcluster.cli.mistakes import check_options, unknown_command
 from zcluster.cli.offers import offer
 
 
@@ -89,6 +90,7 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "config": Place("settings", "config", "Show settings and their origin: config show"),
         "completion": Place("main", "completion", "Print a shell's completion script"),
         "version": Place("main", "version", "Print the version"),
+        "help": Place("main", "show_help", "Show this list, or explain a command: help put"),
     },
 }
 VERBS: Final = {verb: place for section in SECTIONS.values() for verb, place in section.items()}
@@ -163,6 +165,8 @@ class _TakesGlobals(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta["zcluster.arguments"] = tuple(args)
+        if not ctx.resilient_parsing:
+            check_options(ctx, args)
         return super().parse_args(ctx, args)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -175,7 +179,19 @@ class Verb(_TakesGlobals):
     """One command."""
 
 
-class VerbGroup(_TakesGlobals, click.Group):
+class _Suggesting(click.Group):
+    """A group whose answer to an unknown command is ours: click's own would suggest any similar one."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        commands = self.list_commands(ctx)
+        if args[0] not in commands and not ctx.resilient_parsing:
+            ctx.fail(unknown_command(args[0], commands))
+        return super().resolve_command(ctx, args)
+
+
+class VerbGroup(_TakesGlobals, _Suggesting):
     """A command with sub-commands, such as `bench`."""
 
     command_class = Verb
@@ -189,16 +205,18 @@ def verb(name: str, **attributes: Any) -> Callable[[Callable[..., Any]], Verb]:
     return click.command(name, cls=Verb, **attributes)
 
 
-# Negative numbers and other values with a leading dash are arguments of these verbs, not options.
+# Negative numbers are arguments of these verbs. `check_options` refuses every other unknown word with a leading dash.
 LITERAL: Final = {"ignore_unknown_options": True}
 
 
 # -- the group --------------------------------------------------------------------------------------------------------
-class Root(click.Group):
+class Root(_Suggesting):
     """`zcluster`: verbs are imported when they are called, or all of them to list them."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta["zcluster.arguments"] = tuple(args)
+        if not ctx.resilient_parsing:
+            check_options(ctx, args)
         return super().parse_args(ctx, args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -211,17 +229,6 @@ class Root(click.Group):
         command = getattr(importlib.import_module(f"zcluster.cli.{place.module}"), place.attribute)
         assert isinstance(command, click.Command)
         return command
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        name = args[0]
-        if name not in VERBS and not name.startswith("-") and not ctx.resilient_parsing:
-            from difflib import get_close_matches
-
-            close = get_close_matches(name, VERBS, n=1)
-            ctx.fail(f"no command {name!r}" + (f"; did you mean {close[0]!r}?" if close else ""))
-        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for section, verbs in SECTIONS.items():
@@ -316,8 +323,6 @@ def _judge(app: App, error: BaseException) -> tuple[str, str, int, str]:
         text = error.format_message()
         for words in ("a valid integer range.", "a valid integer."):
             text = text.removesuffix(words) + "a whole number" if text.endswith(words) else text
-        if isinstance(error, click.NoSuchOption) and error.option_name[1:2].isdigit():
-            text = f"a number here cannot be negative: {error.option_name}"
         return "Usage", text, 2, f"See: {command} --help"
     if isinstance(error, click.ClickException):
         return type(error).__name__, error.format_message(), 2, ""
@@ -396,6 +401,30 @@ def completion(app: App, shell: str) -> None:
 def version(app: App) -> None:
     """Print the version."""
     show_version(app)
+
+
+@verb("help")
+@click.argument(
+    "names",
+    nargs=-1,
+    metavar="[COMMAND]...",
+    shell_complete=lambda ctx, parameter, incomplete: [name for name in VERBS if name.startswith(incomplete)],
+)
+@pass_app
+@click.pass_context
+def show_help(ctx: click.Context, app: App, names: tuple[str, ...]) -> None:
+    """List all commands, or explain one: `help put`, `help bench kv`."""
+    explained = ctx.find_root()
+    for name in names:
+        group = explained.command
+        if not isinstance(group, click.Group):
+            ctx.fail(f"{explained.info_name} has no sub-commands")
+        command = group.get_command(explained, name)
+        if command is None:
+            ctx.fail(unknown_command(name, group.list_commands(explained)))
+        explained = click.Context(command, explained, name, **command.context_settings)
+    app.emit({"command": " ".join(names), "help": explained.get_help()})
+    app.show(explained.get_help())
 
 
 @click.pass_context

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster.cli.app import CHECK_FAILED, DEGRADED, UNDECIDED, App, check_reader, pass_app
+from zcluster.cli.app import CHECK_FAILED, DEGRADED, UNDECIDED, App, check_reader, pass_app, styled
 from zcluster.cli.app import INTERRUPTED as EXIT_INTERRUPTED
 from zcluster.cli.arguments import DURATION, STREAM, seconds_text, take_output, write_text
 from zcluster.cli.main import verb
 from zcluster.cli.table import plural
 from zcluster.config import ENGINES
+from zcluster.escaping import escape
 
 if TYPE_CHECKING:
     from zcluster.chaos.run import Done
@@ -165,9 +166,9 @@ def _show_outcome(app: App, report: Report) -> None:
         f"trace {report.trace_hash}"
     )
     for found in report.violations:
-        app.show(click.style("✗", fg="red", bold=True) + f" seed {found.seed}: {found.property}: {found.detail}")
+        app.show(styled("✗", "red", bold=True) + f" seed {found.seed}: {found.property}: {found.detail}")
     if not report.violations:
-        app.show(click.style("✓", fg="green") + " no violation")
+        app.show(styled("✓", "green") + " no violation")
 
 
 def _explain(app: App, case: Case, found: FailedSeed, faults: str) -> dict[str, Any]:
@@ -338,13 +339,13 @@ def verdict_lines(verdict: Verdict) -> list[str]:
         f"{seconds_text(verdict.seconds)}"
     )
     if verdict.result == "linearizable":
-        return [click.style("linearizable", fg="green", bold=True) + f"   {facts}"]
+        return [styled("linearizable", "green", bold=True) + f"   {facts}"]
     if verdict.result == "undecided":
         why = "Nothing was checked: no operation succeeded."
         if verdict.undecided_keys:
             why = f"Not decided in time: {_names(verdict.undecided_keys)}. Give it more with --timeout."
-        return [click.style("undecided", fg="yellow", bold=True) + f"   {facts}", why]
-    lines = [click.style("NOT linearizable", fg="red", bold=True) + f"   {facts}", ""]
+        return [styled("undecided", "yellow", bold=True) + f"   {facts}", why]
+    lines: list[str] = [styled("NOT linearizable", "red", bold=True) + f"   {facts}", ""]
     assert verdict.window is not None
     lines += window_lines(verdict.window)
     others = [key for key in verdict.failed_keys if key not in verdict.window.keys]
@@ -390,7 +391,7 @@ def window_lines(window: Window) -> list[str]:
             ]
         )
     lines += ["", *plain_table(["ORDER", "LINE", "CLIENT", "TIME", "OPERATION"], rows), ""]
-    return lines + explanation(window)
+    return [escape(line) for line in (*lines, *explanation(window))]
 
 
 # -- chaos ------------------------------------------------------------------------------------------------------------

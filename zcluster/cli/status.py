@@ -22,6 +22,7 @@ from zcluster import engine_words as words
 from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
 from zcluster.cli.table import count_text, plain_table, plural, size_text, width
+from zcluster.escaping import escape
 from zcluster.status import ClusterStatus, age_text, text
 
 if TYPE_CHECKING:
@@ -197,7 +198,7 @@ def row(node: Map, engine: str = words.RAFT) -> list[str]:
         size_text(node.get("disk_bytes")),
         f"{cpu:.0f}%" if up and cpu is not None else "-",
         size_text(node.get("rss_bytes")) if up else "-",
-        age_text(node.get("uptime_seconds")) if up else (node.get("down_text") or "-"),
+        age_text(node.get("uptime_seconds")) if up else escape(node.get("down_text") or "-"),
     ]
 
 
@@ -278,7 +279,7 @@ def plain(status: Map, command: str = "zcluster") -> str:
     rows = table_rows(status)
     if rows:
         lines += plain_table(titles(status["engine"]), rows)
-    return "\n".join(lines + footer(status, command))
+    return "\n".join(map(escape, lines + footer(status, command)))
 
 
 def fitting(rows: list[list[str]], columns: int, engine: str = words.RAFT) -> list[int]:
@@ -300,7 +301,7 @@ def colored(status: Map, columns: int, command: str = "zcluster") -> Group:
 
     cluster, state, rest = headline(status)
     color = _COLORS[status["state"]]
-    parts: list[Any] = [Text.assemble((cluster, "bold"), "   ", (state, f"bold {color}"), " ", rest)]
+    parts: list[Any] = [Text.assemble((escape(cluster), "bold"), "   ", (state, f"bold {color}"), " ", rest)]
     rows = table_rows(status)
     if rows:
         table = Table(box=None, show_edge=False, pad_edge=False, padding=(0, 2, 0, 0), header_style="dim")
@@ -318,8 +319,8 @@ def labelled(line: str) -> Text:
     """`Label: text`, the label in bold; a line without one as it is."""
     from rich.text import Text
 
-    label, colon, text = line.partition(": ")
-    return Text.assemble((label + colon, "bold"), text) if label.isalpha() else Text(line)
+    label, colon, text = escape(line).partition(": ")
+    return Text.assemble((label + colon, "bold"), text) if label.isalpha() else Text(escape(line))
 
 
 # -- dashboard --------------------------------------------------------------------------------------------------------

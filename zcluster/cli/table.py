@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from unicodedata import east_asian_width
+from unicodedata import category, east_asian_width
+
+from zcluster.escaping import escape
 
 
 def width(text: str) -> int:
     """Columns that a text takes on a terminal."""
-    return sum(2 if east_asian_width(c) in "WF" else 1 for c in text)
+    return sum(2 if east_asian_width(c) in "WF" else 1 for c in text if category(c) not in ("Mn", "Me", "Cf"))
 
 
 def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Lines without trailing spaces; every row has as many cells as the header.
+    """Lines without trailing spaces, cells escaped; every row has as many cells as the header.
 
     >>> plain_table(["NODE", "PID"], [["n1", "41207"], ["n2", "-"]])
     ['NODE  PID', 'n1    41207', 'n2    -']
     """
+    rows = [[escape(cell) for cell in row] for row in rows]
     widths = [max(width(row[i]) for row in (header, *rows)) for i in range(len(header))]
     return [
         "  ".join(c + " " * (w - width(c)) for c, w in zip(row, widths, strict=True)).rstrip()

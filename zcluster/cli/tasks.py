@@ -26,6 +26,7 @@ from zcluster.cli.arguments import DURATION
 from zcluster.cli.main import LITERAL, VerbGroup, verb
 from zcluster.cli.programs import Program
 from zcluster.cli.table import plain_table, plural
+from zcluster.escaping import escape
 from zcluster.status import age_text
 from zcluster.tasks.protocol import LISTED_MAX
 
@@ -116,8 +117,23 @@ def submit(ctx: click.Context, app: App, function: str, arguments: tuple[str, ..
 
                 raise Timeout(f"{function} did not end within {timeout:g} s; it may still run") from None
             raise
-    app.emit({"function": function, "result": _as_json(result)})
-    app.show(str(result))
+    _show_result(app, function, result)
+
+
+def _show_result(app: App, function: str, result: Any) -> None:
+    from zcluster.errors import TooLarge
+
+    digits_max = sys.get_int_max_str_digits()
+    sys.set_int_max_str_digits(0)  # the user asked for this number, however long it is
+    try:
+        if app.json:
+            app.emit({"function": function, "result": _as_json(result)})
+        else:
+            app.show_value(f"{result!s}\n".encode(errors="backslashreplace"))
+    except RecursionError:
+        raise TooLarge(f"{function} has run, but its result is nested too deeply to be printed") from None
+    finally:
+        sys.set_int_max_str_digits(digits_max)
 
 
 def _exit_code(error: BaseException) -> int:
@@ -142,7 +158,7 @@ def _report_raised(app: App, function: str, error: BaseException) -> None:
     if app.json:
         return
     if remote and app.verbose:
-        click.echo(remote, err=True)
+        app.tell(f"{remote}\n")
     hint = " (with -v: the remote traceback)" if remote and not app.verbose else ""
     text = str(error)
     app.error(f"{function} raised {kind}: {text}{hint}" if remote else text or kind)
@@ -166,7 +182,7 @@ def choose_cluster(environment: MutableMapping[str, str], app: App, cluster: Clu
         environment["ZCLUSTER_DIRECTORY"] = str(cluster.directory)
 
 
-@verb("run", context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
+@verb("run", context_settings={"allow_interspersed_args": False})
 @click.argument("script", metavar="SCRIPT.py")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[ARGUMENT]...")
 @pass_app
@@ -240,7 +256,7 @@ def cancel(app: App, ids: tuple[int, ...]) -> None:
     cancelled = [task for task in found.values() if task is not None]
     app.emit({"cluster": cluster.name, "cancelled": cancelled})
     for task in cancelled:
-        app.show(f"Cancelled {task['id']}: {task['function'] or UNKNOWN}")
+        app.show(f"Cancelled {task['id']}: {escape(task['function'] or UNKNOWN)}")
     missing = [str(task_id) for task_id, task in found.items() if task is None]
     if missing:
         raise InvalidInput(f"no task {' or '.join(missing)} waits or runs; see: {app.command} tasks")
@@ -258,7 +274,7 @@ def _describe_tasks(found: Map) -> list[str]:
     else:
         lines.append("No workers")
     if found["queue"]:
-        lines.append(f"Next: {_next(found)}")
+        lines.append(f"Next: {escape(_next(found))}")
     return lines
 
 

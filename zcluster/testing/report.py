@@ -12,6 +12,7 @@ from zcluster import wire
 from zcluster.cli.history import Line, log_files, recent, sentence, who
 from zcluster.cli.proof import window_lines
 from zcluster.cli.table import plain_table, plural
+from zcluster.escaping import escape_lines
 from zcluster.events import Event
 from zcluster.sim.history import Operation
 from zcluster.sim.verdict import Verdict, describe, quoted
@@ -87,7 +88,9 @@ def _sections(cluster: ClusterUnderTest) -> Iterator[tuple[str, str]]:
 def log_lines(lines: Sequence[Line], began_at: str) -> list[str]:
     """Those since the test began. Lines without a time belong to the one above."""
     shown = list(dropwhile(lambda line: not _TIME.match(line.text) or line.text < began_at, lines))
-    return [f"{line.process:<10}| {line.text[:LINE_MAX]}" for line in shown] or ["nothing since the test began"]
+    return [f"{line.process:<10}| {escape_lines(line.text[:LINE_MAX])}" for line in shown] or [
+        "nothing since the test began"
+    ]
 
 
 def timeline(events: Sequence[Event], entries: Sequence[Entry], began_ns: int, engine: str) -> list[str]:

@@ -85,7 +85,7 @@ def test_help_imports_nothing_heavy() -> None:
     ("arguments", "text"),
     [
         (("scale", "-1"), "error: a number here cannot be negative: -1\nSee: zcluster scale --help"),
-        (("slow", "n1", "-5ms"), "error: a number here cannot be negative: -5\nSee: zcluster slow --help"),
+        (("slow", "n1", "-5ms"), "error: a number here cannot be negative: -5ms\nSee: zcluster slow --help"),
         (("scale", "x"), "error: Invalid value for 'N': 'x' is not a whole number\nSee: zcluster scale --help"),
         (
             ("logs", "-n", "x"),
