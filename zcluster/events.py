@@ -29,6 +29,7 @@ from zcluster.escaping import escape_json
 FILE: Final = "logs/events.jsonl"
 QUEUE_MAX: Final = 1000
 LINE_BYTES_MAX: Final = 64 << 10
+_YEAR_9999_MS: Final = 253_370_764_800_000
 _BEGINNING: Final = b'{"time_ms":'
 
 Event = dict[str, Any]
@@ -121,9 +122,13 @@ def parse(line: bytes | str) -> Event | None:
     for candidate in (data, data[start:] if start > 0 else b""):
         with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             found = msgspec.json.decode(candidate)
-            if isinstance(found, dict) and isinstance(found.get("event"), str) and type(found.get("time_ms")) is int:
+            if isinstance(found, dict) and isinstance(found.get("event"), str) and _is_time(found.get("time_ms")):
                 return found
     return None
+
+
+def _is_time(time_ms: object) -> bool:
+    return type(time_ms) is int and 0 <= time_ms < _YEAR_9999_MS
 
 
 def read(directory: Path | str, count: int | None = None) -> list[Event]:

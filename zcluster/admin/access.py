@@ -27,8 +27,8 @@ from zcluster.admin.directory import prepare_start
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Error, NoQuorum, NotRunning, Timeout
 from zcluster.status import ChangeStep, ClusterStatus, text
+from zcluster.system import fence, run_files
 from zcluster.system import process as system
-from zcluster.system import run_files
 from zcluster.system.ask import Connections, ask, ask_status
 from zcluster.system.control import START_TIMEOUT_S, collect_supervisors, spawn_supervisor, typed_error
 from zcluster.system.process import Process
@@ -90,6 +90,7 @@ class Control:
 
     def ensure(self, *, owner: str | None = None) -> Process:
         """The supervisor; started if processes run without one. Raises: NotRunning, when nothing runs."""
+        fence.check(self.directory)
         give_up = time.monotonic() + START_TIMEOUT_S
         while True:
             found = self.supervisor()
@@ -128,6 +129,7 @@ class Control:
         Returns: False, if another command has started it meanwhile. Raises: NotRunning (it has been removed meanwhile),
             Conflict (a setting that cannot change), InvalidInput, Error.
         """
+        fence.check(self.directory)
         held: list[int] = []
         try:
             with suppress(OSError):  # not ours to write: `prepare_start` says so
@@ -307,6 +309,7 @@ class Access:
 
     def __init__(self, directory: Path | str) -> None:
         self.directory = Path(directory).absolute()
+        fence.check(self.directory)
         self._spec = load_spec(self.directory)
         self.control = Control(self.directory)
 

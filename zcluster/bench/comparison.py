@@ -19,8 +19,10 @@ from zcluster.bench.loops import Result
 from zcluster.bench.report import PERCENTILES, TITLES, ms_text
 from zcluster.config import decode_text, program
 from zcluster.errors import InvalidInput
+from zcluster.system.inputs import check_nesting, read_limited
 
 VERSION: Final = 1
+RESULT_BYTES_MAX: Final = 8 << 20
 MAY_DIFFER: Final = frozenset(("zcluster", "python", "libzmq", "duration_s", "warmup_s"))
 """Versions are what a comparison is mostly about, and how long it was measured does not shift a figure."""
 THROUGHPUT: Final = "throughput_per_s"
@@ -93,9 +95,11 @@ def run_of(result: Result) -> Run:
 
 def read_runs(path: Path) -> list[Run]:
     """At least one. Raises: InvalidInput, for a file that is no result; OSError."""
-    raw = path.read_bytes()
+    with open(path, "rb") as file:
+        raw = read_limited(file, RESULT_BYTES_MAX, str(path), "the result of a measurement")
     try:
         data = decode_text(raw)
+        check_nesting(data, str(path))
         found = msgspec.json.decode(data, type=_File)
         if found.version != VERSION:
             raise InvalidInput(f"{path} has version {found.version}, this zcluster knows {VERSION}: measure again")

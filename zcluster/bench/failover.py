@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from zcluster.bench.loops import Load, Result, drive
+from zcluster.bench.scratch import PREFIX
 from zcluster.bench.workload import KvWork, kv_operation
 
 
@@ -37,7 +38,7 @@ async def strike_under_load(
         strike: called once, in a thread; it sends its signal before it does anything that takes time.
     """
     assert load.gap_ms > 0 and load.warmup_s == 0 and before_s < load.duration_s
-    running = asyncio.create_task(drive("kv", load, kv_operation(client.aio.kv, work), {}))
+    running = asyncio.create_task(drive("kv", load, kv_operation(client.aio.kv, work, PREFIX), {}))
 
     def timed() -> int:
         struck_ns = time.perf_counter_ns()

@@ -30,6 +30,8 @@ CALLERS_MAX: Final = 100_000
 PAUSE_AFTER_ERROR_S: Final = 0.01
 ANSWER_S: Final = 30.0
 """A request without an answer so long after the run has failed: a task has no time limit of its own."""
+DRAIN_S: Final = 5.0
+"""An interrupted run waits so long for the requests in flight, so that none is applied after the clean-up."""
 _TICK_S: Final = 0.05
 _PROGRESS_NS: Final = 1_000_000_000
 _PROGRESS_SAMPLES: Final = 1000
@@ -118,6 +120,7 @@ class _Run:
         self.gaps: list[tuple[int, int]] = []
         self.last_success = self.started
         self.next_slot = 0
+        self.sleeping: set[asyncio.Task[Any] | None] = set()  # callers of an open loop that wait for their slot
         self.processor_s = time.process_time()
         self._reported = self.begin
         self._reported_count = 0
@@ -193,8 +196,8 @@ class _Run:
 
 
 async def _closed_caller(run: _Run, operation: Operation) -> None:
-    now, add, begin, end, succeeded = time.perf_counter_ns, run.latency.add, run.begin, run.end, run.succeeded
-    while (start := now()) < end:
+    now, add, begin, succeeded = time.perf_counter_ns, run.latency.add, run.begin, run.succeeded
+    while (start := now()) < run.end:
         try:
             await operation()
         except Error as error:
@@ -209,7 +212,7 @@ async def _closed_caller(run: _Run, operation: Operation) -> None:
 
 async def _open_caller(run: _Run, operation: Operation) -> None:
     now = time.perf_counter_ns
-    service = run.service
+    service, task = run.service, asyncio.current_task()
     assert service is not None
     while now() < run.end:
         meant = run.slot_time(run.next_slot)
@@ -217,7 +220,9 @@ async def _open_caller(run: _Run, operation: Operation) -> None:
             return
         run.next_slot += 1
         if (wait := meant - now()) > 0:
+            run.sleeping.add(task)
             await asyncio.sleep(wait / 1e9)
+            run.sleeping.discard(task)
         start = now()
         try:
             await operation()
@@ -257,26 +262,36 @@ async def drive(
     caller = _closed_caller if load.rate is None else _open_caller
     observer = asyncio.create_task(_observe(run, on_progress))
     callers = [asyncio.create_task(caller(run, operation)) for _ in range(load.callers)]
-    work = asyncio.gather(*callers)
+    work = asyncio.ensure_future(asyncio.wait(callers, return_when=asyncio.FIRST_EXCEPTION))
     observer.add_done_callback(lambda _: work.cancel())  # it never ends by itself: `on_progress` wants no more
     try:
         limit = asyncio.timeout((run.end - run.started) / 1e9 + ANSWER_S)
         try:
             async with limit:
-                await work
+                ended, _ = await work
+            for each in ended:
+                each.result()
         except asyncio.CancelledError:
+            await _drain(run, callers)
             if observer.done() and not observer.cancelled():
                 await observer  # raises what it has raised
             raise
         except TimeoutError:
             if not limit.expired():
                 raise
-            run.errors["Timeout"] += sum(each.cancelled() for each in callers)
+            run.errors["Timeout"] += sum(not each.done() for each in callers)
         return run.result(kind, settings)
     finally:
         for task in (observer, *callers):
             task.cancel()
         await asyncio.gather(observer, *callers, return_exceptions=True)
+
+
+async def _drain(run: _Run, callers: list[asyncio.Task[None]]) -> None:
+    """Send no more requests, and wait for the answers to those that were sent."""
+    run.end = 0
+    if busy := [each for each in callers if each not in run.sleeping]:
+        await asyncio.wait(busy, timeout=DRAIN_S)
 
 
 def run_blocking(

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from html import escape
 from typing import Any, Final, NamedTuple
 
@@ -24,7 +25,7 @@ import msgspec
 
 from zcluster.bench.loops import Load, OnProgress, Result, run_load
 from zcluster.bench.report import PROMISED, ms_text, to_json
-from zcluster.bench.workload import KvWork, kv_operation, kv_settings, noop, task_settings
+from zcluster.bench.workload import KvWork, kv_settings, noop, prepared_operation, task_settings
 
 GROWTH_MIN: Final = 1.05
 """Of the best throughput so far: a step that brings less has brought nothing that could not be chance."""
@@ -39,12 +40,13 @@ def run_sweep(
     Args:
         load: of each step, but for its callers.
     """
-    operation = kv_operation(client.aio.kv, work) if work is not None else lambda: client.aio.submit(noop)
     settings = task_settings(client, load) if work is None else kv_settings(client, load, work)
     kind = "tasks" if work is None else "kv"
 
     def measure(callers: int) -> Result:
-        return run_load(kind, msgspec.structs.replace(load, callers=callers), operation, settings, on_progress)
+        prepared = nullcontext(lambda: client.aio.submit(noop)) if work is None else prepared_operation(client, work)
+        with prepared as operation:
+            return run_load(kind, msgspec.structs.replace(load, callers=callers), operation, settings, on_progress)
 
     return run_steps(measure, callers_max)
 

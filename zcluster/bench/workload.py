@@ -11,18 +11,24 @@ import os
 import platform
 import random
 from collections.abc import Awaitable, Iterator
-from itertools import cycle
+from contextlib import contextmanager
+from itertools import cycle, islice
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 import zmq
 
 import zcluster
 from zcluster.bench.loops import ANSWER_S, Load, OnProgress, Operation, Result, run_blocking, run_load
+from zcluster.bench.scratch import KEY_BYTES, scratch_prefix
 from zcluster.client.requests import Consistency
 from zcluster.config import Settings
 from zcluster.errors import InvalidInput
+
+FILL_BYTES: Final = 1 << 20
+FILL_OVERHEAD_BYTES: Final = 1024
+"""Counted for each put, so that one pipeline has at most 1,024."""
 
 
 class KvWork(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,14 +49,18 @@ class KvWork(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidInput(f"key space must be from 1 to 10,000,000, not {self.key_space}")
         return self
 
-    def plan(self) -> Iterator[tuple[str, bool]]:
+    @property
+    def plan_length(self) -> int:
+        """The plan repeats after so many requests."""
+        return max(self.key_space, 10_000)
+
+    def plan(self, prefix: str = "bench/") -> Iterator[tuple[str, bool]]:
         """An endless sequence of (key, is a read), the same for the same seed."""
         generator = random.Random(self.seed)
-        length = max(self.key_space, 10_000)
         return cycle(
             [
-                (f"bench/{generator.randrange(self.key_space):08d}", generator.random() < self.read_ratio)
-                for _ in range(length)
+                (f"{prefix}{generator.randrange(self.key_space):08d}", generator.random() < self.read_ratio)
+                for _ in range(self.plan_length)
             ]
         )
 
@@ -66,10 +76,10 @@ class AsyncKv(Protocol):
     def get(self, key: str, /, *, consistency: Consistency) -> Awaitable[object]: ...
 
 
-def kv_operation(kv: AsyncKv, work: KvWork) -> Operation:
+def kv_operation(kv: AsyncKv, work: KvWork, prefix: str) -> Operation:
     """One request of the workload, as a function to be called again and again."""
     value = work.value()
-    following = work.plan().__next__
+    following = work.plan(prefix).__next__
     put, get, consistency = kv.put, kv.get, work.consistency
 
     def write() -> Awaitable[object]:
@@ -80,6 +90,20 @@ def kv_operation(kv: AsyncKv, work: KvWork) -> Operation:
         return get(key, consistency=consistency) if is_read else put(key, value)
 
     return write if work.read_ratio == 0 else read_or_write
+
+
+@contextmanager
+def prepared_operation(client: Any, work: KvWork) -> Iterator[Operation]:
+    """`kv_operation` on keys that exist only while the block runs. Every key that it reads has a value."""
+    with scratch_prefix(client) as prefix:
+        read_keys = sorted({key for key, is_read in islice(work.plan(prefix), work.plan_length) if is_read})
+        value, batch = work.value(), max(1, FILL_BYTES // (work.value_size + FILL_OVERHEAD_BYTES))
+        for start in range(0, len(read_keys), batch):
+            with client.kv.pipeline() as pipeline:
+                results = [pipeline.put(key, value) for key in read_keys[start : start + batch]]
+            for result in results:
+                result.result()
+        yield kv_operation(client.aio.kv, work, prefix)
 
 
 def kv_settings(client: Any, load: Load, work: KvWork) -> dict[str, Any]:
@@ -122,6 +146,11 @@ def check_fits(settings: Settings, work: KvWork) -> None:
     limit = settings.value_bytes_max
     if work.value_size > limit:
         raise InvalidInput(f"value size {work.value_size}: value_bytes_max of this cluster is {limit}")
+    if settings.key_bytes_max < KEY_BYTES:
+        raise InvalidInput(
+            f"a measurement has keys of {KEY_BYTES} bytes, and key_bytes_max of this cluster is "
+            f"{settings.key_bytes_max}; measure a private one with --engine {settings.engine}"
+        )
 
 
 def _connect(cluster: Any) -> tuple[Any, bool]:
@@ -136,6 +165,8 @@ def _connect(cluster: Any) -> tuple[Any, bool]:
 def run_kv(cluster: Any, load: Load, work: KvWork | None = None, on_progress: OnProgress | None = None) -> Result:
     """Load the key-value store of `cluster` (a client, a name or a directory) from this process.
 
+    No existing key is touched, and those of the run are removed at its end, also after Ctrl-C.
+
     Raises: InvalidInput, and what connecting raises. Failed requests are counted, not raised.
     """
     work = (work or KvWork()).check()
@@ -143,7 +174,8 @@ def run_kv(cluster: Any, load: Load, work: KvWork | None = None, on_progress: On
     client, ours = _connect(cluster)
     try:
         settings = kv_settings(client, load, work)
-        return run_load("kv", load, kv_operation(client.aio.kv, work), settings, on_progress)
+        with prepared_operation(client, work) as operation:
+            return run_load("kv", load, operation, settings, on_progress)
     finally:
         if ours:
             client.close()

@@ -11,6 +11,7 @@ taken down meanwhile, which ends at once, and undoes nothing: `up` starts all no
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import signal
 import tempfile
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
 
 PREFIX: Final = "zcluster-chaos/"
+_RUN_KEY: Final = re.compile(PREFIX + r"[0-9a-f]{8}/\w+")
 """Of the keys that callers use; each run adds a name of its own."""
 KEYS: Final = 5
 CALLERS_MAX: Final = 256
@@ -288,10 +290,11 @@ class Chaos:
         return attempt(lambda: self.cluster.wait_healthy(HEALTHY_S), "the cluster is not healthy again")
 
     def _remove_keys(self) -> None:
-        """Of this run, and of others that were killed: nobody else uses the prefix, for this run is alone."""
+        """Remove the keys of this run and of earlier ones that were killed; only one run is active at a time."""
         with self.cluster.connect() as client:
             for key in client.kv.list(PREFIX):
-                client.kv.delete(key)
+                if _RUN_KEY.fullmatch(key):
+                    client.kv.delete(key)
 
     def _judge(self, path: Path, history: Path | None, judge_s: float, problems: list[str], seconds: float) -> Outcome:
         self._watcher.says("judging the history")

@@ -8,6 +8,8 @@ Not here: any logic that a Python program might want as well; that lives in the 
     arguments   "10s", "5%", selectors, files of results
     table       rows, sizes and ages as text
     clusters    up, down, stop, start, restart, scale, transfer, ls, wait
+    foreground  up --foreground
+    signals     SIGTERM and SIGHUP as Ctrl-C
     settings    settings from flags, environment and files, with their origins; config show
     data        put, get, del, cas, checkpoint; backup, restore, recover
     tasks       submit, run, shell; tasks
@@ -21,6 +23,6 @@ Not here: any logic that a Python program might want as well; that lives in the 
     demo        a cluster surviving its leader's death, on the user's own machine; `words` is its task
 
 Rules. Data go to standard output, everything else to standard error; with --json exactly one object goes to standard
-output. `--help` loads no verbs outside `main`. Modules with verbs import only click and the standard library at their
-top, where they can; zmq, rich and the layers below are imported inside the functions that need them.
+output. `--help` loads no verbs outside `main`. Modules with verbs import only click and the standard library at
+their top, where they can; zmq, rich and the layers below are imported inside the functions that need them.
 """

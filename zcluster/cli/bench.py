@@ -5,7 +5,6 @@ What was measured is shown however it ends: complete rounds and steps count, the
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +15,7 @@ import click
 from zcluster.cli.app import CHECK_FAILED, App, check_reader, pass_app
 from zcluster.cli.arguments import DURATION, NEW_FILE, SHARE, output_option, take_output, write_result, write_text
 from zcluster.cli.main import VerbGroup
+from zcluster.cli.signals import on_termination
 from zcluster.cli.table import plain_table, plural
 from zcluster.engine_words import leader_word
 
@@ -58,8 +58,17 @@ def load_options(function: F) -> F:
 
 
 @click.group("bench", cls=VerbGroup)
-def bench() -> None:
+@click.pass_context
+def bench(ctx: click.Context) -> None:
     """Measure throughput and latency: `bench kv`, `bench tasks`; rising load: `bench sweep`."""
+    import logging
+
+    from zcluster.bench.scratch import LOGGER
+
+    ctx.with_resource(on_termination())
+    to_stderr = logging.StreamHandler()
+    LOGGER.addHandler(to_stderr)
+    ctx.call_on_close(lambda: LOGGER.removeHandler(to_stderr))
 
 
 @bench.command("kv")
@@ -86,8 +95,10 @@ def bench() -> None:
 def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **given: Any) -> None:
     """Durable writes (and reads) of random keys, from callers of one process.
 
-    Of the running cluster. With --engine of private ones that are started for it and gone afterwards; with `both` the
-    engines take turns, and are shown side by side. Ctrl-C ends it and shows the rounds that were complete.
+    Of the running cluster, on new keys under zcluster-bench/ that are removed at the end, also after Ctrl-C.
+
+    With --engine of private clusters that are started for it and gone afterwards; with `both` the engines take turns,
+    and are shown side by side. Ctrl-C ends it and shows the rounds that were complete.
 
     With `both` and --json each engine's figures are below `engines`; those on top are Raft's: see `settings.engine`.
     """
@@ -291,8 +302,6 @@ def measure_engines(app: App, wanted: Plan, objectives: list[Objective]) -> Outc
     from zcluster.bench.engines import both_to_json, run_rounds, to_json_of
     from zcluster.errors import Error
 
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)  # a KeyboardInterrupt: what there is is shown
     everything: dict[str, Measured] = {}
     cut_short: BaseException | None = None
     try:

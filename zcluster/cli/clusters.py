@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import os
-import signal
 import time
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from zcluster import engine_words as words
-from zcluster.cli.app import App, pass_app, pause
+from zcluster.cli.app import App, pass_app
 from zcluster.cli.arguments import DURATION, complete_selector, nodes_argument
+from zcluster.cli.foreground import run_in_foreground
 from zcluster.cli.main import verb
 from zcluster.cli.table import plain_table, plural, size_text
 
@@ -31,13 +30,6 @@ SETTING_FLAGS: Final = (
     "transport",
     "preferred_leader",
 )
-CLEAN_STOP_S: Final = 10.0
-LOOK_S: Final = 1.0
-"""How often a foreground `up` looks whether its cluster still runs."""
-
-
-class Terminated(KeyboardInterrupt):
-    """SIGTERM or SIGHUP while in the foreground: a clean stop, and no error."""
 
 
 @verb("up")
@@ -61,24 +53,21 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
     A second `up` changes nothing and says so; with other settings it exits 6 and shows the difference. Nodes that were
     killed, stopped or paused run again. Settings also come from ZCLUSTER_<SETTING>, ./zcluster.toml and
     $XDG_CONFIG_HOME/zcluster/config.toml (see: zcluster config show --origin).
+
+    With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster has crashed.
     """
+
+    def start() -> Cluster:
+        return _start(app, _settings(app, flags, config_file), wait_s)
+
     if foreground:
-        _on_end_signals()
+        run_in_foreground(app, start)
+        return
     try:
-        cluster = _start(app, _settings(app, flags, config_file), wait_s)
-        if foreground:
-            _stay(app, cluster)
-    except KeyboardInterrupt as interrupt:  # whenever it comes: nothing of a foreground cluster is left running
+        start()
+    except KeyboardInterrupt:
         app.clear_transient()
-        if not foreground:
-            app.say(f"interrupted; what was started goes on: {app.command} status, {app.command} down")
-            raise
-        _stop_twice(app)
-        if not isinstance(interrupt, Terminated):
-            raise
-    except BrokenPipeError:  # whoever read the logs has gone
-        if foreground:
-            _stop_twice(app)
+        app.say(f"interrupted; what was started goes on: {app.command} status, {app.command} down")
         raise
 
 
@@ -154,48 +143,6 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
 def _short(path: str) -> str:
     home = os.path.expanduser("~")
     return "~" + path[len(home) :] if home != "/" and path.startswith(home + "/") else path
-
-
-def _on_end_signals() -> None:
-    """In the foreground, ending the program by SIGTERM or a closed terminal stops the cluster too."""
-
-    def end(number: int, frame: object) -> None:
-        raise Terminated
-
-    signal.signal(signal.SIGTERM, end)
-    signal.signal(signal.SIGHUP, end)
-
-
-def _stay(app: App, cluster: Cluster) -> None:
-    """Show the logs until the cluster is stopped by somebody else."""
-    from zcluster.cli.history import Follower, log_files, print_lines
-
-    app.say("\nIn the foreground: Ctrl-C stops the cluster, twice at once.")
-    look_at = time.monotonic() + LOOK_S
-    wait = time.sleep if app.json else pause  # --json prints nothing more, so nobody has to go on reading
-    for lines in Follower(log_files(cluster, ())).lines(wait):
-        if not app.json:
-            print_lines(app, lines)
-        if time.monotonic() >= look_at:
-            if not cluster.running:
-                app.say(f'cluster "{cluster.name}" was stopped')
-                return
-            look_at = time.monotonic() + LOOK_S
-
-
-def _stop_twice(app: App) -> None:
-    """Stop cleanly; at once when interrupted meanwhile, and not to be interrupted then."""
-    from zcluster.admin import lifecycle
-
-    try:
-        app.say("\nstopping (Ctrl-C again: at once)")
-        lifecycle.down(app.name, CLEAN_STOP_S)
-    except KeyboardInterrupt:
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            with suppress(ValueError):
-                signal.signal(number, signal.SIG_IGN)
-        lifecycle.down(app.name, 0)
-    app.say("stopped; the data are kept")
 
 
 @verb("down")

@@ -10,16 +10,22 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from zcluster import syscalls
 from zcluster.cli.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.main import verb
+from zcluster.cli.signals import on_termination
 from zcluster.cli.table import size_text
 
+if TYPE_CHECKING:
+    from zcluster.config import Settings
+
+TRIAL_PREFIX: Final = ".zcluster-doctor-"
+TRIAL_TASK_S: Final = 30.0
 DISTRIBUTION: Final = "zcluster-local"
 SYNCS: Final = 20
 BLOCK_BYTES: Final = 4096
@@ -59,12 +65,13 @@ def check_system() -> Finding:
 
 
 def check_pidfd() -> Finding:
+    from zcluster.errors import Error
+    from zcluster.system.process import require_pidfds
+
     try:
-        os.close(syscalls.pidfd_open(os.getpid()))
-    except OSError as error:
-        return Finding(
-            "pidfd", WARN, f"not available ({error}): a killed leader is noticed by timeouts only, not at once"
-        )
+        require_pidfds()
+    except Error as error:
+        return Finding("pidfd", FAIL, str(error))
     return Finding("pidfd", OK, "available: a killed leader is noticed at once")
 
 
@@ -118,7 +125,7 @@ def check_home() -> Finding:
 
     path = home()
     base = existing(path)
-    if not os.access(base, os.W_OK | os.X_OK):
+    if not base.is_dir() or not os.access(base, os.W_OK | os.X_OK):
         return Finding("home", FAIL, f"{path} cannot be written; set ZCLUSTER_HOME to a directory of your own")
     kind = file_system(base)
     if kind in ("tmpfs", "ramfs"):
@@ -145,26 +152,61 @@ def file_system(path: Path) -> str:
     return kind
 
 
-def check_sockets(name: str) -> Finding:
-    """The longest socket path of the chosen cluster; the directory is made, as `up` would."""
+def check_settings() -> Finding:
+    """The settings that `up` would find in files and in the environment."""
+    from zcluster.errors import Error
+
+    try:
+        _, origins = _new_settings()
+    except Error as error:
+        return Finding("settings", FAIL, str(error))
+    return Finding("settings", OK, ", ".join(origins) or "the defaults")
+
+
+def _new_settings() -> tuple[Settings, list[str]]:
+    """The settings of a new cluster, and where they come from. Raises: InvalidInput."""
+    from zcluster.cli.settings import gather
+    from zcluster.config import check_accept_quorum, make_settings
+
+    given = gather({})
+    settings = make_settings(**{name: sourced.value for name, sourced in given.items()})
+    check_accept_quorum(settings)
+    return settings, sorted({sourced.origin for sourced in given.values()})
+
+
+def check_cluster(name: str) -> Finding:
+    """Whether `up` can use the directory of the chosen cluster. Only reads."""
+    from zcluster.api import find_directory
+    from zcluster.config import load_spec
+    from zcluster.errors import Error, NotRunning
+
+    try:
+        directory = find_directory(name)
+        load_spec(directory)
+    except Error as error:
+        if not isinstance(error, NotRunning) or os.sep in name:
+            return Finding("cluster", FAIL, str(error))
+        if directory.exists() and not directory.is_dir():
+            return Finding("cluster", FAIL, f"{directory} is not a directory; move it away, or choose another name")
+        return Finding("cluster", OK, f"{name} does not exist yet")
+    if not os.access(directory, os.W_OK | os.X_OK):
+        return Finding("cluster", FAIL, f"{directory} cannot be written; it is another user's, or protected")
+    return Finding("cluster", OK, str(directory))
+
+
+def check_sockets() -> Finding:
+    """The longest socket path of a cluster. The directory is made as `up` would, but for a name that none can have."""
     from zcluster import config
     from zcluster.errors import Error
 
     try:
-        directory = config.socket_directory(config.cluster_directory(name))
+        directory = config.socket_directory(config.home() / f"{TRIAL_PREFIX}{os.getpid()}")
         longest = config.ipc_endpoint(str(directory), "supervisor.control").removeprefix("ipc://")
     except (Error, OSError) as error:
         return Finding("sockets", FAIL, str(error))
-    finally_empty(directory)
-    return Finding("sockets", OK, f"{len(os.fsencode(longest))} of {config.IPC_PATH_BYTES_MAX} bytes: {longest}")
-
-
-def finally_empty(directory: Path) -> None:
-    """Remove a directory again that this check made; one in use is not empty and stays."""
-    try:
-        directory.rmdir()
-    except OSError:
-        pass
+    directory.rmdir()
+    size = f"{len(os.fsencode(longest))} of {config.IPC_PATH_BYTES_MAX} bytes"
+    return Finding("sockets", OK, f"in {directory.parent}, paths take {size}")
 
 
 def check_disk_free() -> Finding:
@@ -211,8 +253,36 @@ def check_limits() -> Finding:
     return Finding("limits", OK, f"{cores} cores · {files} open files")
 
 
+def check_trial() -> Finding:
+    """Start a private cluster where `up` would, and use it: this finds what no single check foresees."""
+    from msgspec.structs import asdict, replace
+
+    from zcluster.admin.local import LocalCluster
+    from zcluster.config import home
+    from zcluster.errors import Error
+
+    settings, _ = _new_settings()
+    workers = min(settings.workers, 1)
+    began = time.monotonic()
+    try:
+        with (
+            tempfile.TemporaryDirectory(prefix=TRIAL_PREFIX, dir=existing(home())) as place,
+            LocalCluster(data_dir=Path(place, "trial"), **asdict(replace(settings, workers=workers))) as cluster,
+            cluster.connect() as client,
+        ):
+            client.kv.put("doctor", b"")
+            if workers:
+                client.submit(abs, -1).result(TRIAL_TASK_S)
+    except TimeoutError as error:
+        return Finding("trial", FAIL, f"a private cluster did not work: {str(error) or 'its task never ended'}")
+    except (Error, OSError) as error:
+        return Finding("trial", FAIL, f"a private cluster did not work: {error}")
+    done = "stored a key and ran a task" if workers else "stored a key"
+    return Finding("trial", OK, f"a private cluster started, {done} in {time.monotonic() - began:.1f}s")
+
+
 def examine(name: str) -> list[Finding]:
-    """All checks; one that itself fails is a finding too."""
+    """All checks; one that itself fails is a finding too. The trial runs only if no other check has failed."""
     checks: list[Callable[[], Finding]] = [
         check_python,
         check_system,
@@ -222,18 +292,22 @@ def examine(name: str) -> list[Finding]:
         check_limits,
         check_installation,
         check_home,
-        lambda: check_sockets(name),
+        check_settings,
+        partial(check_cluster, name),
+        check_sockets,
         check_disk_free,
         check_sync,
     ]
-    findings = []
-    for check in checks:
-        try:
-            findings.append(check())
-        except Exception as error:
-            label = check.__name__.removeprefix("check_").replace("_", " ")
-            findings.append(Finding(label, FAIL, f"{type(error).__name__}: {error}"))
-    return findings
+    findings = [_attempt(check) for check in checks]
+    return findings if any(finding.verdict == FAIL for finding in findings) else [*findings, _attempt(check_trial)]
+
+
+def _attempt(check: Callable[[], Finding]) -> Finding:
+    try:
+        return check()
+    except Exception as error:
+        label = getattr(check, "func", check).__name__.removeprefix("check_").replace("_", " ")
+        return Finding(label, FAIL, f"{type(error).__name__}: {error}")
 
 
 _MARKS: Final = {OK: ("✓", "green"), WARN: ("!", "yellow"), FAIL: ("✗", "red")}
@@ -243,8 +317,13 @@ _MARKS: Final = {OK: ("✓", "green"), WARN: ("!", "yellow"), FAIL: ("✗", "red
 @pass_app
 @click.pass_context
 def doctor(ctx: click.Context, app: App) -> None:
-    """Check whether this machine can run zcluster, and how fast its disk is; exit 8 if it cannot."""
-    findings = examine(app.name if os.sep not in app.name else "default")
+    """Check whether this machine can run zcluster, and how fast its disk is; exit 8 if it cannot.
+
+    The last check starts a private cluster with your settings and removes it again. Your own clusters are only read.
+    """
+    ctx.with_resource(on_termination())
+    app.notice("   checking …")
+    findings = examine(app.name)
     fields: list[dict[str, Any]] = [finding._asdict() for finding in findings]
     failed = any(finding.verdict == FAIL for finding in findings)
     app.outcome = CHECK_FAILED if failed else 0

@@ -334,6 +334,8 @@ def _judge(app: App, error: BaseException) -> tuple[str, str, int, str]:
         return type(error).__name__, str(error), error.exit_code, ""
     if isinstance(error, TimeoutError):
         return "Timeout", str(error) or "not done in time", 7, ""
+    if isinstance(error, MemoryError):
+        return "MemoryError", "out of memory; give this command less data at once, or more memory", 1, ""
     if isinstance(error, FileNotFoundError) and error.filename is None:  # so says os.getcwd
         return type(error).__name__, "the current directory does not exist any more; change to another one", 2, ""
     if isinstance(error, OSError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import signal
 import tempfile
@@ -17,6 +18,7 @@ from zcluster.cli.app import CHECK_FAILED, DEGRADED, UNDECIDED, App, check_reade
 from zcluster.cli.app import INTERRUPTED as EXIT_INTERRUPTED
 from zcluster.cli.arguments import DURATION, STREAM, seconds_text, take_output, write_text
 from zcluster.cli.main import verb
+from zcluster.cli.signals import on_termination
 from zcluster.cli.table import plural
 from zcluster.config import ENGINES
 from zcluster.escaping import escape
@@ -69,8 +71,6 @@ def sim(
 
     The production code runs unchanged over a virtual clock, network and disks. The same seed gives the same run.
     """
-    import os
-
     from zcluster.consensus import engine_class
     from zcluster.sim.faults import parse_groups
     from zcluster.sim.prove import run_many, seeds_from
@@ -222,6 +222,9 @@ def _command(app: App, case: Case, faults: str) -> str:
 
 
 # -- check ------------------------------------------------------------------------------------------------------------
+HISTORY_MEMORY_SHARE: Final = 1 / 16
+"""Of the machine's memory: the longest history that is read. Checking one takes many times its size."""
+LINE_BYTES_MAX: Final = 64 << 20
 VERDICT_CODES: Final = {"linearizable": 0, "not_linearizable": CHECK_FAILED, "undecided": UNDECIDED}
 
 
@@ -274,10 +277,12 @@ def read(path: Path) -> list[Operation]:
     """Raises: InvalidInput, which names the file and, where there is one, the line."""
     from zcluster.errors import InvalidInput
     from zcluster.sim.history import BadHistory, parse_history
+    from zcluster.system.inputs import json_lines
 
+    bytes_max = int(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * HISTORY_MEMORY_SHARE)
     try:
         with click.open_file(str(path), "rb") as file:
-            return parse_history(file)
+            return parse_history(json_lines(file, LINE_BYTES_MAX, bytes_max, str(path), "a history"))
     except BadHistory as error:
         raise InvalidInput(f"{path}, {error}") from None
     except OSError as error:
@@ -467,8 +472,7 @@ def chaos(
         f"a fault every {seconds_text(every)} for {seconds_text(span)} · "
         f"{plural(callers, 'caller')}, {rate:,.0f} operations/s"
     )
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)  # a KeyboardInterrupt: what was begun is ended
+    ctx.with_resource(on_termination(signal.default_int_handler))
     with nullcontext() if output != STREAM else tempfile.NamedTemporaryFile(prefix="zcluster-chaos-") as passing:
         outcome = planned.run(history=output if passing is None else Path(passing.name), judge_s=timeout)
         app.clear_transient()

@@ -10,6 +10,8 @@ file or variable it came from.
 from __future__ import annotations
 
 import os
+import re
+import reprlib
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -22,10 +24,15 @@ from zcluster.cli.app import App, pass_app
 from zcluster.cli.main import VerbGroup
 from zcluster.config import Settings, decode_text, make_settings
 from zcluster.errors import InvalidInput
+from zcluster.system.inputs import read_limited
 
 FLAG = "flag"
 DEFAULT = "default"
 FILE_NAME = "zcluster.toml"
+FILE_BYTES_MAX = 64 << 10
+LINE_MAX = 500
+"""Characters of a line without its comment. This bounds numbers and dotted keys, which are slow to parse when long."""
+_BEFORE_COMMENT = re.compile(r"""([^#"']|"([^"\\]|\\.)*"|'[^']*')*#""")
 
 
 class Sourced(NamedTuple):
@@ -80,7 +87,8 @@ def with_defaults(given: Mapping[str, Sourced]) -> dict[str, Sourced]:
 def read_file(path: Path, *, required: bool) -> dict[str, Any]:
     """The settings in a file; an absent one holds none unless `required`. Raises: InvalidInput."""
     try:
-        text = decode_text(path.read_bytes())
+        with open(path, "rb") as file:
+            text = decode_text(read_limited(file, FILE_BYTES_MAX, str(path), "a settings file"))
     except (FileNotFoundError, NotADirectoryError):
         if required:
             raise InvalidInput(f"there is no file {path}") from None
@@ -89,10 +97,7 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
         raise InvalidInput(f"cannot read {path}: {error.strerror}") from None
     except UnicodeDecodeError as error:
         raise InvalidInput(f"{path} is no UTF-8 text (at byte {error.start}); save it as UTF-8") from None
-    try:
-        content = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise InvalidInput(f"{path} is not valid TOML: {error}") from None
+    content = _parse_toml(path, text)
     kinds = _kinds()
     for key, value in content.items():
         if key not in kinds:
@@ -104,8 +109,20 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
             raise InvalidInput(f"{path}: unknown key {key!r}; {advice}")
         if type(value) is not kinds[key]:
             wanted = "a whole number" if kinds[key] is int else "text in quotes"
-            raise InvalidInput(f"{path}: {key} must be {wanted}, not {value!r}")
+            raise InvalidInput(f"{path}: {key} must be {wanted}, not {reprlib.repr(value)}")
     return content
+
+
+def _parse_toml(path: Path, text: str) -> dict[str, Any]:
+    for number, line in enumerate(text.split("\n"), 1):
+        if len(line) > LINE_MAX and not _BEFORE_COMMENT.match(line, 0, LINE_MAX):
+            raise InvalidInput(f"{path}, line {number}: no setting takes more than {LINE_MAX} characters")
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise InvalidInput(f"{path} is not valid TOML: {error}") from None
+    except RecursionError:
+        raise InvalidInput(f"{path} is nested too deeply; a setting is one line, such as: nodes = 5") from None
 
 
 def _files(config_file: Path | None, environment: Mapping[str, str], directory: Path) -> list[tuple[Path, bool]]:
@@ -125,7 +142,7 @@ def _parse(variable: str, text: str, kind: type) -> Any:
         try:
             return int(text)
         except ValueError:
-            raise InvalidInput(f"environment {variable}: must be a whole number, not {text!r}") from None
+            raise InvalidInput(f"environment {variable}: must be a whole number, not {reprlib.repr(text)}") from None
     return text
 
 

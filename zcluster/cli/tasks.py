@@ -67,14 +67,22 @@ def parse_argument(text: str) -> Any:
     >>> parse_argument("3"), parse_argument('{"a": [1]}'), parse_argument("plain"), parse_argument("NaN")
     (3, {'a': [1]}, 'plain', 'NaN')
     """
+    from zcluster.errors import InvalidInput
+    from zcluster.system.inputs import check_nesting
+
+    if text.lstrip().startswith(("[", "{")):
+        check_nesting(text, "an argument")
     try:
         return json.loads(text, parse_constant=_refuse)
-    except (ValueError, RecursionError):
+    except json.JSONDecodeError:
         return text
+    except ValueError:
+        digits = sys.get_int_max_str_digits()
+        raise InvalidInput(f"an argument has a number of more than {digits:,} digits; pass it in quotes") from None
 
 
 def _refuse(name: str) -> Any:
-    raise ValueError(f"{name} is no JSON")
+    raise json.JSONDecodeError("a constant that JSON lacks", name, 0)
 
 
 @verb("submit", context_settings=LITERAL)
@@ -310,6 +318,9 @@ def _next(found: Map) -> str:
 
 
 # -- shell ------------------------------------------------------------------------------------------------------------
+SCRIPT_BYTES_MAX: Final = 16 << 20
+
+
 @verb("shell")
 @pass_app
 @click.pass_context
@@ -337,7 +348,7 @@ def shell(ctx: click.Context, app: App) -> None:
                 _converse(
                     vars(main), "" if app.quiet else f'{", ".join(names)}: cluster "{cluster.name}". Ctrl-D ends.'
                 )
-            elif not _run(vars(main), sys.stdin.read()):
+            elif not _run(vars(main), _piped_script()):
                 ctx.exit(1)
         finally:
             sys.modules["__main__"] = before
@@ -352,7 +363,13 @@ def _converse(namespace: dict[str, Any], greeting: str) -> None:
     code.InteractiveConsole(namespace).interact(greeting, exitmsg="")
 
 
-def _run(namespace: dict[str, Any], source: str) -> bool:
+def _piped_script() -> bytes:
+    from zcluster.system.inputs import read_limited
+
+    return read_limited(sys.stdin.buffer, SCRIPT_BYTES_MAX, "standard input", "a script")
+
+
+def _run(namespace: dict[str, Any], source: bytes) -> bool:
     """Returns: whether it came to its end; if not, why is on standard error."""
     try:
         exec(compile(source, "<stdin>", "exec", dont_inherit=True), namespace)

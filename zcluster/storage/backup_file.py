@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from struct import Struct
-from typing import Any, Final, TypeVar
+from typing import IO, Any, Final, TypeVar
 
 import msgspec
 
@@ -251,7 +251,7 @@ def open_backup(disk: Disk, path: Path) -> Iterator[Backup]:
     try:
         handle = disk.open(path)
         try:
-            manifest, base = _read_manifest(disk, path, handle)
+            manifest, base = _read_manifest(path, lambda size, offset: disk.pread(handle, size, offset))
             size_bytes = disk.size(handle) - base
         finally:
             disk.close(handle)
@@ -274,9 +274,30 @@ def open_backup(disk: Disk, path: Path) -> Iterator[Backup]:
         raise _damaged(damage.path, damage.offset, damage.what) from None
 
 
-def _read_manifest(disk: Disk, path: Path, handle: int) -> tuple[Manifest, int]:
-    """The manifest, and where the checkpoint begins."""
-    fixed = disk.pread(handle, HEADER.size, 0)
+def copy_backup(stream: IO[bytes], copy: IO[bytes], name: Path) -> None:
+    """Copy a backup from a pipe. Its head is checked first, and no more is taken than the manifest announces.
+
+    Args:
+        name: of the stream, for messages.
+    Raises: DamagedBackup, FormatTooNew, OSError. `open_backup` finds all further damage in the copy.
+    """
+
+    def take(size: int, offset: int = 0) -> bytes:
+        data = b""
+        while len(data) < size and (piece := stream.read(size - len(data))):
+            data += piece
+        copy.write(data)
+        return data
+
+    manifest, _ = _read_manifest(name, take)
+    left = manifest.size_bytes + 1  # one more byte shows that something follows its end
+    while left > 0 and (piece := take(min(left, PIECE_BYTES))):
+        left -= len(piece)
+
+
+def _read_manifest(path: Path, read: Callable[[int, int], bytes]) -> tuple[Manifest, int]:
+    """The manifest, and where the checkpoint begins. `read` takes a size and an offset, and is called in order."""
+    fixed = read(HEADER.size, 0)
     if not fixed or fixed[: len(MAGIC)] != MAGIC[: len(fixed)]:
         raise _damaged(path, 0, "this is not a backup made by zcluster")
     if len(fixed) < HEADER.size:
@@ -287,14 +308,14 @@ def _read_manifest(disk: Disk, path: Path, handle: int) -> tuple[Manifest, int]:
             f"{path}: backup format {format_}, but this zcluster knows only up to {BACKUP_FORMAT}; restore it with "
             "the version that wrote it, or a newer one"
         )
-    text = disk.pread(handle, min(length, MANIFEST_BYTES_MAX), HEADER.size)
+    text = read(min(length, MANIFEST_BYTES_MAX), HEADER.size)
     if len(text) < length:
         raise _damaged(path, HEADER.size + len(text), "it is cut off")
     if crc32(text, crc32(fixed[:-4])) != expected:
         raise _damaged(path, 0, "the checksum of its manifest does not match")
     try:
         return msgspec.json.decode(text, type=Manifest), HEADER.size + length
-    except msgspec.MsgspecError as error:
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise _damaged(path, HEADER.size, f"unreadable manifest: {error}") from None
 
 

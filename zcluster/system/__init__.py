@@ -6,6 +6,8 @@
     ask          one question to replicas or the router, answered in bounded time
     control      the supervisor's process: how it is started, and what errors it reports
     cleanup      ending a cluster without its supervisor
+    fence        keeps tests from the developer's own clusters
+    inputs       users' files and pipes, read within limits
 
 Used by those that keep processes running (`supervisor`) and by those that act on a cluster (`admin`), both from above.
 Not here: what any process is for.

@@ -16,6 +16,7 @@ import zmq
 from zcluster import wire
 from zcluster.config import CLIENT, ClusterSpec, command
 from zcluster.errors import NotRunning
+from zcluster.system import fence
 from zcluster.transport.sockets import Security, make_socket, open_context
 
 HELLO_AGAIN_S: Final = 0.2
@@ -61,6 +62,7 @@ class Connections:
         router: bool = False,
         context: zmq.Context[zmq.Socket[bytes]] | None = None,
     ) -> None:
+        fence.check(spec.directory)
         self.spec = spec
         self.announced: dict[str, tuple[int, int]] = {}
         self.router: dict[str, Any] | None = None

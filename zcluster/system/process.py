@@ -39,10 +39,30 @@ SETTLE_S: Final = 3.0
 def require_linux() -> None:
     """Raises: Error, in one clear line, where zcluster cannot run."""
     if sys.platform.startswith("linux") and os.path.isdir("/proc/self"):
+        require_pidfds()
         return
     if sys.platform in ("win32", "cygwin"):
         raise Error("zcluster runs on Linux; on Windows use it inside WSL2")
     raise Error(f"zcluster needs Linux 5.3 or newer with /proc mounted; this is {sys.platform}. Use a container or VM.")
+
+
+def require_pidfds() -> None:
+    """Check the system calls with which processes are watched and signalled. Raises: Error."""
+    call = "pidfd_open"
+    try:
+        descriptor = syscalls.pidfd_open(os.getpid())
+        try:
+            call = "pidfd_send_signal"
+            syscalls.pidfd_send_signal(descriptor, 0)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        if error.errno in (errno.EMFILE, errno.ENFILE):  # the call exists; `transport.limits` explains this one
+            return
+        raise Error(
+            f"the system refuses {call} ({error.strerror}). zcluster needs Linux 5.3 or newer; in a container or "
+            "sandbox, allow that call in the seccomp profile"
+        ) from None
 
 
 # -- identity ---------------------------------------------------------------------------------------------------------

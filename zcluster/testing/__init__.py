@@ -2,6 +2,7 @@
 
     plugin      what pytest loads at every start: fixtures, a marker, a hook. It imports nothing else until it is used
     fixtures    the cluster of a test, and the one that tests share
+    isolation   keeps a test from the developer's own clusters
     cluster     ClusterUnderTest: a private cluster that knows what the test's clients did
     clients     clients whose key-value store is recorded
     recording   what they asked and were answered, also in other processes, and the history that it makes

@@ -8,13 +8,13 @@ from typing import Any, Final
 
 import pytest
 
+from zcluster.client.bulk import delete_all
 from zcluster.errors import Error
 from zcluster.testing.cluster import ClusterUnderTest
 from zcluster.testing.plugin import CLUSTERS, MARKER
 
 CLEAN_S: Final = 10.0
 """For a shared cluster to become as it was; if it takes longer, the next test gets another one."""
-DELETED_AT_ONCE: Final = 1_000
 
 
 def settings_of(item: pytest.Item) -> dict[str, Any]:
@@ -102,10 +102,7 @@ def restored(cluster: ClusterUnderTest) -> bool:
             cluster.heal()
             cluster.wait_healthy(CLEAN_S)
         with ClusterUnderTest.connect(cluster) as client:
-            while keys := list(client.kv.list(timeout=CLEAN_S)):
-                for first in range(0, len(keys), DELETED_AT_ONCE):
-                    with client.kv.pipeline(timeout=CLEAN_S) as pipeline:
-                        for key in keys[first : first + DELETED_AT_ONCE]:
-                            pipeline.delete(key)
+            while delete_all(client.kv, "", timeout=CLEAN_S):
+                pass
         return True
     return False

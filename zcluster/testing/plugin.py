@@ -1,12 +1,16 @@
 """The pytest plugin. pytest loads this file at every start, in every project of an environment that has zcluster: so it
 imports nothing but pytest, and whoever does not use it does not notice it.
 
-Fixtures: `zcluster_cluster`, `zcluster_shared`. Marker: `zcluster`. See docs/testing.md.
+Fixtures: `zcluster_cluster`, `zcluster_shared`. Markers: `zcluster`, `zcluster_allow_existing`.
+ See docs/testing.md.
 """
 
 from __future__ import annotations
 
+import sys
+import time
 from collections.abc import Generator, Iterator
+from contextlib import AbstractContextManager, nullcontext
 
 import pytest
 
@@ -18,6 +22,10 @@ if TYPE_CHECKING:
     from zcluster.testing.fixtures import SharedCluster
 
 MARKER = "zcluster"
+ALLOW_MARKER = "zcluster_allow_existing"
+FIXTURES = frozenset({"zcluster_cluster", "zcluster_shared"})
+BEGAN_NS = time.time_ns()
+"""Clusters that are older than this are the developer's own."""
 CLUSTERS: dict[str, list[ClusterUnderTest]] = {}
 """Those that a test has, by its node id. (Old versions of pytest have nothing better.)"""
 
@@ -28,6 +36,36 @@ def pytest_configure(config: pytest.Config) -> None:
         f"{MARKER}(nodes=3, workers=1, engine='raft', durability='fsync', ...): the cluster that the fixtures "
         "zcluster_cluster and zcluster_shared give this test; any setting of zcluster.LocalCluster",
     )
+    config.addinivalue_line(
+        "markers", f"{ALLOW_MARKER}: this test may use clusters that existed before pytest started, beside its own"
+    )
+
+
+def _needs_isolation(item: pytest.Item, *, has_cluster: bool = False) -> bool:
+    has_cluster = has_cluster or not FIXTURES.isdisjoint(getattr(item, "fixturenames", ()))
+    return has_cluster and item.get_closest_marker(ALLOW_MARKER) is None
+
+
+def _isolation(item: pytest.Item, *, has_cluster: bool = False) -> AbstractContextManager[None]:
+    if not _needs_isolation(item, has_cluster=has_cluster):
+        return nullcontext()
+    from zcluster.testing.isolation import isolated
+
+    return isolated(BEGAN_NS)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    if "zcluster.system.fence" in sys.modules and any(map(_needs_isolation, session.items)):
+        from zcluster.testing.isolation import warn_of_imports
+
+        warn_of_imports(BEGAN_NS)
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
+    """Isolate the set-up and teardown of the test's other fixtures, too."""
+    with _isolation(item):
+        yield
 
 
 @pytest.fixture
@@ -35,7 +73,7 @@ def zcluster_cluster(request: pytest.FixtureRequest) -> Iterator[ClusterUnderTes
     """A real cluster of this test alone: kill it, pause it, cut its network. It is gone with the test."""
     from zcluster.testing.fixtures import fresh
 
-    with fresh(request.node) as cluster:
+    with _isolation(request.node, has_cluster=True), fresh(request.node) as cluster:  # also by `getfixturevalue`
         yield cluster
 
 
@@ -51,7 +89,7 @@ def _zcluster_session() -> Iterator[SharedCluster]:
 @pytest.fixture
 def zcluster_shared(request: pytest.FixtureRequest, _zcluster_session: SharedCluster) -> Iterator[ClusterUnderTest]:
     """A real cluster that tests share, one after the other: each finds it healthy and without any keys."""
-    with _zcluster_session.lent_to(request.node) as cluster:
+    with _isolation(request.node, has_cluster=True), _zcluster_session.lent_to(request.node) as cluster:
         yield cluster
 
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
 
+from tests.unit.cli.conftest import FakeKV
 from zcluster.bench.loops import Load
 from zcluster.errors import Unknown
 
@@ -61,6 +62,7 @@ class FakeAio:
 class FakeClient:
     def __init__(self) -> None:
         self.aio = FakeAio()
+        self.kv = FakeKV()
         self.submitted = 0
         self.closed = False
 

@@ -30,7 +30,9 @@ def test_read_ratio_and_consistency() -> None:
     share = len(kv.gets) / (len(kv.gets) + len(kv.puts))
     assert 0.3 < share < 0.7
     assert {consistency for _, consistency in kv.gets} == {"lease"}
-    assert {key for key, _ in kv.puts} <= {f"bench/{i:08d}" for i in range(10)}
+    assert {key.rpartition("/")[2] for key, _ in kv.puts} <= {f"{i:08d}" for i in range(10)}
+    assert {key for key, _ in kv.gets} <= {key for _, key, *_ in client.kv.calls}, "every key that is read was filled"
+    assert client.kv.data == {}
 
 
 def test_single_caller_submits_blocking() -> None:

@@ -54,7 +54,11 @@ class FakeKV:
             existed = self.delete(key)
             return SimpleNamespace(result=lambda: existed)
 
-        yield SimpleNamespace(delete=delete)
+        def put(key: str, value: bytes) -> SimpleNamespace:
+            revision = self.put(key, value)
+            return SimpleNamespace(result=lambda: revision)
+
+        yield SimpleNamespace(delete=delete, put=put)
 
     def cas(self, key: str, expected: bytes | None, new: bytes | None, timeout: float = 10) -> bool:
         self.calls.append(("cas", key, expected, new))

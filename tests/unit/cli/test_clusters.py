@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, OnSteps, Run, a_node
-from zcluster.cli import clusters as verbs
 from zcluster.cli.app import App
+from zcluster.cli.foreground import Terminated
 from zcluster.errors import Conflict, Timeout
 from zcluster.status import ChangeStep
 
@@ -219,7 +219,7 @@ def test_foreground_ctrl_c_while_starting(run: Run, foreground: Foreground) -> N
 def test_foreground_sigterm(run: Run, foreground: Foreground, monkeypatch: pytest.MonkeyPatch) -> None:
     class Ended(FakeFollower):
         def lines(self, wait: Any) -> Any:
-            raise verbs.Terminated
+            raise Terminated
             yield
 
     monkeypatch.setattr("zcluster.cli.history.Follower", Ended)
@@ -240,7 +240,7 @@ def test_foreground_ends_with_cluster(
     run: Run, foreground: Foreground, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster.running = False
-    monkeypatch.setattr(verbs, "LOOK_S", -1.0)
+    monkeypatch.setattr("zcluster.cli.foreground.CHECK_S", -1.0)
     done = run("up", "-f")
     assert (done.exit_code, foreground.downs) == (0, [])
     assert 'cluster "default" was stopped' in done.stderr
@@ -379,7 +379,7 @@ def test_unreadable_cluster(run: Run, home: Path, monkeypatch: pytest.MonkeyPatc
     make_existing(home)
     monkeypatch.setattr(Path, "read_bytes", refuse)
     done = run("status")
-    assert done.exit_code == 2
+    assert done.exit_code == 2, done.stderr
     assert done.stderr.startswith(f"error: cannot read {home}/default/cluster.json: Permission denied; it is another")
     listed = os.listdir
     monkeypatch.setattr(os, "listdir", lambda path: refuse(path) if Path(path).name == "run" else listed(path))

@@ -36,19 +36,19 @@ def test_a_check_that_breaks_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> No
     assert doctor.examine("default")[-1] == doctor.Finding("sync", FAIL, "RuntimeError: oops")
 
 
-def test_without_pidfds_there_are_only_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_pidfds_no_cluster_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(pid: int) -> int:
         raise OSError(38, "Function not implemented")
 
     monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
-    assert doctor.check_pidfd().verdict == WARN
+    assert doctor.check_pidfd().verdict == FAIL
 
 
 def test_a_socket_path_that_is_too_long_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     deep = tmp_path / ("d" * 90)
     deep.mkdir()
     monkeypatch.setenv("ZCLUSTER_SOCKETS", str(deep))
-    finding = doctor.check_sockets("default")
+    finding = doctor.check_sockets()
     assert finding.verdict == FAIL
     assert "107" in finding.text
 
@@ -57,7 +57,7 @@ def test_the_socket_check_leaves_no_directory(monkeypatch: pytest.MonkeyPatch, t
     short = tmp_path / "r"
     short.mkdir()
     monkeypatch.setenv("ZCLUSTER_SOCKETS", str(short))
-    finding = doctor.check_sockets("default")
+    finding = doctor.check_sockets()
     left = [p for p in short.rglob("*") if p.name != "zcluster"]
     assert left == []
     assert finding.verdict in (OK, FAIL)  # by how long the temporary path of this test is

@@ -1,0 +1,49 @@
+"""Keep a test from reaching the developer's own clusters.
+
+While a test with zcluster's fixtures runs, the pytest plugin sets VARIABLE to the time at which pytest started.
+Clients, cluster handles and commands, in that process and its children, then refuse any cluster that is older.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zcluster.errors import Conflict
+
+VARIABLE: Final = "ZCLUSTER_TESTS_BEGAN_NS"
+
+reached: Final[set[str]] = set()
+"""Directories of clusters that this process has opened outside the fence; the plugin warns of those during imports."""
+_REACHED_MAX: Final = 16
+
+
+def check(directory: Path | str) -> None:
+    """Call this before using a cluster. Raises: Conflict, if it is behind the fence."""
+    began_ns = os.environ.get(VARIABLE, "")
+    if not began_ns.isdecimal():
+        if len(reached) < _REACHED_MAX:
+            reached.add(str(directory))
+    elif existed_before(directory, int(began_ns)):
+        raise Conflict(
+            f"a test with zcluster's fixtures tried to use the cluster in {directory}, which existed before pytest "
+            "started. Call zcluster.connect(), without a name, after the fixture is set up: not at import, and not in "
+            "a fixture that runs earlier. To allow it, mark the test with @pytest.mark.zcluster_allow_existing"
+        )
+
+
+def existed_before(directory: Path | str, time_ns: int) -> bool:
+    """Judge by the oldest entry: some, such as the lock files, never change, and a copy's `st_ctime` is its own."""
+    with suppress(OSError), os.scandir(directory) as entries:
+        changed_ns = {entry.name: _changed_ns(entry) for entry in entries}
+        return "cluster.json" in changed_ns and any(0 < each < time_ns for each in changed_ns.values())
+    return False
+
+
+def _changed_ns(entry: os.DirEntry[str]) -> int:
+    try:
+        return entry.stat(follow_symlinks=False).st_ctime_ns
+    except FileNotFoundError:  # a temporary file
+        return 0

@@ -1,0 +1,78 @@
+"""Read users' files and pipes within limits, so that an endless or absurd input is refused early and by name."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import accumulate
+from typing import IO, Any, Final
+
+from zcluster.errors import InvalidInput
+
+NESTING_MAX: Final = 100
+FIRST_BYTES: Final = 4096
+EMPTY_LINES_MAX: Final = 10_000
+_STRING: Final = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?', re.DOTALL)
+_BRACKET: Final = re.compile(r"[\[\]{}]")
+_OBJECT_START: Final = re.compile(rb'(\xef\xbb\xbf)?\s*\{\s*"[^\x00]*\Z')
+
+
+def read_limited(stream: IO[bytes], bytes_max: int, name: str, kind: str) -> bytes:
+    """Read a whole stream.
+
+    Args:
+        name, kind: for the message, such as "zcluster.toml" and "a settings file".
+    Raises: InvalidInput (it is longer), OSError.
+    """
+    _check_file_size(stream, bytes_max, name, kind)
+    data = stream.read(bytes_max + 1)
+    if len(data) > bytes_max:
+        raise _too_long(bytes_max, name, kind)
+    return data
+
+
+def json_lines(stream: IO[bytes], line_bytes_max: int, bytes_max: int, name: str, kind: str) -> Iterator[bytes]:
+    """Yield the lines of a stream of JSON objects. A long line is read on only if it begins like an object.
+
+    Raises: as `read_limited`.
+    """
+    _check_file_size(stream, bytes_max, name, kind)
+    total = empty = number = 0
+    while line := stream.readline(FIRST_BYTES):
+        number += 1
+        if len(line) == FIRST_BYTES and not line.endswith(b"\n"):
+            where = f"{name}, line {number}"
+            if not _OBJECT_START.match(line):
+                raise InvalidInput(f"{where}: no JSON object; {kind} has one on each line")
+            check_nesting(line.decode(errors="replace"), where)
+            line += stream.readline(line_bytes_max + 1 - FIRST_BYTES)
+            if len(line) > line_bytes_max:
+                raise _too_long(line_bytes_max, where, f"a line of {kind}")
+        total += len(line)
+        if total > bytes_max:
+            raise _too_long(bytes_max, name, kind)
+        empty = empty + 1 if line.isspace() else 0
+        if empty > EMPTY_LINES_MAX:
+            raise InvalidInput(f"{name} has more than {EMPTY_LINES_MAX:,} empty lines in a row; it is not {kind}")
+        yield line
+
+
+def check_nesting(document: str, name: str) -> None:
+    """Refuse JSON, or its beginning, that would exhaust the stack of a parser or printer. Raises: InvalidInput."""
+    steps = (1 if bracket[0] in "[{" else -1 for bracket in _BRACKET.finditer(_STRING.sub("", document)))
+    if any(depth > NESTING_MAX for depth in accumulate(steps)):
+        raise InvalidInput(f"{name} is nested more than {NESTING_MAX} levels deep")
+
+
+def _check_file_size(stream: IO[Any], bytes_max: int, name: str, kind: str) -> None:
+    with suppress(OSError):  # a stream in memory has no descriptor
+        info = os.fstat(stream.fileno())
+        if stat.S_ISREG(info.st_mode) and info.st_size - stream.tell() > bytes_max:
+            raise _too_long(bytes_max, name, kind)
+
+
+def _too_long(bytes_max: int, name: str, kind: str) -> InvalidInput:
+    return InvalidInput(f"{name} has more than {bytes_max:,} bytes, which is too long for {kind}")

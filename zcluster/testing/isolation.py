@@ -1,0 +1,61 @@
+"""Put up the fence (`system.fence`) for one test, also around clients that were connected before it began."""
+
+from __future__ import annotations
+
+import functools
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import pytest
+
+from zcluster.client.aio import AsyncKV
+from zcluster.client.kv import KV
+from zcluster.system import fence
+from zcluster.tasks.aio import AsyncTasks
+from zcluster.tasks.pool import TaskPool
+
+_GATES: Final = (
+    (KV, "_connected", "_spec"),
+    (AsyncKV, "_connected", "_spec"),
+    (TaskPool, "_open", "spec"),
+    (TaskPool, "submit_call", "spec"),
+    (AsyncTasks, "_open", "spec"),
+)
+"""(class, method, attribute with its cluster). Every call of a client passes one of these methods; they are patched
+here so that the check costs nothing outside tests."""
+
+
+@contextmanager
+def isolated(began_ns: int) -> Iterator[None]:
+    """Refuse all use of clusters that existed before `began_ns` (wall clock) while the block runs."""
+    allowed: set[str] = set()
+
+    def guard(method: Callable[..., Any], spec_attribute: str) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def guarded(self: Any, *arguments: Any, **options: Any) -> Any:
+            __tracebackhide__ = True
+            if (directory := getattr(self, spec_attribute).directory) not in allowed:
+                fence.check(directory)
+                allowed.add(directory)
+            return method(self, *arguments, **options)
+
+        return guarded
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(fence.VARIABLE, str(began_ns))
+        for kind, name, spec_attribute in _GATES:
+            patch.setattr(kind, name, guard(getattr(kind, name), spec_attribute))
+        yield
+
+
+def warn_of_imports(began_ns: int) -> None:
+    """Report the older clusters that were opened during collection, when it was not yet known what the tests use."""
+    for directory in sorted(fence.reached):
+        if fence.existed_before(directory, began_ns):
+            text = (
+                f"zcluster: your own cluster in {directory} was opened while the tests were imported, and whatever the "
+                "imports wrote is there now. Connect when the client is first needed instead"
+            )
+            warnings.warn(pytest.PytestWarning(text), stacklevel=1)
