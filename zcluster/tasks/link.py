@@ -54,6 +54,8 @@ TASKS_PER_FRAME: Final = 256
 GATHER: Final = 64
 GATHER_NS: Final = MS // 2
 FEW_PER_WORKER: Final = 4
+LOANS_MAX: Final = 16
+"""Each takes a descriptor, and one thread cannot keep more workers busy with short tasks."""
 AHEAD_MAX: Final = 4096
 AHEAD_NS: Final = 50 * MS
 """Who cancels one task after the other does not wait for the router each time: it is asked for more and more of the
@@ -296,8 +298,9 @@ class Link:
         self._farewell = False
         self._retires = False  # the router understands RETIRE, and it has not been used yet
         self._direct = 0
-        self._loan: Loan | None = None
-        self._claim_at: Nanoseconds = NEVER  # if the loaned task is old enough by then
+        self._loans: dict[str, Loan] = {}  # by worker
+        self._loaned: dict[int, Loan] = {}  # by the number of the task that is on its way there
+        self._claim_at: Nanoseconds = NEVER  # if a loaned task is old enough by then
         self._claimed: dict[int, str] = {}  # numbers of loaned tasks that the router was told of -> their workers
         prepare_client(spec.path, ["router"])
         self.files = ClientFiles(self.id)
@@ -328,7 +331,7 @@ class Link:
 
     def _quick(self) -> bool:
         """Is it worth looking for answers before sleeping? A loaned task is run on the processor that we leave."""
-        return self._few() and (self._loan is None or self._loan.task is None)
+        return self._few() and not self._loaned
 
     def _listen(self) -> None:
         endpoint = answers_endpoint(self.spec, self.id)
@@ -387,7 +390,7 @@ class Link:
                 self._look_at = time.monotonic_ns() + LOOK_NS
                 channel.kick()
             self.calls[self._number] = call
-            if self._loan is not None and not gather and self._send_loaned(self._loan, call):
+            if self._loans and not gather and len(self.calls) <= self.workers and self._send_loaned(call):
                 return
             self.outbox.append(call)
             self.room -= 1
@@ -411,8 +414,10 @@ class Link:
             self._flush_at = NEVER
             while self.outbox and self._connected and self._granted > self._submitted:
                 batch = self._next_batch(min(TASKS_PER_FRAME, self._granted - self._submitted))
-                alone = len(self.calls) == 1 and batch and is_loanable(batch[0]) and not home.inside
-                if not self._send_calls(batch, (self._direct if self._few() else 0) | (p.LOANABLE if alone else 0)):
+                flag = self._direct if self._few() else 0
+                if flag and not home.inside and all(map(is_loanable, batch)):
+                    flag |= p.LOANABLE
+                if not self._send_calls(batch, flag):
                     self.outbox.extendleft(reversed(batch))
                     return
                 self._submitted += len(batch)
@@ -475,54 +480,59 @@ class Link:
             self.channel.after(LOGGER.log, level, text, *arguments)
 
     # -- loans (with the lock) -----------------------------------------------------------------------------------------
-    def _send_loaned(self, loan: Loan, call: Call) -> bool:
-        """To the worker that we were lent. False: not this one, or not now."""
+    def _send_loaned(self, call: Call) -> bool:
+        """Send a task to an idle worker that we were lent for its kind. False: there is none."""
         function, context = call.ready.function.key, call.ready.context.wire.key
-        if loan.task is not None or function != loan.function or context != loan.context or not is_loanable(call):
+        for loan in self._loans.values():
+            if loan.task is None and function == loan.function and context == loan.context:
+                break
+        else:
+            return False
+        if not is_loanable(call):
             return False
         now = time.monotonic_ns()
         known = function in self._known and context in self._known  # else the worker may have been told to forget it
         if not known or not loan.send(call, call.flags | self.files.flag | p.DIRECT, now):
-            self._drop_loan()
+            self._drop_loan(loan)
             return False
         call.sent = True
+        self._loaned[call.number] = loan
         if self._claim_at == NEVER:
             self._claim_at = now + CLAIM_NS
             self.channel.kick()
         return True
 
-    def _check_claim(self, now: Nanoseconds) -> None:
-        self._claim_at = NEVER
-        if self._loan is not None and self._loan.task is not None:
-            due = self._loan.sent_at + CLAIM_NS
-            if now >= due:
-                self._claim_loaned()
-            else:
-                self._claim_at = due
+    def _check_claims(self, now: Nanoseconds) -> None:
+        self._claim_loaned([number for number, loan in self._loaned.items() if now >= loan.sent_at + CLAIM_NS])
+        self._claim_at = min((loan.sent_at + CLAIM_NS for loan in self._loaned.values()), default=NEVER)
 
     def _take_loan(self, worker: str, function: bytes, context: bytes) -> None:
-        if self.closed or (self._loan is not None and self._loan.task is not None):
+        earlier = self._loans.get(worker)
+        if self.closed or (earlier is not None and earlier.task is not None):
             return
-        self._drop_loan()
-        with suppress(OSError):
-            path = socket_path(self.spec.socket_directory, worker)
-            self._loan = Loan(path, self.id, worker, function, context)
+        for loan in list(self._loans.values()):  # the router lends for one kind of task at a time
+            if loan.task is None and (loan is earlier or (loan.function, loan.context) != (function, context)):
+                self._drop_loan(loan)
+        if len(self._loans) < LOANS_MAX:
+            with suppress(OSError):
+                path = socket_path(self.spec.socket_directory, worker)
+                self._loans[worker] = Loan(path, self.id, worker, function, context)
 
-    def _drop_loan(self) -> None:
-        if self._loan is not None:
-            self._loan.close()
-            self._loan = None
+    def _drop_loan(self, loan: Loan) -> None:
+        del self._loans[loan.worker]
+        loan.close()
 
-    def _claim_loaned(self) -> None:
-        """The loaned task becomes one like every other."""
-        loan = self._loan
-        if loan is None or loan.task is None:
-            return
-        self._drop_loan()
-        self._claimed = {number: worker for number, worker in self._claimed.items() if number in self.calls}
-        self._claimed[loan.task.number] = loan.worker
-        if self._connected:  # else it is told when there is a connection
-            self._send_calls([loan.task], p.RESUBMITTED | p.LOANED, loan.worker)
+    def _claim_loaned(self, numbers: list[int]) -> None:
+        """Submit those of the tasks that are loaned to the router as well, which ends their loans."""
+        for number in numbers:
+            loan = self._loaned.pop(number, None)
+            if loan is None or loan.task is None:
+                continue
+            self._drop_loan(loan)
+            self._claimed = {number: worker for number, worker in self._claimed.items() if number in self.calls}
+            self._claimed[number] = loan.worker
+            if self._connected:  # else it is told when there is a connection
+                self._send_calls([loan.task], p.RESUBMITTED | p.LOANED, loan.worker)
 
     # -- messages (with the lock) -------------------------------------------------------------------------------------
     def _on_message(self, key: int, parts: list[bytes], now: Nanoseconds) -> None:
@@ -540,8 +550,7 @@ class Link:
         elif kind == p.LOAN:
             self._take_loan(*body)
         elif kind == p.CLAIM:
-            if self._loan is not None and self._loan.task is self.calls.get(body[0]):
-                self._claim_loaned()
+            self._claim_loaned([body[0]])
         elif kind == p.WHO:
             if self.closed:
                 self._farewell = True
@@ -617,8 +626,8 @@ class Link:
         if call is not None:  # else it came before, from the worker
             if self._asked:
                 self._answered(result[0])
-            if self._loan is not None and self._loan.task is call:
-                self._loan.task = None
+            if self._loaned and (loan := self._loaned.pop(result[0], None)) is not None:
+                loan.task = None
             if result[1] == p.RETURNED and result[2].startswith(p.REFERENCE):
                 self._settle_from_file(call, result[2])
                 return
@@ -698,12 +707,12 @@ class Link:
                 one.payload, one.segments = self.files.renew(one.payload, one.segments)
         if self._welcome:
             self._log(logging.INFO, "the router was replaced; unfinished tasks, told again: %d", len(self.calls))
-        loaned = None if self._loan is None else self._loan.task  # which concerns no router, yet
         for number, worker in self._claimed.items():
             call = self.calls.get(number)
             if call is not None and call.sent and not self._send_calls([call], p.RESUBMITTED | p.LOANED, worker):
                 return
-        again = [c for c in self.calls.values() if c.sent and c is not loaned and c.number not in self._claimed]
+        # A loaned task concerns no router until it is claimed.
+        again = [c for n, c in self.calls.items() if c.sent and n not in self._loaned and n not in self._claimed]
         for start in range(0, len(again), TASKS_PER_FRAME):
             if not self._send_calls(again[start : start + TASKS_PER_FRAME], p.RESUBMITTED):
                 return
@@ -728,7 +737,7 @@ class Link:
         if now >= self._hello_again_at:
             self._introduce()
         if now >= self._claim_at:
-            self._check_claim(now)
+            self._check_claims(now)
         if now >= self._return_at:
             self._return_at = NEVER
             self.outbox.extendleft(reversed(self._returned.values()))
@@ -794,7 +803,7 @@ class Link:
     def _ask(self, numbers: list[int], cancellation: _Cancellation | None) -> None:
         if not numbers:
             return
-        self._claim_loaned()
+        self._claim_loaned(numbers)
         for number in numbers:
             self._answered(number)  # who asked before need not wait any more: this answer is for us
             self._asked[number] = cancellation
@@ -853,7 +862,9 @@ class Link:
     # -- the end ------------------------------------------------------------------------------------------------------
     def _fail_all(self, error: BaseException) -> None:
         calls, self.calls = self.calls, {}
-        self._drop_loan()
+        self._loaned.clear()
+        for loan in list(self._loans.values()):
+            self._drop_loan(loan)
         self.outbox.clear()
         self._returned.clear()
         self._return_at = NEVER

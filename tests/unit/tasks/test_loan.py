@@ -55,7 +55,7 @@ def wait_for(holds: Callable[[], bool]) -> None:
 def borrow(pool: TaskPool) -> None:
     """Submit until a worker is lent to this pool. In the test itself: before, the environment is another one."""
     until = time.monotonic() + TIMEOUT_S
-    while pool._link is None or pool._link._loan is None:
+    while pool._link is None or not pool._link._loans:
         pool.submit(act, "quick").result(TIMEOUT_S)
         assert time.monotonic() < until
 
@@ -205,7 +205,7 @@ def test_a_loan_that_comes_too_late_is_not_taken(processes: Processes, pool: Tas
     home = DatagramReceiver(socket_path(processes.spec.socket_directory, "late"))
     link._take_loan("late", b"", b"")
     home.close()
-    assert link._loan is None
+    assert not link._loans
 
 
 def test_home_ends_with_its_worker(processes: Processes, pool: TaskPool) -> None:
