@@ -1,6 +1,8 @@
 """Python tasks: zcluster's workers against the standard library's ProcessPoolExecutor, taking turns.
 
 python benchmarks/tasks.py [--rounds 5] [--workers 2] [--quick] [--json FILE]
+
+Needs NumPy, Dask and joblib, which `bin/setup-venv --dev` installs.
 """
 
 from __future__ import annotations
@@ -9,23 +11,31 @@ import statistics
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from typing import Any
 
+import dask
+import joblib
+import numpy
 from common import alternate, facts, median, options, say, say_header, say_table, verdict, write
 
 import zcluster
+import zcluster.joblib
 from zcluster.bench.workload import noop
 
-TARGET_SUBMIT_RATIO = 6.0
-TARGET_TRIP_RATIO = 0.9
+TARGET_SUBMIT_RATIO = 8.0
+TARGET_TRIP_RATIO = 0.6
 TARGET_MAP_RATIO = 1.2
+TARGET_ARRAY_RATIO = 0.4
+TARGET_DASK_RATIO = 1.1
 PEER_CHUNKS = (512, 2048, 8192)
 """ProcessPoolExecutor takes 1 if nobody says anything; these are its best ones."""
 FAIRNESS = (
     "both: the same number of worker processes on this machine, a no-op function that the workers import,",
     "  the client is one thread of this process; the pool is started and warmed up before the clock starts",
     "submit: N times submit, then every result; round trip: submit and wait, one at a time; map: the results in a list",
-    "zcluster: one node, so that no consensus runs beside; its router is a process of its own",
+    "zcluster: an Executor with its private cluster of one node; its router is a process of its own",
+    "joblib: `parallel_config` blocks of four tiny calls each; the peer is joblib's own backend, loky",
 )
 
 
@@ -79,6 +89,35 @@ def map_rate(mapper: Callable[..., Any], count: int, chunksize: int | None) -> f
     return count / seconds
 
 
+def array_ms(submit: Callable[..., Any], size: int) -> float:
+    """An array of `size` bytes to a task, and one as large back. benchmarks/big_data.py has more sizes."""
+    array, times = numpy.arange(size // 8), []
+    for number in range(6):
+        array[0] = number
+        began = time.perf_counter()
+        assert submit(numpy.negative, array).result()[0] == -number
+        times.append((time.perf_counter() - began) * 1000)
+    return statistics.median(times[1:])
+
+
+def dask_ms(pool: Any, count: int) -> float:
+    """`count` small `dask.delayed` calls, after a few that make the workers import Dask."""
+    for calls in (20, count):
+        graph = [dask.delayed(abs)(-number) for number in range(calls)]
+        began = time.perf_counter()
+        assert dask.compute(*graph, scheduler=pool) == tuple(range(calls))
+    return (time.perf_counter() - began) * 1000
+
+
+def second_joblib_block_ms(backend: str, workers: int) -> float:
+    """The time of a block that follows an equal one, and so can reuse its workers."""
+    for _ in range(2):
+        began = time.perf_counter()
+        with joblib.parallel_config(backend=backend):
+            assert joblib.Parallel(n_jobs=workers)(joblib.delayed(abs)(-number) for number in range(4)) == [0, 1, 2, 3]
+    return (time.perf_counter() - began) * 1000
+
+
 def measure(pool: Any, sizes: dict[str, int]) -> dict[str, Any]:
     """Everything for one pool: anything with `submit` and `map`."""
     for future in [pool.submit(noop) for _ in range(200)]:
@@ -92,6 +131,8 @@ def measure(pool: Any, sizes: dict[str, int]) -> dict[str, Any]:
         "map_64_per_s": map_rate(pool.map, sizes["map"], 64),
         "map_512_per_s": map_rate(pool.map, sizes["map"], 512),
         **look_up_rates(pool, sizes["look_ups"]),
+        "array_ms": array_ms(pool.submit, sizes["array_bytes"]),
+        "dask_ms": dask_ms(pool, sizes["delayed"]),
     }
 
 
@@ -102,21 +143,35 @@ def main() -> None:
     arguments = parser.parse_args()
     rounds = 1 if arguments.quick else arguments.rounds
     sizes = {"submit": arguments.submit, "trips": 2000, "map_1": 10_000, "map": 200_000, "look_ups": 1000}
+    sizes |= {"array_bytes": 40_000_000, "delayed": 2000}
     if arguments.quick:
         sizes = {name: count // 10 for name, count in sizes.items()}
 
     def own() -> dict[str, Any]:
-        with zcluster.LocalCluster(nodes=1, workers=arguments.workers) as cluster, cluster.connect() as client:
-            return measure(client, sizes) | {"auto_map_per_s": map_rate(client.map, sizes["map"], None)}
+        with zcluster.Executor(arguments.workers) as pool:
+            return measure(pool, sizes) | {"auto_map_per_s": map_rate(pool.map, sizes["map"], None)}
 
     def peer() -> dict[str, Any]:
         with ProcessPoolExecutor(arguments.workers) as pool:
-            found = measure(pool, sizes)
-            return found | {"auto_map_per_s": max(map_rate(pool.map, sizes["map"], size) for size in PEER_CHUNKS)}
+            figures = measure(pool, sizes)
+            return figures | {"auto_map_per_s": max(map_rate(pool.map, sizes["map"], size) for size in PEER_CHUNKS)}
 
     known = facts(workers=arguments.workers, rounds=rounds, **sizes)
     say_header("Python tasks", known, FAIRNESS)
     outcomes = alternate(rounds, {"zcluster": own, "ProcessPoolExecutor": peer})
+    # Last, because both backends keep their workers, and the threads that go with them.
+    backends = {"zcluster": "zcluster", "ProcessPoolExecutor": "loky"}
+    blocks = alternate(
+        rounds, {who: partial(second_joblib_block_ms, backends[who], arguments.workers) for who in backends}
+    )
+    for who, times in blocks.items():
+        for figures, milliseconds in zip(outcomes[who], times, strict=True):
+            figures["joblib_block_ms"] = milliseconds
+    report(outcomes)
+    write(arguments.json, "tasks", known, outcomes)
+
+
+def report(outcomes: dict[str, list[dict[str, Any]]]) -> None:
     names = {
         "submit_per_s": "submit, all results back, /s",
         "trip_p50_us": "one round trip p50, us",
@@ -127,11 +182,16 @@ def main() -> None:
         "auto_map_per_s": "map, chunks chosen by zcluster, and the peer's best size, /s",
         "look_up_map_per_s": "map over a global table of 200,000 entries, /s",
         "look_up_submit_per_s": "single submits of the same, /s",
+        "array_ms": "an array of 40 MB there and back, ms",
+        "dask_ms": "2,000 small dask.delayed calls, ms",
+        "joblib_block_ms": "a second joblib block (peer: loky), ms",
     }
     targets = {
         "submit_per_s": (TARGET_SUBMIT_RATIO, False),
         "trip_p50_us": (TARGET_TRIP_RATIO, True),
         "auto_map_per_s": (TARGET_MAP_RATIO, False),
+        "array_ms": (TARGET_ARRAY_RATIO, True),
+        "dask_ms": (TARGET_DASK_RATIO, True),
     }
     rows = [["", "zcluster", "ProcessPoolExecutor", "ratio", "target"]]
     for name, title in names.items():
@@ -140,7 +200,6 @@ def main() -> None:
         rows.append([title, f"{ours:,.0f}", f"{theirs:,.0f}", f"{ours / theirs:.2f} x", judged])
     say_table(rows)
     say("")
-    write(arguments.json, "tasks", known, outcomes)
 
 
 if __name__ == "__main__":

@@ -5,91 +5,312 @@
     with joblib.parallel_config(backend="zcluster"):                        # a private cluster, or
     with joblib.parallel_config(backend="zcluster", cluster="default"):     # a running one
 
-Large arrays that many calls share are sent once.
+As with loky, `n_jobs` calls run at a time, native thread pools share the processors among them, memory-mapped arrays
+are shared, and the next `Parallel` with the same settings reuses the workers.
 """
 
 from __future__ import annotations
 
+import itertools
+import math
 import os
-import weakref
+import threading
+from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
-from typing import Any, Final
+from concurrent.futures import CancelledError, Future
+from functools import partial
+from types import BuiltinFunctionType, FunctionType
+from typing import Any, Final, NamedTuple
 
+from joblib import cpu_count, parallel_config
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, register_parallel_backend
 
-from zcluster.admin.executor import Executor
+from zcluster.admin.executor import Executor, count_workers
+from zcluster.api import connect
+from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput
+from zcluster.tasks import arrays, payload
+from zcluster.tasks.futures import TaskFuture, cancel_calls
+from zcluster.tasks.program import Program
+from zcluster.tasks.protocol import CHUNK
+from zcluster.tasks.repeated_arrays import RepeatedArrays
 
 SHARED_BYTES_MIN: Final = 1 << 20
-"""Arrays from this size on are sent once; joblib's own processes share them from here on, too."""
+"""The default of `max_nbytes`: larger arrays that several batches get are sent once."""
+IDLE_S: Final = 300.0
+"""The default of `idle_worker_timeout`: unused workers are kept this long."""
+
+Callback = Callable[[Future[Any]], object]
 
 
-def _call(batch: Callable[[], Any]) -> Any:
-    return batch()
+# -- in a worker ------------------------------------------------------------------------------------------------------
+def _call(nested: dict[str, Any], function: Any, call: tuple[Any, tuple[Any, ...], dict[str, Any]]) -> Any:
+    """One call of a batch. A plain function is pickled once for the batch, any other callable with its call."""
+    arrays.policy.set(_reduce_result)  # stays set: the result is pickled after this returns
+    own, args, kwargs = call
+    with parallel_config(**nested):
+        return (own if function is None else function)(*args, **kwargs)
+
+
+def _reduce_result(array: Any) -> Any:
+    file = _memmap_file(array)
+    if file is None or file.path.startswith("/proc/"):  # a deleted file ends with this process's mapping
+        return arrays.reduce_copy(array)
+    return arrays.reduce_mapped(array, file)
+
+
+def _memmap_file(array: Any) -> arrays.MappedFile | None:
+    """The file of a `numpy.memmap` or of a view of one."""
+    import numpy
+
+    owner = array
+    while owner is not None and not isinstance(owner, numpy.memmap):
+        owner = getattr(owner, "base", None)
+    return None if owner is None else arrays.mapped_file(array)
+
+
+# -- workers that outlive a `Parallel` --------------------------------------------------------------------------------
+class _Setup(NamedTuple):
+    """Workers are reused as long as this is equal, and `initargs` are the same objects."""
+
+    cluster: str | os.PathLike[str] | ClusterSpec | None
+    jobs: int
+    environment: dict[str, str]
+    initializer: Callable[..., object] | None
+    initarg_ids: tuple[int, ...]
+
+
+class _Workers(Executor):
+    def __init__(self, setup: _Setup, initargs: tuple[Any, ...]) -> None:
+        self.setup = setup
+        cluster = setup.cluster
+        self.is_engine = isinstance(cluster, str) and "://" in cluster
+        where = cluster.directory if isinstance(cluster, ClusterSpec) else cluster
+        super().__init__(setup.jobs if where is None else where, None, setup.initializer, initargs)
+
+    def _choose_program(self, usual: Program | None) -> Program | None:
+        if self.is_engine:
+            return usual
+        initializer, initargs, _ = self._prepares
+        return Program(initializer=initializer, initargs=initargs, seeds=False, environment=self.setup.environment)
+
+    def is_usable(self) -> bool:
+        if self._shut or self.is_engine:
+            return not self._shut
+        link = self._pool._link
+        return link is None or link.refused is None  # a failed initializer, for example
+
+
+class _Spare:
+    """Keeps the workers that were used last. An executor ends by itself once nothing refers to it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._workers: _Workers | None = None
+        self._timer: threading.Timer | None = None
+
+    def take(self, setup: _Setup, initargs: tuple[Any, ...]) -> _Workers:
+        with self._lock:
+            if self._workers is None or self._workers.setup != setup or not self._workers.is_usable():
+                self._workers = None
+                self._workers = _Workers(setup, initargs)
+            self._set_timer(None)
+            return self._workers
+
+    def release(self, workers: _Workers, idle_s: float) -> None:
+        with self._lock:
+            if workers is self._workers:
+                self._set_timer(threading.Timer(idle_s, self._expire))
+
+    def _set_timer(self, timer: threading.Timer | None) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = timer
+        if timer is not None:
+            timer.daemon = True
+            timer.start()
+
+    def _expire(self) -> None:
+        with self._lock:
+            if threading.current_thread() is self._timer:
+                self._workers = self._timer = None
+
+
+_spare = _Spare()
+
+
+def _after_fork() -> None:
+    global _spare
+    _spare = _Spare()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+# -- the batches of one `Parallel` ------------------------------------------------------------------------------------
+class _Batches:
+    """Submits batches, `jobs` at a time if there are more workers than that."""
+
+    def __init__(self, workers: _Workers, jobs: int, bytes_min: float) -> None:
+        self.workers = workers
+        self._limit = jobs if jobs < workers._max_workers else math.inf
+        self._bytes_min = bytes_min
+        self._numbers = itertools.count()
+        self._lock = threading.RLock()
+        self._waiting: deque[tuple[Any, Future[Any]]] = deque()
+        self._running: set[Future[Any]] = set()
+        self.forget_arrays()
+
+    def forget_arrays(self) -> None:
+        """The program may change its arrays between two calls of `Parallel`."""
+        self._arrays = RepeatedArrays(self.workers.scatter, self._bytes_min)
+
+    def submit(self, batch: Any) -> Future[Any]:
+        outcome: Future[Any] = Future()
+        self._waiting.append((batch, outcome))
+        self._start_next()
+        return outcome
+
+    def _start_next(self) -> None:
+        while True:
+            with self._lock:
+                if not self._waiting or len(self._running) >= self._limit:
+                    return
+                batch, outcome = self._waiting.popleft()
+                try:
+                    task = self._send(batch)
+                    self._running.add(task)
+                except Exception as error:  # joblib submits from callbacks, where a raised error would be lost
+                    task = Future()
+                    task.set_exception(error)
+            task.add_done_callback(partial(self._ended, outcome))
+
+    def _send(self, batch: Any) -> Future[Any]:
+        if self.workers.is_engine:
+            return self.workers.submit(batch)
+        nested = {"backend": batch._backend, "n_jobs": batch._n_jobs}
+        plain = [call[0] if type(call[0]) in (FunctionType, BuiltinFunctionType) else None for call in batch.items]
+        calls = [(call[0] if one is None else None, *call[1:]) for one, call in zip(plain, batch.items, strict=True)]
+        separate = payload.Separate(calls, math.inf, beside=([nested] * len(calls), plain))
+        arguments = (separate, payload.ALONE) if len(calls) == 1 else (separate,)
+        token = arrays.policy.set(partial(self._reduce_argument, next(self._numbers)))
+        try:
+            self.workers._check_open()
+            return self.workers._pool.submit_call(_call, arguments, {}, CHUNK)
+        finally:
+            arrays.policy.reset(token)
+
+    def _reduce_argument(self, task: int, array: Any) -> Any:
+        file = _memmap_file(array)
+        return self._arrays.reduce(task, array) if file is None else arrays.reduce_mapped(array, file)
+
+    def _ended(self, outcome: Future[Any], task: Future[Any]) -> None:
+        with self._lock:
+            self._running.discard(task)
+        try:
+            results = task.result() if self.workers.is_engine else _results_of_chunk(*task.result())
+        except BaseException as error:
+            outcome.set_exception(error)
+        else:
+            self._start_next()
+            outcome.set_result(results)
+
+    def abort(self) -> None:
+        """End these batches, and not those of another `Parallel` on the same workers."""
+        with self._lock:
+            waiting, self._waiting = self._waiting, deque()
+            tasks = [task for task in self._running if isinstance(task, TaskFuture)]
+        for _, outcome in waiting:
+            outcome.set_exception(CancelledError())
+        if self.workers.is_engine:
+            self.workers.cancel(running=True)
+        elif tasks:
+            cancel_calls(tasks[0]._link, tasks, running=True)
+
+
+def _results_of_chunk(nanoseconds: int, results: list[Any], failures: dict[int, bytes]) -> list[Any]:
+    if failures:
+        raise payload.load_exception(failures[min(failures)])
+    return results
 
 
 class ZclusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """Runs joblib's calls on a cluster's workers.
 
     Args:
-        cluster: name or path of a running one; None: a private one, kept until the backend is forgotten.
+        cluster: name or path of a running one; None: a private one with `n_jobs` workers.
+        settings: `initializer`, `initargs` and `idle_worker_timeout`, as with loky.
     """
 
     default_n_jobs = -1
+    supports_inner_max_num_threads = True
     supports_retrieve_callback = True
 
     def __init__(self, cluster: str | os.PathLike[str] | None = None, **settings: Any) -> None:
-        super().__init__(**settings)
+        base = {name: settings.pop(name, None) for name in ("nesting_level", "inner_max_num_threads")}
+        super().__init__(**base)
         self._cluster = cluster
-        self._executor: Executor | None = None
-        self._sent: dict[int, tuple[Any, Any]] = {}  # id of an array -> it, and what stands for it
+        self._settings = settings
+        self._idle_s = IDLE_S
+        self._batches: _Batches | None = None
+        self._users = 0  # `Parallel` objects of one block share the backend, and generators may overlap
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
             raise InvalidInput("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        if self._executor is None:
-            self._executor = Executor(self._cluster)
-        return max(1, self._executor._max_workers + 1 + (-1 if n_jobs is None else n_jobs))
+        available: int = cpu_count() if self._cluster is None else count_workers(self._cluster)
+        return max(1, available + 1 + (-1 if n_jobs is None else n_jobs))
 
-    def configure(self, n_jobs: int = 1, parallel: Any = None, **_: Any) -> int:
-        self.parallel = None if parallel is None else weakref.proxy(parallel)  # it refers to us, and we keep workers
-        if self._executor is None:
-            self._executor = Executor(self._cluster)
-        return self.effective_n_jobs(n_jobs)
+    def configure(self, n_jobs: int = 1, parallel: Any = None, **settings: Any) -> int:
+        self.parallel = parallel
+        jobs = self.effective_n_jobs(n_jobs)
+        if jobs == 1:  # joblib makes the calls itself
+            return jobs
+        settings = self._settings | settings
+        initargs = tuple(settings.get("initargs", ()))
+        environment = self._prepare_worker_env(jobs)
+        setup = _Setup(self._identify_cluster(), jobs, environment, settings.get("initializer"), (*map(id, initargs),))
+        bytes_min = settings.get("max_nbytes", SHARED_BYTES_MIN)
+        self._idle_s = settings.get("idle_worker_timeout") or IDLE_S
+        self._batches = _Batches(_spare.take(setup, initargs), jobs, math.inf if bytes_min is None else bytes_min)
+        self._users += 1
+        return jobs
 
-    def submit(self, func: Any, callback: Callable[[Future[Any]], object] | None = None) -> Future[Any]:
-        assert self._executor is not None
-        func.items = [
-            (function, tuple(map(self._share, args)), {key: self._share(value) for key, value in kwargs.items()})
-            for function, args, kwargs in func.items
-        ]
-        future = self._executor.submit(_call, func)
+    def _identify_cluster(self) -> str | os.PathLike[str] | ClusterSpec | None:
+        """A name may stand for another cluster than last time. Raises: NotRunning."""
+        if self._cluster is None or "://" in str(self._cluster):
+            return self._cluster
+        with connect(self._cluster) as client:
+            return client.spec
+
+    def submit(self, func: Any, callback: Callback | None = None) -> Future[Any]:
+        assert self._batches is not None
+        future = self._batches.submit(func)
         if callback is not None:
             future.add_done_callback(callback)
         return future
 
     apply_async = submit  # its name before joblib 1.5
 
-    def _share(self, value: Any) -> Any:
-        if getattr(value, "nbytes", 0) < SHARED_BYTES_MIN or type(value).__module__.partition(".")[0] != "numpy":
-            return value
-        if id(value) not in self._sent:
-            assert self._executor is not None
-            self._sent[id(value)] = value, self._executor.scatter(value)
-        return self._sent[id(value)][1]
-
     def retrieve_result_callback(self, out: Future[Any]) -> Any:
         return out.result()
 
     def stop_call(self) -> None:
-        self._sent.clear()
+        if self._batches is not None:
+            self._batches.forget_arrays()
+
+    def terminate(self) -> None:
+        self._users = max(0, self._users - 1)
+        if self._batches is not None and not self._users:
+            _spare.release(self._batches.workers, self._idle_s)
+            self._batches = None
+        self.reset_batch_stats()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        if self._executor is not None:
-            self._executor.cancel(running=True)
+        if self._batches is not None:
+            self._batches.abort()
 
 
 register_parallel_backend("zcluster", ZclusterBackend)

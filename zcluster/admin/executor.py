@@ -72,8 +72,8 @@ class Executor(concurrent.futures.Executor):
         max_workers: SupportsIndex | None = None,
         max_tasks_per_child: int | None = None,
     ) -> None:
-        program = _make_program(initializer, initargs, max_tasks_per_child, wants_fork(mp_context))
         self._prepares = initializer, tuple(initargs), max_tasks_per_child
+        program = self._choose_program(_make_program(*self._prepares, wants_fork(mp_context)))
         if name is not None and not isinstance(name, (str, os.PathLike, Client)):
             if max_workers is not None:
                 raise InvalidInput(f"max_workers is given twice: {name!r} and {max_workers!r}")
@@ -99,6 +99,10 @@ class Executor(concurrent.futures.Executor):
             if fork_server is not None:
                 fork_server.close()
             raise
+
+    def _choose_program(self, usual: Program | None) -> Program | None:
+        """For the joblib backend, whose workers are set up differently."""
+        return usual
 
     @cached_property
     def _pool(self) -> TaskPool:
@@ -291,6 +295,12 @@ def _open_pool(name: str | os.PathLike[str] | Client, program: Program | None) -
     pool = TaskPool(client.spec, program)
     pool.chosen = theirs.chosen
     return pool, _size(client.spec)
+
+
+def count_workers(name: str | os.PathLike[str]) -> int:
+    """The number of workers of a running cluster or of another engine. Raises: NotRunning."""
+    with connect(name) as client:
+        return _open_pool(client, None)[1]
 
 
 def _in_worker() -> bool:
