@@ -429,7 +429,7 @@ def load_spec(directory: Path | str) -> ClusterSpec:
         if int(msgspec.json.decode(text).get("format", 0)) > FORMAT:
             raise FormatTooNew(f"{path} was written by a newer zcluster; upgrade zcluster to use this cluster")
         spec = msgspec.json.decode(text, type=ClusterSpec)
-    except (msgspec.MsgspecError, AttributeError, TypeError, ValueError) as error:
+    except (msgspec.MsgspecError, AttributeError, TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidInput(
             f"{path} is damaged ({error}); restore it from a copy, or discard the cluster with its data: "
             f"{command(Path(directory))} down --purge"

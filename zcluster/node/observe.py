@@ -16,6 +16,7 @@ from typing import Any, Final
 from zcluster.config import ClusterSpec, parse_durability
 from zcluster.consensus.core import Core
 from zcluster.consensus.slots import Slots
+from zcluster.escaping import escape_lines
 from zcluster.events import EventLog
 from zcluster.histogram import Histogram
 from zcluster.node.replica import Replica
@@ -36,7 +37,7 @@ def log(node: str, text: str) -> None:
     now = time.time()
     stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(now))
     try:
-        sys.stderr.write(f"{stamp}.{int(now * 1000) % 1000:03d} {node} {text}\n")
+        sys.stderr.write(f"{stamp}.{int(now * 1000) % 1000:03d} {node} {escape_lines(text)}\n")
         sys.stderr.flush()
     except OSError:
         pass
