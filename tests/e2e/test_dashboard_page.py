@@ -109,6 +109,12 @@ def test_tasks_are_drawn_and_names_stay_text(page: Page, cluster: zcluster.Local
     page.press("\ue012")
     assert page.text("#tip b")  # what was chosen by keyboard is told
 
+    failed_bar = "[...tasks.bars.values()].flat().find(bar => bar.outcome === 'raised an exception')"
+    assert "ValueError('on purpose')" in page.ask(f"describeBar({failed_bar})")
+    page.ask(f"tasks.chosen = {failed_bar}")
+    page.press("\ue007")  # Enter
+    assert 'in fail\n    raise ValueError("on purpose")' in page.text("#failures details[open] pre")
+
 
 @pytest.mark.parametrize("cluster", [(5, 0)], indirect=True)
 def test_partition_is_one_cut_and_ends_what_was_never_committed(page: Page, cluster: zcluster.LocalCluster) -> None:
@@ -125,6 +131,54 @@ def test_partition_is_one_cut_and_ends_what_was_never_committed(page: Page, clus
     page.wait(lambda: f"{leader}: entr" in page.text("#log-story"), "what the old leader had alone")
     page.wait(lambda: page.text("#state") == "Healthy", "a whole network")
     page.click("Stop the writes")
+
+
+LAGGING_LOGS = """(() => {
+  const node = (name, last) => ({name, log: {first: 1, last, runs: [[1, last, 1]], durable: last, committed: last,
+    applied: last, checkpoint: last - 3}});
+  const nodes = [node("n1", 1234567), node("n2", 1234566), node("n3", 47), {name: "n4", log: null, older: true}];
+  log.samples.push({at_ms: present(), terms: {1: "term 1"}, nodes});
+  log.edge = null;
+  const context = $("log").getContext("2d"), drawn = {texts: [], cells: []};
+  context.fillText = (text, x) => {
+    const {actualBoundingBoxLeft: left, actualBoundingBoxRight: right} = context.measureText(text);
+    drawn.texts.push([text, x - left, x + right]);
+  };
+  context.fillRect = (x, y, width, height) => width === height && drawn.cells.push([x + width, y]);
+  drawLog();
+  delete context.fillText;
+  delete context.fillRect;
+  const {top, height} = logLayout(nodes, $("log").clientWidth), box = $("log").getBoundingClientRect();
+  drawn.lagging = drawn.cells.filter(([, y]) => y === top + 2 * height).map(([right]) => right);
+  pointAtEntry({offsetX: Math.max(...drawn.lagging) - 2, offsetY: top + 2 * height + 2, clientX: 0, clientY: 0});
+  drawn.tip = $("tip").firstChild.textContent;
+  showTip(null);
+  log.samples.pop();
+  return {...drawn, width: box.width};
+})()"""
+CLIPPED = """[...document.querySelectorAll("section *:not(.unseen, .unseen *)")].filter(element => {
+  const box = element.getBoundingClientRect();
+  const frame = element.parentElement.closest("svg#ring, section").getBoundingClientRect();
+  return box.width && (box.left < frame.left - 1 || box.right > frame.right + 1);
+}).map(element => element.outerHTML.slice(0, 100))"""
+
+
+def test_nothing_is_clipped_and_a_lagging_log_has_its_own_range(page: Page, cluster: zcluster.LocalCluster) -> None:
+    with cluster.connect() as client:
+        assert client.options(name="long" * 40).submit(int, "x" * 200).exception()
+    cluster.slow("all", ms=5)
+    cluster.flaky("all", loss=0.01)
+    page.wait(lambda: page.text("#failures pre") and "flaky" in page.text("#ring"), "long texts")
+    page.ask("document.querySelector('#failures details').open = true")
+    for width in (400, 1280):
+        page.look(width, 900)
+        assert page.ask(CLIPPED) == []
+        drawn = page.ask(LAGGING_LOGS)
+        assert [text for text, left, right in drawn["texts"] if left < -1 or right > drawn["width"]] == []
+        indexes = [left for text, left, _ in drawn["texts"] if text.startswith("1,234,5") and "behind" not in text]
+        assert max(drawn["lagging"]) < min(indexes)
+        assert any("ends at 47" in text for text, _, _ in drawn["texts"])
+        assert drawn["tip"] == "Entry 47"
 
 
 def names(page: Page) -> list[tuple[str, str]]:

@@ -21,6 +21,7 @@ from typing import Any, Final
 from zcluster import engine_words as words
 from zcluster import wire
 from zcluster.config import ClusterSpec, load_spec
+from zcluster.escaping import escape, escape_lines
 from zcluster.system.ask import ROUTER, ask
 from zcluster.tasks.protocol import (
     DIED,
@@ -117,7 +118,9 @@ class TaskSampler:
             worker, function, program, status, attempt, began, ended, count = bar
             outcome = OUTCOMES.get(status, "failed")
             times = (round(began / MS, 2), round(ended / MS, 2))
-            self._add([worker, function, self._program(program), outcome, attempt, *times, count, *(cause or ())])
+            failure = (cause[0], escape(cause[1])) if cause else ()
+            name = function and escape(function)
+            self._add([worker, name, self._program(program), outcome, attempt, *times, count, *failure])
         self._known = timeline["next"]
         self._add_loaned(timeline["loaned"], now_ms)
         while self._bars and self._bars[0][6] < now_ms - KEPT_NS / MS:
@@ -128,7 +131,7 @@ class TaskSampler:
             "workers": workers,
             "running": running,
             "functions": describe_functions(timeline, list(running.values()), self._lent),
-            "failures": [group | {"at": group["at"] / MS} for group in timeline.get("failures", ())],
+            "failures": [describe_failure(group) for group in timeline.get("failures", ())],
             "problem": None,
         }
 
@@ -142,7 +145,7 @@ class TaskSampler:
             before = self._loaned.get(worker)
             if before is not None and ended > before[0] and self._loaned_at:
                 times = (round(self._loaned_at, 2), round(now_ms, 2))
-                self._add([worker, function or None, "", BY_ITSELF, 1, *times, ended - before[0]])
+                self._add([worker, escape(function) or None, "", BY_ITSELF, 1, *times, ended - before[0]])
                 sums = self._lent.setdefault(function, [0, 0])
                 sums[0] += ended - before[0] - (failed - before[1])
                 sums[1] += failed - before[1]
@@ -151,7 +154,7 @@ class TaskSampler:
 
     def _describe_running(self, task: Map) -> Map:
         return {
-            "function": task["function"],
+            "function": task["function"] and escape(task["function"]),
             "program": self._program(task["client_pid"] or 0),
             "attempt": task["attempt"],
             "seconds": task["seconds"],
@@ -162,7 +165,7 @@ class TaskSampler:
         if pid not in self._programs:
             if len(self._programs) > 1000:
                 self._programs.clear()
-            self._programs[pid] = f"{script_name(pid)} ({pid})".lstrip() if pid else ""
+            self._programs[pid] = f"{escape(script_name(pid))} ({pid})".lstrip() if pid else ""
         return self._programs[pid]
 
 
@@ -183,6 +186,16 @@ def script_name(pid: int) -> str:
     return ""
 
 
+def describe_failure(group: Map) -> Map:
+    """Prepare a `failures.FailureGroup` for the page."""
+    return group | {
+        "function": escape(group["function"]),
+        "exception": escape(group["exception"]),
+        "traceback": escape_lines(group["traceback"]),
+        "at": group["at"] / MS,
+    }
+
+
 def describe_functions(timeline: Map, running: Sequence[Map], lent: Mapping[str, Sequence[int]]) -> list[Map]:
     """Progress by function, what is unfinished first. `lent`: function -> (returned, failed), of loaned tasks."""
     now = [task["function"] or "" for task in running]
@@ -191,10 +204,10 @@ def describe_functions(timeline: Map, running: Sequence[Map], lent: Mapping[str,
         returned, failed, took_ns = timeline["ended"].get(name, (0, 0, 0))
         mean_ms = round(took_ns / MS / max(1, returned + failed), 3)
         returned, failed = (sum(pair) for pair in zip((returned, failed), lent.get(name, (0, 0)), strict=True))
-        runs = now.count(name)
+        runs = now.count(escape(name))
         found.append(
             {
-                "name": name,
+                "name": escape(name),
                 "returned": returned,
                 "failed": failed,
                 "running": runs,

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.escaping import escape, escape_lines
 from zcluster.types import Nanoseconds
 
 EXCEPTION_CHARS_MAX: Final = 300
@@ -54,8 +55,8 @@ def log_entry(failure: Failure, timestamp: str) -> bytes:
     """Format a failure for a worker's log. Later lines are indented, so that none can pass for an entry of its own."""
     run = failure.run
     calls = f" in {run.calls:,} calls, first" if run.calls > 1 else ""
-    text = f"{timestamp} task {failure.function or '(unknown)'} failed{calls}: {run.exception}\n{run.traceback}"
-    return ("\n    ".join(text.splitlines()) + "\n").encode()
+    head = escape(f"{timestamp} task {failure.function or '(unknown)'} failed{calls}: {run.exception}")
+    return ("\n    ".join([head, *escape_lines(run.traceback).splitlines()]) + "\n").encode()
 
 
 class FailureGroup(msgspec.Struct, gc=False):

@@ -1,6 +1,6 @@
 // The end of each node's log, one cell an entry, a colour a term: how entries spread, are cut off, and become a checkpoint.
 
-const LOG_MS = 200, SAMPLES_KEPT = 1500, GHOST_MS = 2500, STORY_KEPT_MS = 30000, FAR_BEHIND = 12;
+const LOG_MS = 200, SAMPLES_KEPT = 1500, GHOST_MS = 2500, STORY_KEPT_MS = 30000, INSET_CELLS = 12;
 const log = {samples: [], edge: null, colours: new Colours(), ghosts: [], lost: new Map(), drawn: 0, problem: null, told: 0};
 
 function takeLog(found) {
@@ -79,64 +79,82 @@ function logShape(nodes) {
   return {height, cell: Math.min(height - 22 * theme.unit, 20 * theme.unit)};
 }
 
+/** Where entries are drawn. The newest ones share the numbers at the top. A log that ends before them gets an inset at
+    the left, outside those numbers, and its row names its own range. `row(node)`: {x, first, last, left, right}. */
+function logLayout(nodes, width) {
+  const {unit} = theme, {height, cell} = logShape(nodes), names = 34 * unit;
+  const firstFrom = left => Math.max(1, Math.floor(log.edge - (width - left) / cell));
+  const endsBefore = (node, first) => node.log && first > 1 && node.log.last < first + 2;
+  const split = nodes.some(node => endsBefore(node, firstFrom(names))) ||
+    log.ghosts.some(({gone}) => moment.at === null && gone.at(-1)[0] < firstFrom(names));
+  const cells = Math.min(INSET_CELLS, Math.floor(.4 * (width - names) / cell)), insetRight = names + cells * cell;
+  const left = split ? insetRight + 12 * unit : names;
+  const shared = {x: index => width - (log.edge - index + 1) * cell, first: firstFrom(left), last: Math.ceil(log.edge), left, right: width};
+  const inset = last => {
+    const first = Math.max(1, last - cells + 1);
+    return {x: index => names + (index - first) * cell, first, last, left: names, right: insetRight};
+  };
+  const row = node => split && endsBefore(node, shared.first) ? inset(node.log.last) : shared;
+  return {height, cell, top: 20 * unit, names, split, shared, inset, row};
+}
+
 function drawLog() {
-  const sample = shownSample(), {unit, colours} = readTheme();
-  const nodes = sample?.nodes || [], {height, cell} = logShape(nodes), top = 20 * unit;
-  const {context, width} = openCanvas($("log"), top + Math.max(1, nodes.length) * height);
+  const sample = shownSample(), {unit, colours} = readTheme(), nodes = sample?.nodes || [];
+  const {context, width} = openCanvas($("log"), 20 * unit + Math.max(1, nodes.length) * logShape(nodes).height);
   $("log-note").hidden = nodes.length > 0;
   if (log.problem || !nodes.length) {
     $("log-note").textContent = log.problem || (moment.at === null ? "No node tells of its log yet." : "This page was not open then, so there is no record of the logs.");
     return;
   }
-  const left = 34 * unit, target = Math.max(...nodes.map(node => node.log?.last || 0)) + 3;
+  const newest = Math.max(...nodes.map(node => node.log?.last || 0)), target = newest + 3;
   const far = log.edge === null || moment.at !== null || calm.matches || Math.abs(target - log.edge) > 400;
   log.edge = far ? target : Math.max(log.edge + (target - log.edge) * .2, target - 1.5);  // the newest ones stay in sight
-  const x = index => width - (log.edge - index + 1) * cell;
-  const first = Math.max(1, Math.floor(log.edge - (width - left) / cell)), last = Math.ceil(log.edge);
-  context.save();
-  context.beginPath();
-  context.rect(left, 0, width - left, top + nodes.length * height);
-  context.clip();
+  log.ghosts = log.ghosts.filter(ghost => performance.now() - ghost.at < GHOST_MS);
+  const layout = logLayout(nodes, width), {height, cell, top, shared} = layout;
+  drawIndexes(context, layout, nodes.length);
+  nodes.forEach((node, i) => {
+    const y = top + i * height, range = layout.row(node);
+    if (node.log) drawEntries(context, node, {...range, cell, y, unit});
+    context.textAlign = "left";
+    context.textBaseline = "middle";
+    write(context, 13 * unit, 600);
+    context.fillStyle = node.log && !node.silent ? colours.text : colours.soft;
+    context.fillText(node.name, 0, y + cell / 2, layout.names - 2 * unit);
+    write(context, 12 * unit);
+    context.fillStyle = colours.soft;
+    const notes = !node.log ? node.older ? ["runs an older zcluster,", "which does not report its log"] : ["no answer"]
+      : range === shared ? [] : [range.last ? `◀ ends at ${count(range.last)},` : "empty,", `${count(newest - range.last)} behind`];
+    const room = width - shared.left, lines = context.measureText(notes.join(" ")).width > room ? notes : [notes.join(" ")];
+    lines.forEach((line, k) => context.fillText(line, shared.left, y + cell / 2 + 14 * unit * k, room));
+  });
+  if (moment.at === null) drawGhosts(context, nodes, layout);
+  log.drawn = performance.now();
+}
+
+/** The numbers above the shared range, where they fit whole; and the break between it and the inset. */
+function drawIndexes(context, {cell, top, height, names, split, shared}, rows) {
+  const {unit, colours} = theme;
   write(context, 11.5 * unit);
   context.textAlign = "center";
   context.textBaseline = "top";
   context.fillStyle = colours.soft;
-  for (let index = Math.ceil(first / 10) * 10; index <= last; index += 10) {
-    if (x(index) > left + 10 * unit) context.fillText(count(index), x(index) + cell / 2, 3 * unit);
+  const half = context.measureText(count(shared.last)).width / 2, step = 10 * cell + 2 * half < shared.right - shared.left ? 10 : 5;
+  for (let index = Math.ceil(shared.first / step) * step; index <= shared.last; index += step) {
+    const middle = shared.x(index) + cell / 2;
+    if (middle - half >= shared.left && middle + half <= shared.right) context.fillText(count(index), middle, 3 * unit);
   }
-  nodes.forEach((node, i) => {
-    if (!node.log) return;
-    const y = top + i * height, {last: end} = node.log, behind = end < first + 4 && target - 3 - end > FAR_BEHIND;
-    if (!behind) {
-      drawEntries(context, node, {x, first, last, cell, y, unit});
-      return;
-    }
-    const from = Math.max(1, end - FAR_BEHIND + 1);  // it ends out of sight: its own last ones, at the left
-    drawEntries(context, node, {x: index => left + (index - from) * cell, first: from, last: end, cell, y, unit});
-    write(context, 13 * unit);
-    context.textAlign = "left";
-    context.fillStyle = colours.soft;
-    context.fillText(`ends at ${count(end)}, ${count(Math.round(target - 3) - end)} behind`, left + (FAR_BEHIND + 1) * cell, y);
-  });
-  drawGhosts(context, nodes, {x, left, cell, top, height});
-  context.restore();
-  write(context, 13 * unit, 600);
+  if (!split) return;
   context.textAlign = "left";
-  context.textBaseline = "middle";
-  nodes.forEach((node, i) => {
-    context.fillStyle = node.log && !node.silent ? colours.text : colours.soft;
-    context.fillText(node.name, 0, top + i * height + cell / 2);
-    if (!node.log) {
-      write(context, 13 * unit);
-      context.fillText(node.older ? "runs an older zcluster, which does not tell of its log" : "no answer", left, top + i * height + cell / 2);
-      write(context, 13 * unit, 600);
-    }
-  });
-  log.drawn = performance.now();
+  context.fillText("older entries", names, 3 * unit, shared.left - names - 12 * unit);
+  for (const offset of [8, 5]) context.fillRect(shared.left - offset * unit, 0, unit, top + rows * height);
 }
 
 /** Full: committed; pale: on disk; hollow: not yet. Below: how far it is applied, and how far it is on disk. */
-function drawEntries(context, node, {x, first, last, cell, y, unit}) {
+function drawEntries(context, node, {x, first, last, left, right, cell, y, unit}) {
+  context.save();
+  context.beginPath();
+  context.rect(left, y - 4 * unit, right - left, cell + 20 * unit);
+  context.clip();
   const {runs, committed, durable, applied, checkpoint} = node.log, {colours} = theme, gap = 2 * unit;
   const strength = node.silent ? .4 : 1;
   for (const [from, to, term] of runs) {
@@ -154,13 +172,16 @@ function drawEntries(context, node, {x, first, last, cell, y, unit}) {
   }
   context.globalAlpha = strength;
   for (const [index] of node.log.lost || []) strike(context, x(index), y, cell);
-  if (checkpoint >= first) {
-    const edge = x(checkpoint + 1) - gap / 2;
+  const edge = x(checkpoint + 1) - gap / 2;
+  if (checkpoint >= first && edge > left) {
     context.fillStyle = colours.text;
     context.fillRect(edge - unit, y - 3 * unit, 2 * unit, cell + 5 * unit);
     write(context, 11 * unit);
-    context.textAlign = "right";
-    context.fillText("checkpoint", edge - 16 * unit, y + cell + 3 * unit);
+    context.textAlign = "left";
+    context.textBaseline = "top";
+    const wide = context.measureText("checkpoint").width;
+    const place = [edge - 16 * unit - wide, edge + 4 * unit].find(start => start >= left && start + wide <= right);
+    if (place !== undefined) context.fillText("checkpoint", place, y + cell + 3 * unit);
   }
   const line = y + cell + unit;
   context.fillStyle = colours.soft;  // on disk: a line up to there
@@ -172,7 +193,7 @@ function drawEntries(context, node, {x, first, last, cell, y, unit}) {
   context.lineTo(mark - 5 * unit, line + 11 * unit);
   context.lineTo(mark + 5 * unit, line + 11 * unit);
   context.fill();
-  context.globalAlpha = 1;
+  context.restore();
 }
 
 function strike(context, x, y, cell) {
@@ -184,21 +205,19 @@ function strike(context, x, y, cell) {
   context.stroke();
 }
 
-function drawGhosts(context, nodes, {x, left, cell, top, height}) {
-  const now = performance.now();
-  log.ghosts = log.ghosts.filter(ghost => now - ghost.at < GHOST_MS);
-  if (moment.at !== null) return;
+/** Entries that were cut off fall from their places; from the inset, if those are out of sight. */
+function drawGhosts(context, nodes, {cell, top, height, shared, inset}) {
   for (const {name, gone, at} of log.ghosts) {
-    const age = (now - at) / GHOST_MS, row = nodes.findIndex(node => node.name === name);
+    const age = (performance.now() - at) / GHOST_MS, row = nodes.findIndex(node => node.name === name);
     if (row < 0) continue;
-    context.globalAlpha = 1 - age;
-    gone.slice(-FAR_BEHIND).forEach(([index, term], i) => {
-      const place = Math.max(x(index), left + i * cell);
-      const y = top + row * height + (calm.matches ? 0 : age * height * .6);
+    const {x, first} = gone.at(-1)[0] < shared.first ? inset(gone.at(-1)[0]) : shared;
+    const y = top + row * height + (calm.matches ? 0 : age * height * .6);
+    context.globalAlpha = Math.max(0, 1 - age);
+    for (const [index, term] of gone.filter(([each]) => each >= first)) {
       context.fillStyle = theme.colours[log.colours.of(String(term))];
-      context.fillRect(place, y, cell - 2, cell - 2);
-      strike(context, place, y, cell);
-    });
+      context.fillRect(x(index), y, cell - 2, cell - 2);
+      strike(context, x(index), y, cell);
+    }
     context.globalAlpha = 1;
   }
 }
@@ -221,10 +240,11 @@ function tellLog(sample) {
 }
 
 function pointAtEntry(event) {
-  const sample = shownSample(), {unit} = readTheme(), {height, cell} = logShape(sample?.nodes || []);
-  const node = sample?.nodes[Math.floor((event.offsetY - 20 * unit) / height)];
-  const index = Math.floor(log.edge + 1 - ($("log").clientWidth - event.offsetX) / cell);
-  const term = node?.log ? termAt(node.log.runs, index) : null;
+  const sample = shownSample(), {top, height, cell, row} = logLayout(sample?.nodes || [], $("log").clientWidth);
+  const node = sample?.nodes[Math.floor((event.offsetY - top) / height)];
+  if (!node?.log) return showTip(null);
+  const {x, first, left, right} = row(node), index = first + Math.floor((event.offsetX - x(first)) / cell);
+  const term = left <= event.offsetX && event.offsetX < right ? termAt(node.log.runs, index) : null;
   if (term === null) return showTip(null);
   const {committed, durable, applied} = node.log;
   const so = index <= applied ? "committed and applied" : index <= committed ? "committed" : index <= durable ? "on disk here, not committed" : "not on disk yet";

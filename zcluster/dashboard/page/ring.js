@@ -154,7 +154,9 @@ function drawRing() {
   if (key === drawRing.last) return;  // so that what moves goes on moving
   drawRing.last = key;
   $("ring").replaceChildren(...parts);
-  $("ring").setAttribute("viewBox", `${left} ${top} ${Math.max(...xs) + 76 - left} ${bottom - top}`);
+  const drawn = $("ring").getBBox();  // a long label at the edge needs more than the usual margin
+  const from = Math.min(left, drawn.x - 2), to = Math.max(Math.max(...xs) + 76, drawn.x + drawn.width + 2);
+  $("ring").setAttribute("viewBox", `${from} ${top} ${to - from} ${bottom - top}`);
   const cut = sides.length > 1 ? `; cut between ${sides.map(side => side.join(" ")).join(" and ")}` : "";
   $("ring").setAttribute("aria-label", seen.nodes.map(n => `${n.name}: ${n.role}, ${below(seen, n)[0]}`).join("; ") + cut);
 }

@@ -21,9 +21,9 @@ function takeTasks(found) {
     }
   }
   tasks.heard = present();
-  for (const [worker, name, program, outcome, attempt, began, ended, runs] of found.bars || []) {
+  for (const [worker, name, program, outcome, attempt, began, ended, runs, failure, exception] of found.bars || []) {
     if (!tasks.bars.has(worker)) tasks.bars.set(worker, []);
-    tasks.bars.get(worker).push({worker, name, program, outcome, attempt, began, ended, runs});
+    tasks.bars.get(worker).push({worker, name, program, outcome, attempt, began, ended, runs, failure, exception});
   }
   if (found.next !== undefined) tasks.next = found.next;
   for (const [worker, bars] of tasks.bars) {
@@ -31,6 +31,7 @@ function takeTasks(found) {
     if (old) bars.splice(0, old < 0 ? bars.length : old);
     if (!bars.length) tasks.bars.delete(worker);
   }
+  if (found.failures) drawFailures(found.failures);
   drawFunctions();
   drawTimeline();
 }
@@ -73,6 +74,35 @@ function drawFunctions() {
   $("tasks-note").replaceChildren(note, ...example ? [" Try: ", commandElement(example)] : []);
 }
 
+// -- failures ---------------------------------------------------------------------------------------------------------
+const failureElement = id => $(`failure-${id}`);
+
+/** Elements are kept and never moved, so an open traceback, a selection and the focus stay; an open one is not removed. */
+function drawFailures(failures) {
+  const list = $("failure-list"), current = new Set(failures.map(failure => `failure-${failure.id}`));
+  for (const element of [...list.children]) if (!current.has(element.id) && !element.open) element.remove();
+  for (const {id, function: name, exception, traceback, worker, at, count: times} of [...failures].sort((a, b) => a.id - b.id)) {
+    if (!failureElement(id)) {
+      list.prepend(make("details", {id: `failure-${id}`},
+        make("summary", {}, make("b", {}, name || "(unknown)"), " ", make("span", {}, exception), " ", make("small")),
+        make("pre", {}, traceback || "There is no traceback: the function did not raise an exception.")));
+    }
+    const facts = failureElement(id).querySelector("small"), key = `${at} ${times}`;
+    if (facts.dataset.shown === key) continue;
+    facts.dataset.shown = key;
+    facts.textContent = `${times > 1 ? `${count(times)} times, last ` : ""}on ${worker} at ${clock(wallClock(at), 0)}`;
+  }
+  $("failures").hidden = !list.children.length;
+}
+
+function openFailure() {
+  const element = failureElement(tasks.chosen?.failure);
+  if (!element) return;
+  element.open = true;
+  element.firstChild.focus();
+  element.scrollIntoView({block: "nearest"});
+}
+
 // -- the timeline -----------------------------------------------------------------------------------------------------
 /** A little behind the present, for of runs that have just ended nobody has told yet. */
 const rightEdge = () => moment.at ?? tasks.held ?? present() - DELAY_MS;
@@ -108,18 +138,19 @@ function drawTimeline() {
   const {context, width} = openCanvas($("timeline"), top + Math.max(1, rows.length) * height + 4);
   const right = rightEdge(), scale = (width - left) / tasks.span;
   const x = ms => left + (ms - right + tasks.span) * scale;
+  const low = height < 12 * unit, nodeOf = worker => worker?.split(".")[0];
+  const isNamed = i => !low || nodeOf(rows[i - 1]) !== nodeOf(rows[i]);
+  context.fillStyle = theme.colours.line;
+  rows.forEach((_, i) => isNamed(i) && context.fillRect(0, top + i * height + (low ? 0 : height - 1), width, 1));
   drawAxis(context, shape, x, right);
   rows.forEach((worker, i) => {
     const y = top + i * height;
-    const low = height < 12 * unit, [node] = worker.split("."), first = rows[i - 1]?.split(".")[0] !== node;
-    context.fillStyle = theme.colours.line;
-    if (!low || first) context.fillRect(0, low ? y : y + height - 1, width, 1);
-    if (!low || first) {
+    if (isNamed(i)) {
       write(context, Math.min(13 * unit, low ? Infinity : height * .8));
       context.fillStyle = theme.colours.soft;
       context.textAlign = "left";
       context.textBaseline = low ? "top" : "middle";
-      context.fillText(low ? node : worker, 0, low ? y + 1 : y + height / 2);
+      context.fillText(low ? nodeOf(worker) : worker, 0, low ? y + 1 : y + height / 2, left - 2);
     }
     context.save();
     context.beginPath();
@@ -156,7 +187,8 @@ function drawAxis(context, {rows, height, top, left, unit}, x, right) {
     context.fillStyle = theme.colours.line;
     context.fillRect(Math.round(x(at)), top - 4, 1, bottom - top + 4);
     context.fillStyle = theme.colours.soft;
-    if (x(at) < $("timeline").clientWidth - 26 * unit) context.fillText(clock(at + offset, 0), x(at), 3 * unit);
+    const time = clock(at + offset, 0);
+    if (x(at) + context.measureText(time).width / 2 <= $("timeline").clientWidth) context.fillText(time, x(at), 3 * unit);
   }
   const begin = Math.max(left, x(tasks.before)), edge = Math.min(x(tasks.since ?? -Infinity), x(right));
   if (edge > begin) {  // nobody was looking then
@@ -242,8 +274,8 @@ function describeBar(bar) {
   const took = bar.ended - bar.began, several = bar.runs > 1 ? `${count(bar.runs)} runs in ` : "";
   const outcome = bar.outcome === null ? `has been running for ${duration(took)}` : `${bar.outcome} · ${several}${duration(took)}`;
   const name = bar.name || "(unknown)";
-  return [name, outcome, bar.attempt > 1 ? `run ${bar.attempt} of this task` : "", bar.program ? `from ${bar.program}` : "",
-    `${bar.worker}, at ${clock(wallClock(bar.began))}`];
+  return [name, outcome, bar.exception, bar.attempt > 1 ? `run ${bar.attempt} of this task` : "", bar.program ? `from ${bar.program}` : "",
+    `${bar.worker}, at ${clock(wallClock(bar.began))}`, failureElement(bar.failure) ? "Click or press Enter for the traceback" : ""];
 }
 
 // -- pointing at a bar ------------------------------------------------------------------------------------------------
@@ -276,6 +308,10 @@ function letGo() {
 function walk(event) {
   const steps = {ArrowLeft: -1, ArrowRight: 1, Home: -Infinity, End: Infinity}, {rows} = timelineShape();
   if (event.key === "Escape") return letGo();
+  if (event.key === "Enter") {
+    event.preventDefault();  // or the key would go on to the opened traceback, and close it
+    return openFailure();
+  }
   if (!(event.key in steps) && !["ArrowUp", "ArrowDown"].includes(event.key)) return undefined;
   event.preventDefault();
   tasks.held ??= present() - DELAY_MS;
@@ -315,6 +351,10 @@ function startTasks() {
   const canvas = $("timeline");
   canvas.addEventListener("pointermove", pointAt);
   canvas.addEventListener("pointerdown", pointAt);
+  canvas.addEventListener("click", event => {
+    pointAt(event);  // a finger has left the canvas by now
+    openFailure();
+  });
   canvas.addEventListener("pointerleave", letGo);
   canvas.addEventListener("blur", letGo);
   canvas.addEventListener("keydown", walk);
