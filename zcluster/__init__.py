@@ -53,6 +53,7 @@ if TYPE_CHECKING:  # what `__getattr__` finds, for editors and type checkers
     )
     from zcluster.tasks.futures import TaskFuture
     from zcluster.tasks.progress import progress
+    from zcluster.tasks.startup import worker_number
 
 __all__ = [
     "Busy",
@@ -95,6 +96,7 @@ __all__ = [
     "bounded",
     "connect",
     "progress",
+    "worker_number",
 ]
 
 __version__ = "0.1.0"
@@ -110,6 +112,7 @@ _MODULES = {
     "bounded": "zcluster.client.kv",
     "connect": "zcluster.api",
     "progress": "zcluster.tasks.progress",
+    "worker_number": "zcluster.tasks.startup",
 }
 """Where a public name is found; those that are not here are errors."""
 
