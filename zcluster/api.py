@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import os
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from pathlib import Path
@@ -288,7 +289,10 @@ class Client:
         return cast("tuple[set[F], set[F]]", concurrent.futures.wait(futures, timeout, return_when))
 
     def close(self) -> None:
-        """Close the connections. Idempotent; silent."""
+        """Release this client's locks and close its connections. Idempotent; silent."""
+        holdings = sys.modules.get("zcluster.coordination.holdings")  # not imported: no lock was ever used
+        if holdings is not None and not self._closed and self._origin is None:
+            holdings.release_at_close((self._kv, self._aio and self._aio._kv), lambda: self.kv)
         self._closed = True
         for part in (*self._registrations, self._kv, self._pool, self._aio):
             if part is not None and self._forks == liveness.forks and self._origin is None:

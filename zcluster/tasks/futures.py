@@ -42,6 +42,8 @@ class TaskFuture(Future[T]):
 
     pool: Any = None
     """Whose it is: a pool lives as long as anybody waits for one of its futures."""
+    arguments: Any = None
+    """Kept alive until the task ends, as in `concurrent.futures`: they may own a socket, a file or a proxy."""
     number = 0
     sent = False
     claim: Callable[[Any], None] | None = None
@@ -100,6 +102,7 @@ class TaskFuture(Future[T]):
 
     def _finished(self, state: str, failed: bool = False) -> None:
         self.ready, self.payload, self.segments = NOT_READY, b"", None
+        self.arguments = None
         with _making:
             condition = self._made_condition
             if condition is None:
