@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypedDict, TypeVar, U
 
 from zcluster.config import ClusterSpec, cluster_directory, command, load_spec
 from zcluster.errors import Closed, InvalidInput, NotRunning
+from zcluster.system import fence
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
 from zcluster.transport import liveness
@@ -508,6 +509,7 @@ def connect(name: str | os.PathLike[str] | None = None, *, kv: str | os.PathLike
 
 def new_client(spec: ClusterSpec) -> Client:
     """$ZCLUSTER_CLIENT, as `module:function`, may say who makes clients: so tests see what a program does with them."""
+    fence.check(spec.directory)
     maker = os.environ.get("ZCLUSTER_CLIENT")
     if not maker:
         return Client(spec)

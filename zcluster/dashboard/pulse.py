@@ -18,7 +18,7 @@ from typing import Any, Final
 from zcluster.api import Client, connect
 from zcluster.errors import Error
 
-KEY: Final = "dashboard/pulse"
+KEY: Final = "zcluster-dashboard/pulse"
 WINDOW_S: Final = 0.5
 """A sample sums up the calls of such a time."""
 SAMPLES: Final = 120

@@ -19,9 +19,9 @@ from concurrent.futures import CancelledError, Future
 from typing import Any, Final, TypeVar
 
 from zcluster.errors import Closed
-from zcluster.tasks import home, payload
+from zcluster.tasks import home, payload, startup
 from zcluster.tasks.link import NOT_READY, ROUTER_S, Call, Link
-from zcluster.tasks.program import Program, Ready
+from zcluster.tasks.program import Ready
 from zcluster.tasks.protocol import ENDED, RETURNED
 from zcluster.transport import liveness
 from zcluster.types import NEVER
@@ -247,7 +247,7 @@ def gather(futures: Iterable[Future[T]]) -> list[T]:
 #     not started yet --> given back, run by whoever waits, and settled
 #     started         --> its result comes; claimed again now and then, for it is queued anew should its worker die
 #
-# What is run here is run without the channel's lock.
+# What is run here is run without the channel's lock, and on another thread if the wait has a time limit; see `nested`.
 CLAIM_AGAIN_S: Final = 0.5
 
 
@@ -257,7 +257,7 @@ def wait_for(link: Link, call: Call, timeout_s: float | None) -> bool:
         raise Closed("this future belongs to the parent process")
     if link.outbox:
         link.flush()
-    if not home.inside:
+    if not home.inside or not _may_block_workers(link):
         return link.channel.wait(call.done, timeout_s)
     give_up = NEVER if timeout_s is None else time.monotonic_ns() + int(timeout_s * 1e9)
     given: list[Call] = []
@@ -266,11 +266,18 @@ def wait_for(link: Link, call: Call, timeout_s: float | None) -> bool:
             link.claim(part, given.append)
         left_s = (give_up - time.monotonic_ns()) / 1e9
         link.channel.wait(lambda: bool(given) or call.done(), max(0.0, min(CLAIM_AGAIN_S, left_s)))
-        if given:
+        if given and timeout_s is None:
             _run_here(link, given.pop())
+        elif given:
+            _run_in_thread(link, given.pop())
         elif left_s <= 0:
             return call.done()
     return True
+
+
+def _may_block_workers(link: Link) -> bool:
+    """False for a private cluster other than the task's own: waiting for it occupies none of its workers."""
+    return link.spec.directory == startup.directory or not link.spec.ephemeral
 
 
 def wait_for_memory(link: Link) -> None:
@@ -287,16 +294,19 @@ def wait_for_memory(link: Link) -> None:
 
 def claim_in_thread(link: Link, call: Call) -> None:
     """The same for a task inside a task that something other than `wait_for` waits for."""
+    if _may_block_workers(link):
+        link.claim(call, lambda given: _run_in_thread(link, given))
 
-    def start(given: Call) -> None:
-        threading.Thread(target=_run_here, args=(link, given), daemon=True).start()
 
-    link.claim(call, start)
+def _run_in_thread(link: Link, call: Call) -> None:
+    threading.Thread(target=_run_here, args=(link, call), daemon=True).start()
 
 
 def _run_here(link: Link, call: Call) -> None:
     """Run a task that was given back as a worker would, in this thread, and settle it."""
-    outcome = Program.current().run_here(call.ready, call.payload, call.segments, call.flags)
+    from zcluster.tasks import nested  # only tasks need it
+
+    outcome = nested.run(link.spec, call.ready, call.payload, call.segments, call.flags)
     with link.channel.lock:
         call.settle(*outcome)
         link.channel.kick(recheck=True)
