@@ -21,6 +21,7 @@ class FakeLink:
     """A router that gives tasks back, or whose workers have begun all of them and answer the third look."""
 
     outbox = ()
+    spec = SimpleNamespace(directory="/cluster", ephemeral=False)
 
     def __init__(self, *, begun: bool) -> None:
         self.forks = liveness.forks
@@ -61,6 +62,15 @@ def test_inside_a_task_what_was_begun_is_claimed_again_until_its_result_comes(mo
     link = FakeLink(begun=True)
     assert link.future.result() == 9
     assert link.claims == 3
+
+
+def test_inside_a_task_nothing_is_claimed_from_another_private_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(home, "inside", True)
+    link = FakeLink(begun=False)
+    link.spec = SimpleNamespace(directory="/private", ephemeral=True)
+    with pytest.raises(TimeoutError):
+        link.future.result(0)
+    assert link.claims == 0
 
 
 def test_a_forked_child_does_not_wait_for_its_parents_tasks() -> None:
