@@ -20,13 +20,17 @@ from tests.engines.etcd_nodes import free_ports
 from tests.engines.promises import PROMISES
 
 ROOT = Path(__file__).parents[2]
+DASK_SAMPLE = ("submit", "scatter", "nested")
+"""`dask://` reaches its own scheduler over TCP too, so test_promises covers the rest. Ray's client mode differs."""
 
 
 @contextmanager
 def dask_server(port: int) -> Iterator[None]:
     from distributed import LocalCluster
 
-    with LocalCluster(n_workers=2, threads_per_worker=1, scheduler_port=port, dashboard_address=None):
+    from zcluster.engines.dask import LOOPBACK_CLUSTER
+
+    with LocalCluster(n_workers=2, scheduler_port=port, **LOOPBACK_CLUSTER):
         yield
 
 
@@ -56,14 +60,14 @@ def serve(engine: str) -> None:
 def check(engine: str, address: str) -> None:
     with zcluster.connect(address) as client:
         for promise in PROMISES:
-            if engine in promise.engines:
+            if engine in promise.engines and (engine != "dask" or promise.check.__name__ in DASK_SAMPLE):
                 print(promise.call, flush=True)
                 with pytest.raises(zcluster.NotSupported) if engine in promise.refused else nullcontext():
                     promise.check(client)
 
 
 @pytest.mark.parametrize("engine", ["dask", "ray"])
-def test_engine_that_another_program_started_keeps_all_promises(engine: str, capfd: pytest.CaptureFixture[str]) -> None:
+def test_engine_that_another_program_started_keeps_the_promises(engine: str, capfd: pytest.CaptureFixture[str]) -> None:
     if reason := missing(engine):
         pytest.skip(reason)
     run(engine)

@@ -52,6 +52,14 @@ def _by_value(value: Any, keep: payload.Keep | None, lenient: bool) -> bytes:
     return data
 
 
+def dump_value(value: Any) -> bytes:
+    """Pickle a value for `scatter`. Raises: Unpicklable."""
+    try:
+        return _by_value(value, None, False)
+    except Exception as error:
+        raise Unpicklable(f"the value to scatter (a {type(value).__name__}) cannot be pickled: {error}") from error
+
+
 _pickled: WeakKeyDictionary[FunctionType, tuple[CodeType, bytes]] = WeakKeyDictionary()
 """Functions that always give the same pickle."""
 
@@ -87,7 +95,9 @@ def pack(engine: str, function: Any, arguments: Any, keywords: dict[str, Any] | 
     _here.references = references
     try:
         called = _dump_function(function)
-        data, segments = payload.dump((arguments, keywords), _by_value)
+        # The calls of a part of `map` share no mutable argument, so each has a pickle of its own.
+        dumped = [payload.dump(item, _by_value) for item in arguments] if keywords is None else arguments
+        data, segments = payload.dump((dumped, keywords), _by_value)
     except NotSupported:
         raise
     except Exception as error:
@@ -116,6 +126,8 @@ def _run(
     try:
         function = _load_function(called)
         arguments, keywords = payload.load(data, segments)
+        if keywords is None:
+            arguments = [payload.load(*item) for item in arguments]
     except NotSupported as error:
         return payload.failed_call(error)
     except BaseException as error:

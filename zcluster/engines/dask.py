@@ -8,16 +8,19 @@ What Dask does, and what is made of it (distributed/client.py, scheduler.py):
   fails with KilledWorker: our WorkerDied.
 * The scheduler knows of a task that it was sent to a worker, not whether it has begun. So only what was not sent is
   taken back, by a function that runs in the scheduler's loop, between two of its steps.
+* Scattered data has no recipe, so it is lost with the worker that holds it. Large arguments and the values of
+  `scatter` are results of tasks instead, which the scheduler computes again from the bytes that it keeps.
 * A running task cannot be ended: it is a thread of its worker.
 """
 
 from __future__ import annotations
 
+import pickle
 import threading
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from itertools import compress, count, groupby
 from queue import SimpleQueue
@@ -26,14 +29,24 @@ from typing import Any, Final, NamedTuple, TypeVar
 from distributed import Client, KilledWorker, LocalCluster, get_worker
 from distributed.client import FutureCancelledError
 
-from zcluster.engines.calls import run_call
+from zcluster.engines.calls import dump_value, run_call
 from zcluster.engines.tasks import Call, Engine, Outcome
 from zcluster.errors import Closed, Error, NotRunning, NotSupported, WorkerDied
-from zcluster.tasks.protocol import INLINE_BYTES_MAX
 
 CONNECT_S: Final = 10
 GATHER_S: Final = 0.02
 """While several calls are under way, calls are submitted and results fetched so often."""
+
+GRAPH_BYTES: Final = 4 << 20
+"""Data in one graph: Dask warns above 10 MB (distributed.admin.large-graph-warning-threshold)."""
+CALL_BYTES: Final = 500
+"""About what a call adds to a graph beside its data."""
+LOOPBACK_CLUSTER: Final[dict[str, Any]] = {
+    "host": "127.0.0.1",
+    "dashboard_address": "127.0.0.1:0",  # with None, the scheduler's HTTP server would still take port 8787
+    "scheduler_kwargs": {"dashboard": False},
+    "threads_per_worker": 1,
+}
 
 T = TypeVar("T")
 
@@ -45,6 +58,25 @@ class Unsent(NamedTuple):
     priority: int
     arguments: tuple[Any, ...]
     done: Callable[[Outcome], None]
+    size_bytes: int
+
+
+def graphs(calls: list[Unsent]) -> Iterator[list[Unsent]]:
+    """Split calls into runs that one `Client.map` can submit."""
+    for _, alike in groupby(calls, lambda call: (call.priority, len(call.arguments))):
+        graph: list[Unsent] = []
+        size_bytes = 0
+        for call in alike:
+            if graph and size_bytes + call.size_bytes > GRAPH_BYTES:
+                yield graph
+                graph, size_bytes = [], 0
+            graph.append(call)
+            size_bytes += call.size_bytes
+        yield graph
+
+
+def join_pieces(*pieces: bytes) -> bytes:
+    return b"".join(pieces)
 
 
 def _take_all(waiting: deque[T]) -> list[T]:
@@ -80,7 +112,7 @@ class DaskEngine(Engine):
         if where:
             scheduler: Any = where if "://" in where else f"tcp://{where}"
         else:
-            scheduler = self._cluster = LocalCluster(threads_per_worker=1, dashboard_address=None)
+            scheduler = self._cluster = LocalCluster(**LOOPBACK_CLUSTER)
         try:
             self._client = Client(scheduler, timeout=CONNECT_S, set_as_default=False)
         except (OSError, TimeoutError) as error:
@@ -100,11 +132,17 @@ class DaskEngine(Engine):
     def start(self, call: Call, done: Callable[[Outcome], None]) -> Any:
         """Returns: its key."""
         packed, references = call.packed
-        arguments = (packed if len(packed) < INLINE_BYTES_MAX else self.scatter(packed), *references)
+        data, size_bytes = (packed, len(packed)) if len(packed) <= GRAPH_BYTES else (self._upload(packed), 0)
         key = f"{call.name}-{next(self._numbers):032x}"
-        self._unsent.append(Unsent(key, call.options.priority, arguments, done))
+        self._unsent.append(Unsent(key, call.options.priority, (data, *references), done, size_bytes + CALL_BYTES))
         self._news.set()
         return key
+
+    def _upload(self, data: bytes) -> Any:
+        """Return a Dask future of `data` that survives the death of any worker."""
+        starts = range(0, len(data), GRAPH_BYTES)
+        pieces = [self._client.submit(bytes, data[start : start + GRAPH_BYTES], pure=False) for start in starts]
+        return pieces[0] if len(pieces) == 1 else self._client.submit(join_pieces, *pieces, pure=False)
 
     def _note_end(self, future: Any) -> None:
         self._ended.append(future)
@@ -125,14 +163,14 @@ class DaskEngine(Engine):
 
     def _send(self) -> None:
         with self._sending:
-            for (priority, _), alike in groupby(_take_all(self._unsent), lambda c: (c.priority, len(c.arguments))):
-                keys, _, arguments, dones = zip(*alike, strict=True)
+            for graph in graphs(_take_all(self._unsent)):
+                keys, (priority, *_), arguments, dones, _ = zip(*graph, strict=True)
                 columns = zip(*arguments, strict=True)
                 try:
                     futures = self._client.map(run_call, *columns, key=list(keys), priority=priority, pure=False)
                 except Exception as error:
                     for done in dones:
-                        self._done.put((done, Closed(f"Dask did not take the task; connect anew: {error}")))
+                        self._done.put((done, Closed(f"Dask did not take the task; connect again: {error}")))
                     continue
                 for future, done in zip(futures, dones, strict=True):
                     self._calls[future.key] = future, done
@@ -188,7 +226,7 @@ class DaskEngine(Engine):
         return [key is None or next(found) for key in started]
 
     def scatter(self, value: Any) -> Any:
-        return self._client.scatter([value], hash=False)[0]
+        return self._client.submit(pickle.loads, self._upload(dump_value(value)), pure=False)
 
     def workers(self) -> int:
         return sum(self._client.nthreads().values())

@@ -3,7 +3,7 @@
 What Ray does, and what is made of it (ray/_private/worker.py, ray/_common/ray_option_utils.py, ray/exceptions.py):
 
 * A program has one Ray: `ray.init` is for the whole process. If the program has called it, that Ray is used, and left
-  running at the end.
+  running at the end. Otherwise the program's clients share one, and the last of them to close shuts it down.
 * `max_retries` (3) counts deaths of a task's worker only, unless `retry_exceptions` is set; after them comes
   WorkerCrashedError: our WorkerDied. With 0 a task is started at most once: `rerun=False`.
 * `ray.cancel` takes back a task that waits, and interrupts one that runs: it cannot do the one without the other. With
@@ -24,7 +24,7 @@ from ray import exceptions
 
 from zcluster.engines.calls import run_call
 from zcluster.engines.tasks import Call, Engine, Outcome
-from zcluster.errors import Error, NotRunning, NotSupported, OverMemory, WorkerDied
+from zcluster.errors import Conflict, Error, NotRunning, NotSupported, OverMemory, WorkerDied
 
 Done = Callable[[Outcome], None]
 
@@ -33,6 +33,54 @@ GATHER_FROM: Final = 16
 GATHER_MAX: Final = 2_000
 """Each `ray.wait` looks at all that are gathered."""
 GATHER_SECONDS: Final = 0.05
+
+
+class SharedRay:
+    """Counts the clients that use the Ray which one of them has initialized."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._clients: set[RayEngine] = set()
+        self._address = ""
+
+    def join(self, client: RayEngine, address: str) -> None:
+        """Initialize Ray unless the program has. Raises: NotRunning; Conflict, if other clients use another Ray."""
+        with self._lock:
+            if not ray.is_initialized():
+                self._clients.clear()  # the program has shut their Ray down
+                _initialize(address)
+                self._address = address
+            elif not self._clients:
+                return  # the program's own
+            elif address != self._address:
+                raise Conflict(
+                    f"a program has one Ray, and this one uses {self._address}: close its clients before you connect "
+                    f"to {address}"
+                )
+            self._clients.add(client)
+
+    def leave(self, client: RayEngine) -> bool:
+        """Return whether Ray was shut down."""
+        with self._lock:
+            is_last = self._clients == {client}
+            self._clients.discard(client)
+            if is_last:
+                ray.shutdown()
+            return is_last
+
+
+def _initialize(address: str) -> None:
+    try:
+        if address.partition("://")[2]:
+            ray.init(address)
+        else:
+            os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
+            ray.init("local", include_dashboard=False, _node_ip_address="127.0.0.1", logging_level="warning")
+    except (ConnectionError, TimeoutError) as error:
+        raise NotRunning(f"no Ray answers at {address}: start it, or correct the address") from error
+
+
+_shared: Final = SharedRay()
 
 
 class Collector:
@@ -60,14 +108,17 @@ class Collector:
                 return
         self._follow(reference, done)
 
-    def close(self) -> None:
+    def close(self) -> list[Any]:
+        """Stop collecting, and return the references of the unfinished tasks."""
         self._closed = True
-        with self._in_ray:
-            pass
+        with self._in_ray, self._lock:
+            return [*self._single.copy(), *self._gathered]
 
     def _follow(self, reference: Any, done: Done) -> None:
         def tell(ended: Future[Any]) -> None:
             self._single.discard(reference)
+            if self._closed:  # the pool fails the future with Closed
+                return
             error = ended.exception()
             done(ended.result() if error is None else _translate(error))
 
@@ -115,20 +166,11 @@ class RayEngine(Engine):
     }
 
     def __init__(self, address: str) -> None:
-        """Raises: NotRunning; NotSupported, inside a task."""
+        """Raises: NotRunning, Conflict; NotSupported, inside a task."""
         self.check_caller()
         where = address.partition("://")[2]
         self.address = address if where else ""
-        self._is_ours = not ray.is_initialized()
-        if self._is_ours:
-            try:
-                if where:
-                    ray.init(address)
-                else:
-                    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-                    ray.init("local", include_dashboard=False, _node_ip_address="127.0.0.1", logging_level="warning")
-            except (ConnectionError, TimeoutError) as error:
-                raise NotRunning(f"no Ray answers at {address}: start it, or correct the address") from error
+        _shared.join(self, address)
         self._prepared: dict[tuple[str, bool], Any] = {}
         self._collector = Collector()
 
@@ -166,9 +208,9 @@ class RayEngine(Engine):
             )
 
     def close(self) -> None:
-        self._collector.close()
-        if self._is_ours:
-            ray.shutdown()
+        unfinished = self._collector.close()
+        if not _shared.leave(self) and ray.is_initialized():
+            self.cancel(unfinished, running=True)  # they would take the processors of the clients that remain
 
 
 def _translate(error: BaseException) -> BaseException:
