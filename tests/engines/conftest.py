@@ -43,5 +43,5 @@ def start(engine: str, directory: Path, stack: ExitStack) -> zcluster.Client:
     if engine == "zcluster":
         return stack.enter_context(zcluster.LocalCluster(nodes=1, workers=2)).connect()
     if engine == "etcd":
-        return zcluster.connect(stack.enter_context(EtcdNodes(directory)).address)
+        return zcluster.connect(stack.enter_context(EtcdNodes(directory, 1)).address)
     return zcluster.connect(f"{engine}://")

@@ -1,27 +1,34 @@
-"""Three real etcd nodes on loopback, with ports and data of their own."""
+"""Real etcd nodes on loopback, with ports and data of their own."""
 
 from __future__ import annotations
 
+import json
+import random
 import shutil
 import signal
 import socket
 import subprocess
 import time
-from contextlib import ExitStack, suppress
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import zcluster
 
 ETCD = shutil.which("etcd")
-READY_TRIES = 500
+READY_TRIES = 1200
 
 
 def free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for one in sockets:
-            one.bind(("127.0.0.1", 0))
-        return [one.getsockname()[1] for one in sockets]
+    """Below the ephemeral range, so that no other test's connection takes one while its node is down."""
+    ports: list[int] = []
+    for port in random.SystemRandom().sample(range(10_000, 32_768), 1000):
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            ports.append(port)
+        if len(ports) == count:
+            return ports
+    raise RuntimeError("no free ports")
 
 
 class EtcdNodes:
@@ -64,6 +71,12 @@ class EtcdNodes:
         process = self._processes.pop(number)
         process.kill()
         process.wait()
+
+    def compact(self, revision: int) -> None:
+        with closing(HTTPConnection("127.0.0.1", self.ports[0], timeout=60)) as connection:
+            connection.request("POST", "/v3/kv/compaction", json.dumps({"revision": revision}))
+            answer = connection.getresponse()
+            assert answer.status == 200, answer.read()
 
     def pause(self, number: int) -> None:
         self._processes[number].send_signal(signal.SIGSTOP)

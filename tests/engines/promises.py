@@ -93,7 +93,9 @@ def compare_and_set(client: zcluster.Client) -> None:
     assert kv.cas(key, None, None) is True
 
 
-@promise("`kv.append`, `increment`", STORES, notes={"etcd": "two round trips"})
+@promise(
+    "`kv.append`, `increment`", STORES, notes={"etcd": "two round trips; a client's concurrent ones are one change"}
+)
 def append_and_increment(client: zcluster.Client) -> None:
     kv, prefix = client.kv, fresh()
     assert kv.append(prefix + "log", b"a") == b"a"
@@ -124,6 +126,27 @@ def list_keys(client: zcluster.Client) -> None:
     assert found[prefix + "0042"] == b"0042"
     assert kv.list(prefix + "00") == {key: value for key, value in found.items() if key.startswith(prefix + "00")}
     assert kv.list(fresh()) == {}
+
+
+@promise("`kv.list(after=…, limit=…)`, `count`, `delete_prefix`", STORES)
+def ranges(client: zcluster.Client) -> None:
+    kv, prefix = client.kv, fresh()
+    for name in ("a", "b/1", "b/2", "b/3", "c"):
+        kv.put(prefix + name, b"")
+    inner = prefix + "b/"
+    assert list(kv.list(inner, after=inner + "1", limit=1)) == [inner + "2"]
+    assert list(kv.list(inner, after=prefix, limit=5)) == [inner + "1", inner + "2", inner + "3"]
+    assert kv.list(inner, after=prefix + "z") == kv.list(inner, limit=0) == {}
+    assert (kv.count(prefix), kv.count(inner, consistency="eventual"), kv.count(fresh())) == (5, 3, 0)
+    with pytest.raises(zcluster.InvalidInput):
+        kv.list(prefix, limit=-1)
+    for operations in (kv.pipeline(), kv.transaction()):
+        operations.put(prefix + "d", b"")
+        operations.delete_prefix(inner + "3")
+        page, count = operations.list(inner, after=prefix, limit=1), operations.count(prefix)
+        operations.execute() if hasattr(operations, "execute") else operations.commit()
+        assert (page.result(), count.result()) == ({inner + "1": b""}, 5)
+    assert (kv.delete_prefix(inner), kv.delete_prefix(inner), kv.count(prefix)) == (2, 0, 3)
 
 
 @promise("`kv.pipeline`", STORES, notes={"etcd": "others may come between each 128 operations"})
@@ -206,6 +229,14 @@ def computed_transaction(client: zcluster.Client) -> None:
     assert (kv.get(prefix + "from"), kv.get(prefix + "to")) == (b"-15", b"15")
 
 
+@promise("… and `list`, `count` or `delete_prefix`", STORES, refused={"etcd": "read first, and compare revisions"})
+def computed_transaction_with_range(client: zcluster.Client) -> None:
+    change, prefix = client.kv.transaction(), fresh()
+    change.increment(prefix + "n")
+    change.count(prefix)
+    assert change.commit().results == [1, 1]
+
+
 @promise("`kv.put(ttl=…)`", STORES, notes={"etcd": "whole seconds, from 2 on"})
 def expiring_key(client: zcluster.Client) -> None:
     kv, prefix = client.kv, fresh()
@@ -218,6 +249,36 @@ def expiring_key(client: zcluster.Client) -> None:
 @promise("… of half a second", STORES, refused={"etcd": "at least 2 s, whole seconds"})
 def short_ttl(client: zcluster.Client) -> None:
     client.kv.put(fresh() + "k", b"v", ttl=0.5)
+
+
+@promise("`kv.ttl`, `renew`, `increment(ttl=…)`", STORES, notes={"etcd": "renewing with another ttl counts as a put"})
+def read_and_renew_ttl(client: zcluster.Client) -> None:
+    kv, key = client.kv, fresh()
+    assert (kv.ttl(key), kv.renew(key)) == (None, False)
+    kv.put(key, b"1")
+    assert kv.ttl(key) is None
+    with pytest.raises(zcluster.InvalidInput):
+        kv.renew(key)
+    assert (kv.increment(key, ttl=600), kv.increment(key, ttl=9000), kv.increment(key)) == (2, 3, 4)
+    assert 300 < kv.ttl(key) <= 600
+    before = kv.get(key, meta=True)
+    assert kv.renew(key) and kv.renew(key, 600)
+    assert kv.get(key, meta=True) == before
+    assert kv.renew(key, 9000)
+    assert (kv.get(key), 8000 < kv.ttl(key) <= 9000) == (b"4", True)
+    with client.lease(ttl=600) as lease:
+        kv.put(key, b"", lease=lease)
+        assert 0 < kv.ttl(key) <= 600
+        with pytest.raises(zcluster.InvalidInput):
+            kv.renew(key)
+
+
+@promise("… the last two in a transaction", STORES, refused={"etcd": "`put(ttl=…)`"})
+def ttl_in_transaction(client: zcluster.Client) -> None:
+    change, key = client.kv.transaction(), fresh()
+    change.increment(key, ttl=600)
+    change.renew(key)
+    assert change.commit().results == [1, True]
 
 
 @promise("`client.lease(…)`", STORES, notes={"etcd": "whole seconds, from 2 on"})
@@ -269,6 +330,29 @@ def watch(client: zcluster.Client) -> None:
         assert list(changes) == []
 
 
+@promise("`watch.next(timeout)`, `watch(previous=True)`", STORES)
+def timed_watch(client: zcluster.Client) -> None:
+    kv, key = client.kv, fresh()
+
+    async def main() -> None:
+        with kv.watch(key, previous=True) as blocking:
+            async with client.aio.kv.watch(key, previous=True) as awaited:
+                with pytest.raises(zcluster.Timeout):
+                    blocking.next(0.05)
+                with pytest.raises(zcluster.Timeout):
+                    await awaited.next(0.05)
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(anext(awaited), 0.05)  # cancels the read
+                kv.put(key, b"")
+                kv.put(key, b"2")
+                kv.delete(key)
+                for expected in ((None, b""), (b"", b"2"), (b"2", None)):
+                    for change in (blocking.next(60), await awaited.next(60)):
+                        assert (change.previous, change.value) == expected
+
+    asyncio.run(main())
+
+
 @promise("`client.aio.kv`", STORES)
 def async_store(client: zcluster.Client) -> None:
     prefix = fresh()
@@ -289,7 +373,10 @@ def async_store(client: zcluster.Client) -> None:
             async with kv.pipeline() as pipeline:
                 value = pipeline.get(prefix + "7")
             assert value.result() == b"v"
-        assert len(await kv.list(prefix)) == 50
+        assert len(await kv.list(prefix)) == await kv.count(prefix) == 50
+        assert await kv.increment(prefix + "limited", ttl=600) == 1
+        assert await kv.renew(prefix + "limited") and await kv.ttl(prefix + "limited")
+        assert await kv.delete_prefix(prefix + "limited") == 1
 
     asyncio.run(main())
     asyncio.run(main_again(client, prefix))
@@ -411,6 +498,13 @@ def die_in_part(number: int) -> int:
     return number
 
 
+def die_once(mark: str, *values: bytes) -> int:
+    if not os.path.exists(mark):
+        os.mkdir(mark)
+        os._exit(1)
+    return sum(map(len, values))
+
+
 def hold_while_exists(path: str) -> None:
     while os.path.exists(path):
         time.sleep(0.01)
@@ -453,6 +547,7 @@ def failure(client: zcluster.Client) -> None:
 def mapping(client: zcluster.Client) -> None:
     assert list(client.map(add, range(500), range(500))) == [2 * number for number in range(500)]
     assert list(client.map(add, range(10), chunksize=3)) == list(range(1, 11))
+    assert list(client.map(list.pop, [[1, 2]] * 3, chunksize=3)) == [2, 2, 2]  # each call has its own arguments
     endless = client.map(add, itertools.count(), buffersize=4)
     assert [next(endless) for _ in range(10)] == list(range(1, 11))
     results = client.map(pow, [1, 2, "x", 4], [2, 2, 2, 2])
@@ -488,6 +583,15 @@ def death(client: zcluster.Client) -> None:
     with pytest.raises(zcluster.WorkerDied):
         client.submit(os._exit, 1).result(60)
     assert client.submit(add, 1).result(60) == 2
+
+
+@promise("… under a task with large or scattered arguments", POOLS)
+def death_with_large_arguments(client: zcluster.Client) -> None:
+    table = client.scatter(bytes(100_000))
+    with tempfile.TemporaryDirectory() as directory:
+        future = client.submit(die_once, f"{directory}/died", bytes(11_000_000), table)
+        assert future.result(120) == 11_100_000
+    assert client.submit(len, table).result(60) == 100_000
 
 
 @promise("a call of `map` that kills its worker", ("zcluster", "ray"), notes={"dask": "others may fail with it"})
@@ -530,10 +634,10 @@ def output(client: zcluster.Client) -> None:
 @promise("`submit(…, rerun=False)`", POOLS, refused={"dask": "let the function see what was done"})
 def no_rerun(client: zcluster.Client) -> None:
     with pytest.raises(zcluster.WorkerDied):
-        client.submit(os._exit, 1, rerun=False).result(60)  # type: ignore[call-arg]
+        client.submit(os._exit, 1, rerun=False).result(60)
     others = [client.submit(add, number) for number in range(100)]
     with pytest.raises(zcluster.WorkerDied):
-        client.submit(os._exit, 1, rerun=False).result(60)  # type: ignore[call-arg]
+        client.submit(os._exit, 1, rerun=False).result(60)
     assert client.gather(others) == list(range(1, 101))
 
 

@@ -65,7 +65,7 @@ def test_write_whose_answer_was_lost_is_never_sent_again(answer: tuple[str, str]
         ("etcdserver: too many operations in txn request", zcluster.TooLarge),
         ("etcdserver: request is too large", zcluster.TooLarge),
         ("SERVER: Received message larger than max (2097200 vs. 2097152)", zcluster.TooLarge),
-        ("etcdserver: mvcc: database space exceeded", zcluster.LimitReached),
+        ("etcdserver: mvcc: database space exceeded", zcluster.Unknown),
         ("etcdserver: permission denied", zcluster.InvalidInput),
     ],
 )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,8 +14,6 @@ from tests.engines.etcd_nodes import ETCD, EtcdNodes
 if importlib.util.find_spec("grpc") is None or ETCD is None:
     pytest.skip("etcd is not installed: bin/test --engines", allow_module_level=True)
 
-import grpc
-
 from zcluster.coordination import Lock
 
 
@@ -24,6 +21,12 @@ from zcluster.coordination import Lock
 def nodes(tmp_path: Path) -> Iterator[EtcdNodes]:
     with EtcdNodes(tmp_path) as nodes:
         yield nodes
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[EtcdNodes]:
+    with EtcdNodes(tmp_path, 1) as single:
+        yield single
 
 
 def write_until_done(client: zcluster.Client, key: str, value: bytes) -> None:
@@ -65,36 +68,34 @@ def test_write_without_a_majority_is_known_not_to_be_applied(nodes: EtcdNodes) -
         assert client.kv.get("k", consistency="eventual") == b"1"
 
 
-def test_unanswered_increment_is_unknown_and_not_repeated(nodes: EtcdNodes) -> None:
-    with zcluster.connect(nodes.address) as client:
+def test_unanswered_write_is_unknown_and_not_repeated(node: EtcdNodes) -> None:
+    with zcluster.connect(node.address) as client:
         assert client.kv.increment("n") == 1
-        for number in range(3):
-            nodes.pause(number)
-        threading.Timer(1.5, lambda: [nodes.resume(number) for number in range(3)]).start()
+        node.pause(0)
         with pytest.raises(zcluster.Unknown):
-            client.kv.put("n", b"5", timeout=1)
+            client.kv.put("n", b"5", timeout=0.5)
+        node.resume(0)
         assert client.kv.get("n", timeout=20) in (b"1", b"5")
 
 
-def test_lock_is_free_soon_after_its_holder_stopped(nodes: EtcdNodes) -> None:
-    with zcluster.connect(nodes.address) as first, zcluster.connect(nodes.address) as second:
+def test_lock_is_free_soon_after_its_holder_stopped(node: EtcdNodes) -> None:
+    with zcluster.connect(node.address) as first, zcluster.connect(node.address) as second:
         token = Lock(first, "report", ttl=2).acquire()
         first.close()  # its lease is not kept alive any more
         assert Lock(second, "report", ttl=2).acquire(timeout=20) > token
 
 
-def test_watch_behind_the_history_is_told_so(nodes: EtcdNodes) -> None:
-    with zcluster.connect(nodes.address) as client:
+def test_watch_behind_the_history_is_told_so(node: EtcdNodes) -> None:
+    with zcluster.connect(node.address) as client:
         last = [client.kv.put("k", b"%d" % number) for number in range(5)][-1]
-        with grpc.insecure_channel(f"127.0.0.1:{nodes.ports[0]}") as channel:
-            channel.unary_unary("/etcdserverpb.KV/Compact")(b"\x08" + bytes((last,)), timeout=5)  # 1: revision
+        node.compact(last)
         with pytest.raises(zcluster.Compacted) as caught:
             next(client.kv.watch("", since=1))
         assert caught.value.revision == last
 
 
-def test_limits_of_etcd_are_told_by_name(nodes: EtcdNodes) -> None:
-    with zcluster.connect(nodes.address) as client:
+def test_limits_of_etcd_are_told_by_name(node: EtcdNodes) -> None:
+    with zcluster.connect(node.address) as client:
         for size in (2 << 20, 3 << 20):  # refused by etcd, and by its gRPC
             with pytest.raises(zcluster.TooLarge, match="max-request-bytes"):
                 client.kv.put("large", bytes(size))
@@ -106,3 +107,13 @@ def test_limits_of_etcd_are_told_by_name(nodes: EtcdNodes) -> None:
         with pytest.raises(zcluster.NotSupported, match="empty"):
             client.kv.put("", b"")
         assert client.kv.list() == {"ready": b""}
+
+
+def test_write_at_the_quota_is_unknown(tmp_path: Path) -> None:
+    """etcd may have applied it. A lease that it may have granted changes no key, so that is a plain refusal."""
+    with EtcdNodes(tmp_path, 1, "--quota-backend-bytes", "500000") as node, zcluster.connect(node.address) as client:
+        with pytest.raises(zcluster.Unknown, match="quota-backend-bytes"):
+            client.kv.put("large", bytes(1_000_000))
+        with pytest.raises(zcluster.LimitReached, match="quota-backend-bytes"):
+            client.kv.put("expiring", b"", ttl=60)
+        assert client.kv.delete_prefix("") == 1

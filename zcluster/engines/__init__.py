@@ -3,7 +3,7 @@
     address     etcd://host:2379,other:2379   which engine, and where
     client      what `zcluster.connect` gives for an address
     tasks       submit, map and the like; below it `dask` and `ray`, and `calls`, which runs on their workers
-    etcd/       the key-value store: messages, what errors mean, calls, threads, event loops
+    etcd/       the key-value store: messages, what errors mean, calls, leases, watches, threads, event loops
 
 An engine does what a cluster of ours does, or raises `NotSupported`, which names it and says what to do, before
 anything was done. Nothing of an engine is imported before it is used.

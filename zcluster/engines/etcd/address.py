@@ -21,6 +21,7 @@ CHANNEL_OPTIONS: Final = (
     # (--grpc-keepalive-min-time), and ends the connections of those who send more.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
+    ("grpc.http2.ping_timeout_ms", 3_000),  # newer gRPC waits for a ping's answer by this option: a minute by default
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),

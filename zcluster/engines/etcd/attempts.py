@@ -3,13 +3,15 @@
     etcd's answer                                       a read      a write               one that may be repeated
     no node was reached, "no leader", "too many ..."    again       again: it never began again
     "request timed out", "server stopped", silence      again       Unknown               again
-    anything that etcd refuses by name                  the typed error, at once
+    "database space exceeded"                           LimitReached Unknown              LimitReached
+    anything else that etcd refuses by name             the typed error, at once
 
 etcd keeps no record of a client's requests, other than zcluster's own cluster. So a write whose answer was lost cannot
 be sent again without the risk that it is applied twice; etcd's own client draws the line at the same place
 (`client/v3/retry.go`: changes are repeated only if no connection had been made). "No leader" comes before a request is
 looked at, because every request asks for that check (`hasleader`, server/etcdserver/api/v3rpc/interceptor.go), and
-"too many requests" before it is proposed (`processInternalRaftRequestOnce`).
+"too many requests" before it is proposed (`processInternalRaftRequestOnce`). The quota, however, is also checked when a
+write is applied, and that write is kept although it is answered with the error (`quotaApplierV3`).
 """
 
 from __future__ import annotations
@@ -43,6 +45,10 @@ READ_S: Final = 3.0
 """A read that is not answered in this time is sent to another node; each further time it gets twice as long."""
 PAUSE_S: Final = 0.05
 PAUSE_S_MAX: Final = 0.4
+BACKOFF_S: Final = 0.004
+BACKOFF_S_MAX: Final = 2.0
+LAST_TRY_S: Final = 0.1
+"""With less time left, another try would more likely end as Unknown than succeed."""
 
 CLOSED: Final = "this client is closed; make a new one with zcluster.connect()"
 NO_LOGIN: Final = "etcd did not answer the login in time; nothing was changed. Look at it: etcdctl endpoint status"
@@ -60,6 +66,10 @@ _AMBIGUOUS: Final = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN",
 
 class LeaseExists(Error):
     """A repeated grant: the first one was applied."""
+
+
+class LeaseGone(Error):
+    """A repeated revoke that finds no lease: the first one was applied."""
 
 
 class StaleToken(Error):
@@ -90,7 +100,7 @@ _REFUSALS: Final[tuple[tuple[str, type[Error], str], ...]] = (
 def refusal(detail: str) -> Error | None:
     """What etcd refuses by name, as the error that a cluster of ours would raise; None: it is none of these."""
     plain = detail.lower()
-    if "required revision has been compacted" in plain:
+    if "required revision has been compacted" in plain or "required revision is a future revision" in plain:
         return Compacted()
     for phrase, kind, message in _REFUSALS:
         if phrase in plain:
@@ -104,6 +114,16 @@ def needs_login(error: Error | None, was_refused: bool) -> bool:
     return isinstance(error, StaleToken) or (isinstance(error, InvalidInput) and not was_refused)
 
 
+def backoff(conflicts: int, chance: float, left_s: float) -> float:
+    """Return the seconds to wait after so many lost compare-and-sets. `chance`: random, from 0 to 1. Raises: Busy.
+
+    The wait shrinks with the time that is left, so that a caller who has often lost still gets many tries.
+    """
+    if left_s < LAST_TRY_S:
+        raise Busy("other clients kept changing these keys in etcd; nothing was changed, try again or allow more time")
+    return chance * min(BACKOFF_S * 2.0 ** min(conflicts, 20), BACKOFF_S_MAX, left_s / 10)
+
+
 class Attempts:
     """Of one request. Times are monotonic seconds."""
 
@@ -114,6 +134,7 @@ class Attempts:
         self._where = where
         self._span = READ_S
         self._pause = PAUSE_S
+        self._was_begun = False  # an earlier attempt may have been applied
 
     def span(self, now: float) -> float:
         """So many seconds the next attempt may take."""
@@ -123,6 +144,10 @@ class Attempts:
     def failed(self, code: str, detail: str, now: float) -> float:
         """Returns: seconds to wait before the next attempt. Raises: what the caller is told instead."""
         error = refusal(detail)
+        if isinstance(error, LimitReached) and self._kind == WRITE:
+            raise Unknown(f"{_SPACE}. It may have applied this write all the same: read what is there")
+        if isinstance(error, LeaseExpired) and self._kind == REPEATABLE and self._was_begun:
+            raise LeaseGone(detail)
         if error is not None:
             raise error
         if code == "CANCELLED" and self._kind in (READ, LOCAL):  # only `close` cancels calls
@@ -135,8 +160,9 @@ class Attempts:
                 f"etcd at {self._where} did not say whether it applied this ({detail}): read what is there, and "
                 "write again if need be"
             )
+        self._was_begun |= begun
         if now + self._pause >= self._give_up:
-            raise self._late(detail, begun)
+            raise self._late(detail, self._was_begun)
         pause, self._pause = self._pause, min(2 * self._pause, PAUSE_S_MAX)
         if begun:
             self._span *= 2

@@ -1,8 +1,10 @@
 """The calls of a key-value store in etcd's requests: generators that yield a `Request` and get its answer, so that
 threads and event loops share them.
 
-    put get delete cas list revision       one request each (a long list: one a page)
-    append increment                       read, then compare-and-set what was read; again if somebody was quicker
+    put get delete cas list count revision one request each (a long list: one a page, all of one revision)
+    append increment                       read, then compare-and-set what was read; after a conflict, back off and
+                                           try again
+    put(ttl=) ttl renew                    a key with a ttl has a lease of its own
     a pipeline                             as few transactions without comparisons as etcd allows
     a transaction                          one transaction; with `append` or `increment` in it, or a key that is written
                                            twice, which etcd does not take: read, computed here, and written if nothing
@@ -14,19 +16,22 @@ Operations are those of `zcluster.wire`, as `OperationBuilder`, pipelines and tr
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster import wire
 from zcluster.client.lookup import random_number
 from zcluster.client.requests import OP_BYTES, Op, Ops
 from zcluster.engines.etcd import messages as m
-from zcluster.engines.etcd.attempts import LOCAL, READ, REPEATABLE, WRITE, LeaseExists
+from zcluster.engines.etcd.attempts import LOCAL, READ, REPEATABLE, WRITE, LeaseExists, LeaseGone
 from zcluster.errors import (
     Busy,
     Compacted,
     Error,
     InvalidInput,
     LeaseExpired,
+    LimitReached,
     NoQuorum,
     NotSupported,
     Timeout,
@@ -44,7 +49,10 @@ RUN_BYTES: Final = 1 << 20
 PAGE_KEYS: Final = 100
 PAGE_KEYS_MAX: Final = 10_000
 PAGE_BYTES: Final = 1 << 20
-_READS: Final = (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST)
+KEY_LEASE_MARK: Final = 0x7A
+"""The last byte of the id of a lease that is one key's ttl."""
+_READS: Final = (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST, wire.OP_COUNT)
+_RANGES: Final = (wire.OP_LIST, wire.OP_COUNT, wire.OP_DELETE_PREFIX)
 _PLAIN: Final = frozenset((wire.OP_PUT, wire.OP_PUT_LEASE, wire.OP_DELETE, *_READS))
 
 
@@ -55,7 +63,13 @@ class Request(NamedTuple):
     """See `attempts`."""
 
 
-Calls = Generator[Request, Any, T]
+class Backoff(NamedTuple):
+    """Yielded in place of a request: another client was quicker so many times, so wait for a moment."""
+
+    conflicts: int
+
+
+Calls = Generator[Request | Backoff, Any, T]
 
 
 def encoded(key: str) -> bytes:
@@ -91,7 +105,7 @@ def _put(key: str, value: bytes, lease: int = 0) -> Calls[int]:
 
 def _put_ttl(key: str, value: bytes, ttl_ms: int) -> Calls[int]:
     encoded(key)
-    lease = yield from grant(random_number(), ttl_ms)
+    lease = yield from _grant_key_lease(ttl_ms)
     return (yield from _put(key, value, lease))
 
 
@@ -132,12 +146,22 @@ def _cas(key: str, expected: bytes | None, new: bytes | None) -> Calls[bool]:
     return bool(answer.succeeded)
 
 
-def _append(key: str, data: bytes) -> Calls[bytes]:
-    return (yield from _change(key, lambda value: (value or b"") + data))
+def _delete_prefix(prefix: str) -> Calls[int]:
+    answer = yield Request(m.DELETE, _request_op((wire.OP_DELETE_PREFIX, prefix)).request_delete_range, WRITE)
+    return int(answer.deleted)
 
 
-def _increment(key: str, by: int) -> Calls[int]:
-    return int((yield from _change(key, lambda value: _added(value, by))))
+def count(prefix: str, serializable: bool = False) -> Calls[int]:
+    first, end = prefix_range(prefix)
+    answer = yield _range(m.RangeRequest(key=first, range_end=end, count_only=True, serializable=serializable))
+    return int(answer.count)
+
+
+def _update_one(*op: Any) -> Calls[Any]:
+    (result,) = yield from update(op[1], [op], op[3] if op[0] == wire.OP_INCREMENT_TTL else None)
+    if isinstance(result, Error):
+        raise result
+    return result
 
 
 def _added(value: bytes | None, by: int) -> bytes:
@@ -150,56 +174,114 @@ def _added(value: bytes | None, by: int) -> bytes:
     return b"%d" % new
 
 
-def _change(key: str, change: Callable[[bytes | None], bytes]) -> Calls[bytes]:
-    """Until nobody was quicker. The key keeps its lease."""
+def update(key: str, ops: Ops, ttl_ms: int | None) -> Calls[list[Any]]:
+    """Apply increments and appends to one key, with one write. Returns: the result or the error of each.
+
+    The key keeps its lease; without one it gets `ttl_ms`, if that is given.
+    """
+    if ttl_ms is not None:
+        _whole_seconds(ttl_ms)
+    conflicts = 0
     while True:
-        seen, value = yield from get_meta(key)
-        new = change(value)
-        put = m.PutRequest(key=encoded(key), value=new, ignore_lease=seen > 0)
-        message = m.TxnRequest(compare=[_compare(key, seen)], success=[m.RequestOp(request_put=put)])
-        answer = yield Request(m.TXN, message, WRITE)
-        if answer.succeeded:
-            return new
+        pair = yield from _read_pair(key)
+        value, results = _apply_updates(pair.value if pair.mod_revision else None, ops)
+        if all(isinstance(result, Error) for result in results):
+            return results
+        try:
+            if ttl_ms is None or pair.lease:
+                done = yield from _put_if_unchanged(key, pair.mod_revision, value=value, ignore_lease=bool(pair.lease))
+            else:
+                done = yield from _put_with_new_ttl(key, pair.mod_revision, ttl_ms, value=value)
+        except TooLarge as error:
+            if len(ops) == 1:
+                return [error]
+            return (yield from _update_in_turn(key, ops, ttl_ms))
+        if done:
+            return results
+        yield Backoff(conflicts := conflicts + 1)
 
 
-def _list_page(prefix: str, after: str | None, count: int) -> Calls[list[Any]]:
-    op = (wire.OP_LIST, prefix, after, count)
+def _update_in_turn(key: str, ops: Ops, ttl_ms: int | None) -> Calls[list[Any]]:
+    """For appends that are too large together: those that fit still succeed."""
+    results: list[Any] = []
+    for op in ops:
+        try:
+            results += yield from update(key, [op], ttl_ms)
+        except Error as error:
+            results.append(error)
+    return results
+
+
+def _apply_updates(value: bytes | None, ops: Ops) -> tuple[bytes | None, list[Any]]:
+    results: list[Any] = []
+    for op in ops:
+        try:
+            value = (value or b"") + op[2] if op[0] == wire.OP_APPEND else _added(value, op[2])
+            results.append(value if op[0] == wire.OP_APPEND else int(value))
+        except InvalidInput as error:
+            results.append(error)
+    return value, results
+
+
+def _list_page(prefix: str, after: str | None, limit: int) -> Calls[list[Any]]:
+    op = (wire.OP_LIST, prefix, after, limit)
     answer = yield Request(m.TXN, m.TxnRequest(success=[_request_op(op)]), READ)
     page: list[Any] = _result(op, answer.responses[0], 0)
     return page
 
 
-def list_keys(prefix: str, serializable: bool = False) -> Calls[dict[str, bytes]]:
+def list_keys(prefix: str, after: str | None, limit: int | None, serializable: bool) -> Calls[dict[str, bytes]]:
     """All of it as of one revision, in pages of about PAGE_BYTES."""
     while True:
         try:
-            return (yield from _list_once(prefix, serializable))
-        except Compacted:  # that revision is gone: begin again with the present one
+            return (yield from _list_once(prefix, after, limit, serializable))
+        except Compacted:  # that revision is gone, or this node does not have it yet: begin again with the present one
             pass
 
 
-def _list_once(prefix: str, serializable: bool) -> Calls[dict[str, bytes]]:
+def _range_after(prefix: str, after: str | None) -> tuple[bytes, bytes]:
     first, end = prefix_range(prefix)
-    found: dict[str, bytes] = {}
-    limit, at = PAGE_KEYS, 0
-    while True:
-        message = m.RangeRequest(key=first, range_end=end, limit=limit, revision=at, serializable=serializable)
+    return first if after is None else max(first, after.encode() + b"\0"), end
+
+
+def _list_once(prefix: str, after: str | None, limit: int | None, serializable: bool) -> Calls[dict[str, bytes]]:
+    first, end = _range_after(prefix, after)
+    pairs: dict[str, bytes] = {}
+    page_keys, at = PAGE_KEYS, 0
+    while len(pairs) != limit:
+        wanted = page_keys if limit is None else min(page_keys, limit - len(pairs))
+        message = m.RangeRequest(key=first, range_end=end, limit=wanted, revision=at, serializable=serializable)
         answer = yield _range(message)
-        found.update((key_text(pair.key), pair.value) for pair in answer.kvs)
+        pairs.update((key_text(pair.key), pair.value) for pair in answer.kvs)
         if not answer.more:
-            return found
+            break
         at = at or answer.header.revision
         first = answer.kvs[-1].key + b"\0"
         size = sum(len(pair.key) + len(pair.value) for pair in answer.kvs) // len(answer.kvs) + 1
-        limit = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES // size))
+        page_keys = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES // size))
+    return pairs
 
 
 # -- leases -----------------------------------------------------------------------------------------------------------
-def grant(lease: int, ttl_ms: int) -> Calls[int]:
-    """Returns: `lease`. Raises: NotSupported, if etcd would keep it for longer than was asked for."""
+def _whole_seconds(ttl_ms: int) -> int:
+    """Raises: NotSupported."""
     seconds, rest = divmod(ttl_ms, 1000)
     if rest:
         raise NotSupported(f"etcd counts whole seconds: ask for a ttl of {seconds + 1} instead of {ttl_ms / 1000:g}")
+    return seconds
+
+
+def is_key_lease(lease: int) -> bool:
+    return lease & 0xFF == KEY_LEASE_MARK
+
+
+def _grant_key_lease(ttl_ms: int) -> Calls[int]:
+    return grant(random_number() & ~0xFF | KEY_LEASE_MARK, ttl_ms)
+
+
+def grant(lease: int, ttl_ms: int) -> Calls[int]:
+    """Returns: `lease`. Raises: NotSupported, if etcd would keep it for longer than was asked for."""
+    seconds = _whole_seconds(ttl_ms)
     try:
         answer = yield Request(m.GRANT, m.LeaseGrantRequest(ID=lease, TTL=seconds), REPEATABLE)
         granted = answer.TTL
@@ -220,7 +302,65 @@ def revoke(lease: int) -> Calls[bool]:
         yield Request(m.REVOKE, m.LeaseRevokeRequest(ID=lease), REPEATABLE)
     except LeaseExpired:
         return False
+    except LeaseGone:
+        pass
     return True
+
+
+def _read_pair(key: str) -> Calls[Any]:
+    """Return etcd's record of a key; a missing key has an empty one, with `mod_revision` 0."""
+    answer = yield _range(m.RangeRequest(key=encoded(key)))
+    return answer.kvs[0] if answer.kvs else m.KeyValue()
+
+
+def _put_if_unchanged(key: str, revision: int, **put: Any) -> Calls[bool]:
+    change = m.RequestOp(request_put=m.PutRequest(key=encoded(key), **put))
+    answer = yield Request(m.TXN, m.TxnRequest(compare=[_compare(key, revision)], success=[change]), WRITE)
+    return bool(answer.succeeded)
+
+
+def _put_with_new_ttl(key: str, revision: int, ttl_ms: int, **put: Any) -> Calls[bool]:
+    """The lease is granted for this one attempt, so that no wait before the write shortens the ttl."""
+    lease = yield from _grant_key_lease(ttl_ms)
+    if (yield from _put_if_unchanged(key, revision, lease=lease, **put)):
+        return True
+    with suppress(Unknown):  # it has no key, and ends by itself
+        yield from revoke(lease)
+    return False
+
+
+def ttl(key: str) -> Calls[float | None]:
+    """Return the seconds that a key has left, which etcd rounds down."""
+    lease = (yield from _read_pair(key)).lease
+    while lease:
+        answer = yield Request(m.TIME_TO_LIVE, m.LeaseTimeToLiveRequest(ID=lease), READ)
+        asked, lease = lease, (yield from _read_pair(key)).lease
+        if lease == asked:
+            return float(max(0, answer.TTL))
+    return None
+
+
+def _renew(key: str, ttl_ms: int | None) -> Calls[bool]:
+    """The same ttl again is a keep-alive. A lease's ttl cannot be changed, so another one takes a put."""
+    seconds = None if ttl_ms is None else _whole_seconds(ttl_ms)
+    conflicts = 0
+    while (pair := (yield from _read_pair(key))).mod_revision:
+        if pair.lease and not is_key_lease(pair.lease):
+            raise InvalidInput(f"{key!r} belongs to a lease, and ends with it; to give it a ttl, put it with one")
+        if not pair.lease and ttl_ms is None:
+            raise InvalidInput(f"{key!r} has no ttl to start again; give it one: renew(key, ttl)")
+        is_same = ttl_ms is None
+        if pair.lease and not is_same:
+            answer = yield Request(m.TIME_TO_LIVE, m.LeaseTimeToLiveRequest(ID=pair.lease), READ)
+            is_same = answer.grantedTTL == seconds
+        if ttl_ms is None or is_same:
+            answer = yield Request(m.KEEP_ALIVE, m.LeaseKeepAliveRequest(ID=pair.lease), REPEATABLE)
+            if answer.TTL > 0:
+                return True
+        elif (yield from _put_with_new_ttl(key, pair.mod_revision, ttl_ms, ignore_value=True)):
+            return True
+        yield Backoff(conflicts := conflicts + 1)
+    return False
 
 
 # -- several operations -----------------------------------------------------------------------------------------------
@@ -234,11 +374,13 @@ def _compare(key: str, operand: bytes | int | None) -> Any:
 def _request_op(op: Op) -> Any:
     """A plain operation, as part of a transaction."""
     if op[0] == wire.OP_LIST:
-        _, prefix, after, count = op
-        first, end = prefix_range(prefix)
-        if after is not None:
-            first = after.encode() + b"\0"
-        return m.RequestOp(request_range=m.RangeRequest(key=first, range_end=end, limit=count))
+        first, end = _range_after(op[1], op[2])
+        return m.RequestOp(request_range=m.RangeRequest(key=first, range_end=end, limit=op[3]))
+    if op[0] in _RANGES:
+        first, end = prefix_range(op[1])
+        if op[0] == wire.OP_COUNT:
+            return m.RequestOp(request_range=m.RangeRequest(key=first, range_end=end, count_only=True))
+        return m.RequestOp(request_delete_range=m.DeleteRangeRequest(key=first, range_end=end))
     key = encoded(op[1])
     if op[0] in _READS:
         return m.RequestOp(request_range=m.RangeRequest(key=key))
@@ -252,6 +394,10 @@ def _result(op: Op, answer: Any, at: int) -> Any:
     """Of a plain operation. `at`: the revision of its transaction."""
     if op[0] == wire.OP_DELETE:
         return bool(answer.response_delete_range.deleted)
+    if op[0] == wire.OP_DELETE_PREFIX:
+        return answer.response_delete_range.deleted
+    if op[0] == wire.OP_COUNT:
+        return answer.response_range.count
     if op[0] not in _READS:
         return at
     pairs = answer.response_range.kvs
@@ -264,8 +410,11 @@ def _result(op: Op, answer: Any, at: int) -> Any:
 
 def _are_plain(ops: Ops) -> bool:
     """Whether etcd takes them in one transaction: it has no `append`, and no key may be written twice."""
-    written = [op[1] for op in ops if op[0] not in _READS]
-    return all(op[0] in _PLAIN for op in ops) and len(set(written)) == len(written)
+    prefixes = tuple(op[1] for op in ops if op[0] == wire.OP_DELETE_PREFIX)
+    others = [op for op in ops if op[0] != wire.OP_DELETE_PREFIX]
+    written = [op[1] for op in others if op[0] not in _READS]
+    is_repeated = len(set(written)) < len(written) or any(key.startswith(prefixes) for key in written)
+    return all(op[0] in _PLAIN for op in others) and not is_repeated
 
 
 def pipeline(ops: Ops) -> Calls[list[Any]]:
@@ -275,7 +424,7 @@ def pipeline(ops: Ops) -> Calls[list[Any]]:
     for run in _runs(ops):
         try:
             results += yield from _run(run)
-        except (NoQuorum, Busy, Timeout) as error:
+        except (NoQuorum, Busy, Timeout, LimitReached, TooLarge) as error:
             if changed:
                 raise Unknown(f"the first {len(results)} operations were applied, the others not: {error}") from error
             raise
@@ -321,12 +470,14 @@ def _run(ops: Ops) -> Calls[list[Any]]:
 def transaction(blob: bytes) -> Calls[list[Any]]:
     """Of `wire.OP_TRANSACT`. Returns: [whether all comparisons held, results]."""
     comparisons, ops, otherwise = wire.decode(blob)
+    if any(op[0] in (wire.OP_RENEW, wire.OP_INCREMENT_TTL) for op in [*ops, *otherwise]):
+        raise NotSupported("etcd has no `renew` and no `increment(ttl=…)` in a transaction: use `put(ttl=…)` there")
     leases: list[int] = []
     try:
         for branch in (ops, otherwise):
             for place, op in enumerate(branch):
                 if op[0] == wire.OP_PUT_TTL:
-                    leases.append((yield from grant(random_number(), op[3])))
+                    leases.append((yield from _grant_key_lease(op[3])))
                     branch[place] = [wire.OP_PUT_LEASE, op[1], op[2], leases[-1]]
         if _are_plain(ops) and _are_plain(otherwise):
             return (yield from _transact(comparisons, ops, otherwise))
@@ -362,9 +513,15 @@ class _Entry(NamedTuple):
 
 def _transact_computed(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Calls[list[Any]]:
     """Read, compute, then write if nothing that was read has changed; else again."""
+    if any(op[0] in _RANGES for op in [*ops, *otherwise]):
+        raise NotSupported(
+            "etcd cannot have `list`, `count` or `delete_prefix` in a transaction that appends, increments or writes a "
+            "key twice: read the keys first, compare their revisions, and write each key once"
+        )
     keys = list(dict.fromkeys([key for key, _ in comparisons] + [op[1] for op in [*ops, *otherwise]]))
     if len(keys) > OPS_MAX:
         raise TooLarge(f"etcd: a transaction with `append` or `increment` in it has at most {OPS_MAX} keys")
+    conflicts = 0
     while True:
         message = m.TxnRequest(success=[_request_op((wire.OP_GET_META, key)) for key in keys])
         answer = yield Request(m.TXN, message, READ)
@@ -381,6 +538,7 @@ def _transact_computed(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Call
             guards = [_compare(key, seen[key].revision) for key in keys]
             answer = yield Request(m.TXN, m.TxnRequest(compare=guards, success=changes), WRITE)
             if not answer.succeeded:
+                yield Backoff(conflicts := conflicts + 1)
                 continue
             at = answer.header.revision
         return [succeeded, [_stamped(result, at) for result in results]]
@@ -436,8 +594,12 @@ _SINGLE: Final[dict[int, Callable[..., Calls[Any]]]] = {
     wire.OP_GET_META: get_meta,
     wire.OP_DELETE: _delete,
     wire.OP_CAS: _cas,
-    wire.OP_APPEND: _append,
-    wire.OP_INCREMENT: _increment,
+    wire.OP_APPEND: partial(_update_one, wire.OP_APPEND),
+    wire.OP_INCREMENT: partial(_update_one, wire.OP_INCREMENT),
+    wire.OP_INCREMENT_TTL: partial(_update_one, wire.OP_INCREMENT_TTL),
+    wire.OP_RENEW: _renew,
+    wire.OP_COUNT: count,
+    wire.OP_DELETE_PREFIX: _delete_prefix,
     wire.OP_LIST: _list_page,
     wire.OP_GRANT: grant,
     wire.OP_REVOKE: revoke,

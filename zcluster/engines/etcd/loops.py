@@ -5,20 +5,27 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
-from collections.abc import Generator
-from types import TracebackType
+from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any, Literal, TypeVar, overload
-from weakref import WeakSet
 
 import grpc
 import grpc.aio
 
 from zcluster.client.lease import AsyncLease, HeldLease
 from zcluster.client.pipeline import AsyncPipeline
-from zcluster.client.requests import Consistency, Op, Ops, Versioned, checked_revision, text, timeout_ns, versioned
+from zcluster.client.requests import (
+    Consistency,
+    Op,
+    Ops,
+    Versioned,
+    checked_range,
+    checked_revision,
+    text,
+    timeout_ns,
+    versioned,
+)
 from zcluster.client.transaction import AsyncTransaction
-from zcluster.client.watch import Change
 from zcluster.engines.etcd import calls
 from zcluster.engines.etcd import messages as m
 from zcluster.engines.etcd.address import CHANNEL_OPTIONS, EtcdAddress
@@ -30,12 +37,15 @@ from zcluster.engines.etcd.attempts import (
     UNREACHABLE,
     Attempts,
     StaleToken,
-    needs_login,
+    backoff,
     refusal,
 )
-from zcluster.engines.etcd.store import BUILDER, changes_of, check_fork, is_serializable, watch_request
-from zcluster.engines.etcd.threads import AGAIN_S, LEADER, REACH_S, SOON_NS
-from zcluster.errors import Closed, Compacted, Error, Timeout, Unknown
+from zcluster.engines.etcd.leases import AsyncEtcdLease, RemoteLease, Renewals, boot_ns
+from zcluster.engines.etcd.store import BUILDER, CHANCE, check_fork, is_serializable
+from zcluster.engines.etcd.threads import LEADER, LOGIN_S, REACH_S
+from zcluster.engines.etcd.updates import GRACE_S, INTERRUPTED, Target, Update, UpdateQueues
+from zcluster.engines.etcd.watches import AsyncEtcdWatch, Feed
+from zcluster.errors import Closed, Error, Timeout, Unknown
 
 T = TypeVar("T")
 
@@ -58,11 +68,14 @@ class LoopConnection:
         self._stubs: dict[tuple[int, str], Any] = {}
         self._reached = [False] * len(self._channels)
         self._current = 0
+        self.feeds: set[Feed] = set()
+        self._updates = UpdateQueues()
         self._metadata: tuple[tuple[str, str], ...] | None = None if address.name else (LEADER,)
         self._logging_in = asyncio.Lock()
-        self._leases: WeakSet[HeldLease] = WeakSet()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._renewals = Renewals()
         self._keeper: asyncio.Task[None] | None = None
-        self._granted = asyncio.Event()
+        self._leases_changed = asyncio.Event()
 
     async def run(self, steps: calls.Calls[T], timeout: float) -> T:
         give_up = time.monotonic() + timeout_ns(timeout) / 1e9
@@ -70,7 +83,11 @@ class LoopConnection:
             request = next(steps)
             while True:
                 try:
-                    answer = await self._ask(request, give_up)
+                    if isinstance(request, calls.Backoff):
+                        await asyncio.sleep(backoff(request.conflicts, CHANCE.random(), give_up - time.monotonic()))
+                        answer = None
+                    else:
+                        answer = await self._ask(request, give_up)
                 except Error as error:
                     request = steps.throw(error)
                 else:
@@ -123,7 +140,7 @@ class LoopConnection:
     def stub(self, index: int, method: m.Method) -> Any:
         stub = self._stubs.get((index, method.path))
         if stub is None:
-            make = self._channels[index].unary_stream if method is m.WATCH else self._channels[index].unary_unary
+            make = self._channels[index].stream_stream if method is m.WATCH else self._channels[index].unary_unary
             stub = self._stubs[index, method.path] = make(method.path, method.serialize, method.parse)
         return stub
 
@@ -150,70 +167,106 @@ class LoopConnection:
         if self._current == index:
             self._current = (index + 1) % len(self._channels)
 
-    async def open_watch(self, prefix: str, revision: int) -> tuple[int, Any]:
-        """Raises: Closed, Timeout."""
+    async def open_watch(self) -> tuple[int, Any]:
+        """Open a stream to the present node. Returns: the node, and gRPC's call. Raises: Closed, Timeout."""
+        if self.closed:
+            raise Closed(CLOSED)
         index = self._current
-        metadata = self._metadata or await self._log_in(time.monotonic() + REACH_S)
+        metadata = self._metadata or await self._log_in(time.monotonic() + LOGIN_S)
         if not (self._reached[index] or await self._reach(index, REACH_S)):
             self.leave(index)
             raise Timeout(f"etcd at {self.address.shown} was not reached")
-        return index, self.stub(index, m.WATCH)(watch_request(prefix, revision), metadata=metadata)
+        return index, self.stub(index, m.WATCH)(metadata=metadata)
+
+    def read(self, op: Op, consistency: Consistency, timeout: float) -> asyncio.Future[tuple[None, int]]:
+        """The one read that `AsyncWatch` asks of its connection: the revision at which it begins."""
+        answer: asyncio.Future[tuple[None, int]] = self.loop.create_future()
+
+        def settle(task: asyncio.Task[int]) -> None:
+            if error := Closed(CLOSED) if task.cancelled() else task.exception():
+                answer.set_exception(error)
+            else:
+                answer.set_result((None, task.result()))
+
+        self.spawn(self.run(calls.revision(), timeout)).add_done_callback(settle)
+        return answer
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Start a task that ends with this connection at the latest."""
+        task = self.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def update(self, update: Update) -> Any:
+        """Increment or append; see `updates`. A task writes, so that a cancelled caller disturbs no other."""
+        if self._updates.add(update):
+            self.spawn(self._write_batches(update.target))
+        done = asyncio.wrap_future(update.future)
+        try:
+            await asyncio.wait([done], timeout=update.seconds)
+        finally:
+            is_withdrawn = update.future.cancel()
+        if not is_withdrawn and not update.future.done():
+            await asyncio.wait([done], timeout=GRACE_S)
+        return update.result()
+
+    async def _write_batches(self, target: Target) -> None:
+        try:
+            while batch := self._updates.take(target):
+                outcome: list[Any] | Exception = Unknown(INTERRUPTED)
+                try:
+                    outcome = await self.run(batch.steps(), batch.seconds_left())
+                except Exception as error:
+                    outcome = error
+                finally:
+                    batch.settle(outcome)
+        except asyncio.CancelledError:
+            while batch := self._updates.take(target):
+                batch.settle(Closed(CLOSED))
+            raise
 
     def log_in_again(self) -> None:
         if self._metadata != (LEADER,):  # else there is no user
             self._metadata = None
 
     # -- leases -------------------------------------------------------------------------------------------------------
-    def keep(self, lease: HeldLease) -> None:
+    def keep(self, lease: RemoteLease) -> None:
         """See `threads.LeaseKeeper`; a task of the loop does it."""
-        self._leases.add(lease)
-        self._granted.set()
+        self._renewals.add(lease)
+        self._leases_changed.set()
         if self._keeper is None or self._keeper.done():
-            self._keeper = self.loop.create_task(self._keep_alive())
+            self._keeper = self.spawn(self._keep_alive())
 
     async def _keep_alive(self) -> None:
-        while self._leases and not self.closed:
-            self._granted.clear()
-            pause = await self._turn()
-            try:
-                await asyncio.wait_for(self._granted.wait(), pause)
-            except TimeoutError:
-                pass
+        while self._renewals and not self.closed:
+            self._leases_changed.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._renewals.turn(lambda lease: self.spawn(self._renew(lease)))):
+                    await self._leases_changed.wait()
 
-    async def _turn(self) -> float:
-        now = time.monotonic_ns()
-        held = []
-        for lease in list(self._leases):
-            if not lease.ended and lease.valid_until <= now:
-                lease.receive(None)
-            if lease.ended:
-                self._leases.discard(lease)
-            else:
-                held.append(lease)
-        due = [lease for lease in held if lease.renew_at <= now + SOON_NS]
-        if due and not all(await asyncio.gather(*map(self._renew, due))):
-            return AGAIN_S
-        return min((max(0, lease.renew_at - time.monotonic_ns()) / 1e9 for lease in held if not lease.ended), default=0)
-
-    async def _renew(self, lease: HeldLease) -> bool:
-        """Returns: whether etcd has answered."""
-        asked_at = time.monotonic_ns()
-        request = calls.Request(m.KEEP_ALIVE, m.LeaseKeepAliveRequest(ID=lease.id), READ)
+    async def _renew(self, lease: RemoteLease) -> None:
+        if lease.silent_node is not None:
+            self.leave(lease.silent_node)
+        asked_at, message = boot_ns(), m.LeaseKeepAliveRequest(ID=lease.id)
         try:
-            answer = await self._ask(request, time.monotonic() + lease.ttl / 6)
-        except Error:
-            return False
-        if answer.TTL > 0:
-            lease.confirm(asked_at)
+            metadata = self._metadata or await self._log_in(time.monotonic() + lease.seconds_left())
+            lease.silent_node = self._current
+            answer = await self.stub(self._current, m.KEEP_ALIVE)(
+                message, timeout=lease.seconds_left(), metadata=metadata
+            )
+        except (Error, grpc.aio.AioRpcError, grpc.aio.UsageError) as error:
+            if isinstance(refusal(str(error)), StaleToken):
+                self.log_in_again()
+            lease.renewal_failed()
+            self._leases_changed.set()
         else:
-            lease.receive(None)
-            self._leases.discard(lease)
-        return True
+            lease.renewed(asked_at, answer.TTL)
 
     async def close(self) -> None:
         self.closed = True
-        if self._keeper is not None:
-            self._keeper.cancel()
+        for task in self._tasks:
+            task.cancel()
         for channel in self._channels:
             await channel.close()
 
@@ -222,117 +275,6 @@ class LoopConnection:
         self.closed = True
         if self.loop.is_running():
             asyncio.run_coroutine_threadsafe(self.close(), self.loop)
-
-
-class AsyncEtcdLease(AsyncLease):
-    """See `zcluster.client.lease.AsyncLease`."""
-
-    _kv: Any
-
-    def _keep_alive(self) -> None:
-        self._kv._connected().keep(self)
-
-    def receive(self, answer: None) -> None:
-        HeldLease.receive(self, answer)
-        if self._callbacks:
-            asyncio.get_running_loop().call_soon(self._call_back)
-
-
-class AsyncEtcdWatch:
-    """See `zcluster.client.watch.AsyncWatch`."""
-
-    def __init__(self, kv: AsyncEtcdKV, connection: LoopConnection, prefix: str, since: int | None, timeout: float):
-        self._kv = kv
-        self._connection = connection
-        self.prefix = prefix
-        self.revision = since or 0
-        self.closed = False
-        self._changes: deque[Change] = deque()
-        self._was_refused = False
-        self._stream: tuple[int, Any] | None = None
-        self._waiting: asyncio.Task[Any] | None = None
-        self._beginning: asyncio.Task[int] | None = None
-        if since is None:
-            self._beginning = asyncio.ensure_future(kv.revision(timeout=timeout))
-
-    def __await__(self) -> Generator[Any, None, AsyncEtcdWatch]:
-        return self._begun().__await__()
-
-    async def _begun(self) -> AsyncEtcdWatch:
-        if self._beginning is not None:
-            self.revision = await asyncio.shield(self._beginning)
-            self._beginning = None
-        return self
-
-    def __aiter__(self) -> AsyncEtcdWatch:
-        return self
-
-    async def __anext__(self) -> Change:
-        while not self._changes or self.closed:
-            if self.closed:
-                raise StopAsyncIteration
-            self._waiting = asyncio.ensure_future(self._receive())
-            try:
-                await self._waiting
-            except asyncio.CancelledError:
-                if not self.closed:  # the caller's own task was cancelled
-                    raise
-        return self._changes.popleft()
-
-    async def _receive(self) -> None:
-        await self._begun()
-        try:
-            if self._stream is None:
-                self._stream = await self._connection.open_watch(self.prefix, self.revision)
-            answer = await self._stream[1].read()
-        except (Timeout, grpc.aio.AioRpcError):
-            answer = grpc.aio.EOF
-        if answer is grpc.aio.EOF:
-            await self._interrupted()
-        elif answer.canceled:
-            await self._refused(answer)
-        else:
-            self._was_refused = False
-            self._changes.extend(changes_of(answer))
-            self.revision = self._changes[-1].revision if self._changes else self.revision
-
-    async def _interrupted(self) -> None:
-        if self._connection.closed:
-            self.closed = True
-            raise Closed(CLOSED)
-        if self._stream is not None:
-            self._connection.leave(self._stream[0])
-        self._stream = None
-        await asyncio.sleep(AGAIN_S)
-
-    async def _refused(self, answer: Any) -> None:
-        self._stream = None
-        error = Compacted() if answer.compact_revision else refusal(answer.cancel_reason)
-        if needs_login(error, self._was_refused):
-            self._was_refused = True
-            self._connection.log_in_again()
-            return
-        self.closed = True
-        if isinstance(error, Compacted):
-            error = Compacted(await self._kv.revision())
-        raise error or Unknown(f"etcd ended the watch: {answer.cancel_reason}")
-
-    def close(self) -> None:
-        if self.closed:
-            return
-        self.closed = True
-        if self._stream is not None:
-            self._stream[1].cancel()
-        if self._waiting is not None:
-            self._waiting.cancel()
-
-    async def __aenter__(self) -> AsyncEtcdWatch:
-        return await self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
 
 class AsyncEtcdKV:
@@ -393,15 +335,35 @@ class AsyncEtcdKV:
         return bool(await self._run(calls.execute(BUILDER.cas(key, expected, new)[0]), timeout))
 
     async def append(self, key: str, data: bytes, *, timeout: float = 10) -> bytes:
-        return bytes(await self._run(calls.execute(BUILDER.append(key, data)[0]), timeout))
+        return bytes(await self._connected().update(Update(BUILDER.append(key, data)[0], timeout)))
 
-    async def increment(self, key: str, by: int = 1, *, timeout: float = 10) -> int:
-        return int(await self._run(calls.execute(BUILDER.increment(key, by)[0]), timeout))
+    async def increment(self, key: str, by: int = 1, *, ttl: float | None = None, timeout: float = 10) -> int:
+        return int(await self._connected().update(Update(BUILDER.increment(key, by, ttl)[0], timeout)))
+
+    async def ttl(self, key: str, *, timeout: float = 10) -> float | None:
+        return await self._run(calls.ttl(BUILDER.key(key)), timeout)
+
+    async def renew(self, key: str, ttl: float | None = None, *, timeout: float = 10) -> bool:
+        return bool(await self._run(calls.execute(BUILDER.renew(key, ttl)[0]), timeout))
 
     async def list(
-        self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10
+        self,
+        prefix: str = "",
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        consistency: Consistency = "linearizable",
+        timeout: float = 10,
     ) -> dict[str, bytes]:
-        return await self._run(calls.list_keys(text(prefix, "a prefix"), is_serializable(consistency)), timeout)
+        return await self._run(
+            calls.list_keys(*checked_range(prefix, after, limit), is_serializable(consistency)), timeout
+        )
+
+    async def count(self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10) -> int:
+        return await self._run(calls.count(text(prefix, "a prefix"), is_serializable(consistency)), timeout)
+
+    async def delete_prefix(self, prefix: str, *, timeout: float = 10) -> int:
+        return int(await self._run(calls.execute(BUILDER.delete_prefix(prefix)[0]), timeout))
 
     def pipeline(self, *, timeout: float = 10) -> AsyncPipeline:
         return AsyncPipeline(BUILDER, self._send_pipeline, timeout, lambda ttl: self.lease(ttl, timeout=timeout))
@@ -416,11 +378,13 @@ class AsyncEtcdKV:
         return await self._run(calls.execute(op), timeout)
 
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> AsyncLease:
-        return AsyncEtcdLease(self, ttl, timeout)  # type: ignore[arg-type]
+        return AsyncEtcdLease(self, ttl, timeout)
 
-    def watch(self, prefix: str = "", *, since: int | None = None, timeout: float = 10) -> AsyncEtcdWatch:
+    def watch(
+        self, prefix: str = "", *, since: int | None = None, previous: bool = False, timeout: float = 10
+    ) -> AsyncEtcdWatch:
         since = None if since is None else checked_revision(since)
-        return AsyncEtcdWatch(self, self._connected(), text(prefix, "a prefix"), since, timeout)
+        return AsyncEtcdWatch(self, self._connected(), text(prefix, "a prefix"), since, timeout, previous)
 
     def close(self) -> None:
         self._closed = True

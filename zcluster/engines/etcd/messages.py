@@ -19,15 +19,15 @@ _MESSAGE: Final = 11
 
 _FIELDS: Final = {
     "Header": "revision:int64=3",
-    "KeyValue": "key:bytes=1 mod_revision:int64=3 value:bytes=5 lease:int64=6",
-    "Event": "type:int64=1 kv:KeyValue=2",  # an enumeration there: 0 put, 1 delete
+    "KeyValue": "key:bytes=1 create_revision:int64=2 mod_revision:int64=3 value:bytes=5 lease:int64=6",
+    "Event": "type:int64=1 kv:KeyValue=2 prev_kv:KeyValue=3",  # an enumeration there: 0 put, 1 delete
     "RangeRequest": (
         "key:bytes=1 range_end:bytes=2 limit:int64=3 revision:int64=4 serializable:bool=7 count_only:bool=9"
     ),
-    "RangeResponse": "header:Header=1 kvs:KeyValue*=2 more:bool=3",
-    "PutRequest": "key:bytes=1 value:bytes=2 lease:int64=3 ignore_lease:bool=6",
+    "RangeResponse": "header:Header=1 kvs:KeyValue*=2 more:bool=3 count:int64=4",
+    "PutRequest": "key:bytes=1 value:bytes=2 lease:int64=3 ignore_value:bool=5 ignore_lease:bool=6",
     "PutResponse": "header:Header=1",
-    "DeleteRangeRequest": "key:bytes=1",
+    "DeleteRangeRequest": "key:bytes=1 range_end:bytes=2",
     "DeleteRangeResponse": "header:Header=1 deleted:int64=2",
     "Compare": "result:int64=1 target:int64=2 key:bytes=3 mod_revision:int64=6 value:bytes=7",
     "RequestOp": "request_range:RangeRequest=1 request_put:PutRequest=2 request_delete_range:DeleteRangeRequest=3",
@@ -36,9 +36,13 @@ _FIELDS: Final = {
     ),
     "TxnRequest": "compare:Compare*=1 success:RequestOp*=2 failure:RequestOp*=3",
     "TxnResponse": "header:Header=1 succeeded:bool=2 responses:ResponseOp*=3",
-    "WatchCreateRequest": "key:bytes=1 range_end:bytes=2 start_revision:int64=3",
-    "WatchRequest": "create_request:WatchCreateRequest=1",
-    "WatchResponse": "header:Header=1 canceled:bool=4 compact_revision:int64=5 cancel_reason:string=6 events:Event*=11",
+    "WatchCreateRequest": "key:bytes=1 range_end:bytes=2 start_revision:int64=3 progress_notify:bool=4 prev_kv:bool=6",
+    "WatchProgressRequest": "",
+    "WatchRequest": "create_request:WatchCreateRequest=1 progress_request:WatchProgressRequest=3",
+    "WatchResponse": (
+        "header:Header=1 watch_id:int64=2 created:bool=3 canceled:bool=4 compact_revision:int64=5 "
+        "cancel_reason:string=6 events:Event*=11"
+    ),
     "LeaseGrantRequest": "TTL:int64=1 ID:int64=2",
     "LeaseGrantResponse": "TTL:int64=3",
     "LeaseRevokeRequest": "ID:int64=1",
@@ -56,6 +60,8 @@ COMPARE_EQUAL: Final = 0
 COMPARE_MOD: Final = 2
 COMPARE_VALUE: Final = 3
 EVENT_DELETE: Final = 1
+ALL_WATCHES: Final = -1
+"""The watch_id of a requested progress notification."""
 
 
 def _declare() -> dict[str, Any]:
@@ -76,6 +82,7 @@ def _declare() -> dict[str, Any]:
 
 
 MESSAGES: Final = _declare()
+KeyValue: Final = MESSAGES["KeyValue"]
 RangeRequest: Final = MESSAGES["RangeRequest"]
 PutRequest: Final = MESSAGES["PutRequest"]
 DeleteRangeRequest: Final = MESSAGES["DeleteRangeRequest"]
@@ -83,6 +90,7 @@ Compare: Final = MESSAGES["Compare"]
 RequestOp: Final = MESSAGES["RequestOp"]
 TxnRequest: Final = MESSAGES["TxnRequest"]
 WatchCreateRequest: Final = MESSAGES["WatchCreateRequest"]
+WatchProgressRequest: Final = MESSAGES["WatchProgressRequest"]
 WatchRequest: Final = MESSAGES["WatchRequest"]
 LeaseGrantRequest: Final = MESSAGES["LeaseGrantRequest"]
 LeaseRevokeRequest: Final = MESSAGES["LeaseRevokeRequest"]

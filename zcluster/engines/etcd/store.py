@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, Final
+import random
+from typing import Final
 
 from zcluster.client.requests import Consistency, OperationBuilder, consistency_code
-from zcluster.client.watch import Change
 from zcluster.config import Settings
-from zcluster.engines.etcd import messages as m
-from zcluster.engines.etcd.calls import key_text, prefix_range
 from zcluster.errors import NotSupported
 from zcluster.transport import liveness
 
 BUILDER: Final = OperationBuilder(
     Settings(key_bytes_max=65_536, value_bytes_max=16 << 20, transaction_ops_max=16_384)  # etcd has limits of its own
 )
+
+CHANCE: Final = random.SystemRandom()
+"""For backoffs; the program's own generator may be seeded alike in all of its processes."""
 
 _forks_at_first_use: int | None = None
 
@@ -37,16 +37,3 @@ def is_serializable(consistency: Consistency) -> bool:
     the promises of "lease" and of `bounded` as well. Raises: InvalidInput."""
     consistency_code(consistency)
     return consistency == "eventual"
-
-
-def watch_request(prefix: str, revision: int) -> Any:
-    """For the changes after a revision."""
-    first, end = prefix_range(prefix)
-    create = m.WatchCreateRequest(key=first, range_end=end, start_revision=revision + 1)
-    return m.WatchRequest(create_request=create)
-
-
-def changes_of(answer: Any) -> Iterator[Change]:
-    for event in answer.events:
-        value = None if event.type == m.EVENT_DELETE else event.kv.value
-        yield Change(key_text(event.kv.key), value, event.kv.mod_revision)

@@ -4,18 +4,27 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import deque
-from types import TracebackType
+from collections.abc import Iterator
+from concurrent.futures import wait
+from functools import partial
 from typing import Any, Final, Literal, NoReturn, TypeVar, overload
-from weakref import WeakSet
 
 import grpc
 
 from zcluster.client.lease import HeldLease, Lease
 from zcluster.client.pipeline import Pipeline
-from zcluster.client.requests import Consistency, Op, Ops, Versioned, checked_revision, text, timeout_ns, versioned
+from zcluster.client.requests import (
+    Consistency,
+    Op,
+    Ops,
+    Versioned,
+    checked_range,
+    checked_revision,
+    text,
+    timeout_ns,
+    versioned,
+)
 from zcluster.client.transaction import Transaction
-from zcluster.client.watch import Change
 from zcluster.engines.etcd import calls
 from zcluster.engines.etcd import messages as m
 from zcluster.engines.etcd.address import CHANNEL_OPTIONS, EtcdAddress
@@ -27,20 +36,21 @@ from zcluster.engines.etcd.attempts import (
     UNREACHABLE,
     Attempts,
     StaleToken,
-    needs_login,
+    backoff,
     refusal,
 )
-from zcluster.engines.etcd.store import BUILDER, changes_of, check_fork, is_serializable, watch_request
-from zcluster.errors import Closed, Compacted, Error, NotRunning, Timeout, Unknown
+from zcluster.engines.etcd.leases import EtcdLease, RemoteLease, Renewals, boot_ns
+from zcluster.engines.etcd.store import BUILDER, CHANCE, check_fork, is_serializable
+from zcluster.engines.etcd.updates import GRACE_S, INTERRUPTED, Batch, Update, UpdateQueues
+from zcluster.engines.etcd.watches import EtcdWatch, Feed
+from zcluster.errors import Closed, Error, NotRunning, Timeout, Unknown
 from zcluster.transport import liveness
 
 T = TypeVar("T")
 
 REACH_S: Final = 2.0
 """So long a node may take to accept a connection before another one is tried."""
-AGAIN_S: Final = 0.25
-SOON_NS: Final = 50_000_000
-"""Leases that are due within this time are kept alive together."""
+LOGIN_S: Final = 10.0
 PROBE: Final = m.RangeRequest(key=b"\0", count_only=True, serializable=True)
 LEADER: Final = ("hasleader", "true")
 """A node that knows no leader says so, instead of letting a request wait."""
@@ -65,6 +75,8 @@ class Connection:
         self._stubs: dict[tuple[int, str], Any] = {}
         self._reached = [False] * len(self._channels)
         self._current = 0
+        self.feeds: set[Feed] = set()
+        self._updates = UpdateQueues()
         self._metadata: tuple[tuple[str, str], ...] | None = None if address.name else (LEADER,)
         self._logging_in = threading.Lock()
 
@@ -75,7 +87,11 @@ class Connection:
             request = next(steps)
             while True:
                 try:
-                    answer = self._ask(request, give_up)
+                    if isinstance(request, calls.Backoff):
+                        time.sleep(backoff(request.conflicts, CHANCE.random(), give_up - time.monotonic()))
+                        answer = None
+                    else:
+                        answer = self._ask(request, give_up)
                 except Error as error:
                     request = steps.throw(error)
                 else:
@@ -125,7 +141,7 @@ class Connection:
     def _stub(self, index: int, method: m.Method) -> Any:
         stub = self._stubs.get((index, method.path))
         if stub is None:
-            make = self._channels[index].unary_stream if method is m.WATCH else self._channels[index].unary_unary
+            make = self._channels[index].stream_stream if method is m.WATCH else self._channels[index].unary_unary
             stub = self._stubs[index, method.path] = make(method.path, method.serialize, method.parse)
         return stub
 
@@ -153,21 +169,61 @@ class Connection:
         if self._current == index:
             self._current = (index + 1) % len(self._channels)
 
-    def start(self, method: m.Method, message: Any, timeout: float | None) -> tuple[int, Any]:
-        """Send one request to the present node. Returns: the node, and gRPC's call. Raises: Closed, Timeout."""
+    def open_watch(self, requests: Iterator[Any]) -> tuple[int, Any]:
+        """Open a stream to the present node. Returns: the node, and gRPC's call. Raises: Closed, Timeout."""
+        self._check_open()
         index = self._current
-        metadata = self._metadata or self._log_in(time.monotonic() + REACH_S)
+        metadata = self._metadata or self._log_in(time.monotonic() + LOGIN_S)
         if not self.reach(index, REACH_S):
             self.leave(index)
             raise Timeout(f"etcd at {self.address.shown} was not reached")
-        stub = self._stub(index, method)
         try:
-            if method is m.WATCH:
-                return index, stub(message, metadata=metadata)
-            return index, stub.future(message, timeout=timeout, metadata=metadata)
+            return index, self._stub(index, m.WATCH)(requests, metadata=metadata)
         except ValueError:
             self._check_open()
             raise
+
+    def start_renewal(self, lease: RemoteLease) -> tuple[int, Any]:
+        """Send a keep-alive to the present node. Returns: the node, and gRPC's future. Raises: Closed, Timeout."""
+        index = self._current
+        metadata = self._metadata or self._log_in(time.monotonic() + REACH_S)
+        message = m.LeaseKeepAliveRequest(ID=lease.id)
+        try:
+            stub = self._stub(index, m.KEEP_ALIVE)
+            return index, stub.future(message, timeout=lease.seconds_left(), metadata=metadata)
+        except ValueError:
+            self._check_open()
+            raise
+
+    def update(self, update: Update) -> Any:
+        """Increment or append; see `updates`. The first caller writes, and leaves later batches to a thread."""
+        if self._updates.add(update) and (batch := self._updates.take(update.target)):
+            try:
+                self._write_batch(batch)
+            finally:
+                if batch := self._updates.take(update.target):
+                    threading.Thread(target=self._write_batches, args=(batch,), daemon=True).start()
+        try:
+            wait([update.future], update.seconds)
+        finally:
+            is_withdrawn = update.future.cancel()
+        if not is_withdrawn:
+            wait([update.future], GRACE_S)
+        return update.result()
+
+    def _write_batch(self, batch: Batch) -> None:
+        outcome: list[Any] | Exception = Unknown(INTERRUPTED)
+        try:
+            outcome = self.run(batch.steps(), batch.seconds_left())
+        except Exception as error:
+            outcome = error
+        finally:
+            batch.settle(outcome)
+
+    def _write_batches(self, batch: Batch | None) -> None:
+        while batch is not None:
+            self._write_batch(batch)
+            batch = self._updates.take(batch.target)
 
     def log_in_again(self) -> None:
         if self._metadata != (LEADER,):  # else there is no user
@@ -187,180 +243,54 @@ class Connection:
 
 
 class LeaseKeeper:
-    """Keeps a client's leases alive, each a third of its ttl after it was last asked for, in a thread that runs while
-    there are any. A dropped lease is forgotten, and ends by itself."""
+    """Keeps a client's leases alive, in a thread that runs while there are any. See `leases`."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._leases: WeakSet[HeldLease] = WeakSet()
-        self._changed = threading.Condition()
+        self._renewals = Renewals()
+        self._lock = threading.Lock()
         self._runs = False
+        self.changed = threading.Event()
 
-    def keep(self, lease: HeldLease) -> None:
-        with self._changed:
-            self._leases.add(lease)
-            self._changed.notify()
+    def keep(self, lease: RemoteLease) -> None:
+        with self._lock:
+            self._renewals.add(lease)
+            self.changed.set()
             if not self._runs:
                 self._runs = True
                 threading.Thread(target=self._run, name="zcluster-etcd-leases", daemon=True).start()
 
     def _run(self) -> None:
         while True:
-            pause = self._turn()
-            with self._changed:
-                if not self._leases or self._connection.closed:
+            self.changed.clear()  # before the turn: a lease that is granted during it ends the wait at once
+            pause = self._renewals.turn(self._renew)
+            with self._lock:
+                if not self._renewals or self._connection.closed:
                     self._runs = False
                     return
-                self._changed.wait(pause)
+            self.changed.wait(pause)
 
-    def _turn(self) -> float:
-        """Returns: seconds until the next one."""
-        now = time.monotonic_ns()
-        with self._changed:
-            held = list(self._leases)
-        for lease in held:
-            if not lease.ended and lease.valid_until <= now:
-                lease.receive(None)
-            if lease.ended:
-                self._leases.discard(lease)
-        held = [lease for lease in held if not lease.ended]
-        due = [lease for lease in held if lease.renew_at <= now + SOON_NS]
-        if due and not self._renew(due):
-            return AGAIN_S
-        return min((max(0, lease.renew_at - time.monotonic_ns()) / 1e9 for lease in held if not lease.ended), default=0)
-
-    def _renew(self, due: list[HeldLease]) -> bool:
-        """Returns: whether etcd has answered."""
-        asked_at = time.monotonic_ns()
-        seconds = min(lease.ttl for lease in due) / 6
+    def _renew(self, lease: RemoteLease) -> None:
+        if lease.silent_node is not None:
+            self._connection.leave(lease.silent_node)
+        asked_at = boot_ns()
         try:
-            started = [
-                (lease, *self._connection.start(m.KEEP_ALIVE, m.LeaseKeepAliveRequest(ID=lease.id), seconds))
-                for lease in due
-            ]
+            lease.silent_node, call = self._connection.start_renewal(lease)
         except Error:
-            return False
-        answered = True
-        for lease, index, call in started:
-            try:
-                if call.result().TTL > 0:
-                    lease.confirm(asked_at)
-                else:
-                    lease.receive(None)
-                    self._leases.discard(lease)
-            except grpc.RpcError as error:
-                answered = False
-                if isinstance(refusal(error.details() or ""), StaleToken):
-                    self._connection.log_in_again()
-                else:
-                    self._connection.leave(index)
-            except grpc.FutureCancelledError:
-                return False
-        return answered
-
-
-class EtcdLease(Lease):
-    """See `zcluster.client.lease.Lease`."""
-
-    _kv: Any
-
-    def _keep_alive(self) -> None:
-        self._kv._keeper.keep(self)
-
-    def receive(self, answer: None) -> None:
-        HeldLease.receive(self, answer)
-        if self._callbacks:
-            self._begin_callbacks()
-
-
-class EtcdWatch:
-    """See `zcluster.client.watch.Watch`. etcd sends the changes of one revision together, so after a lost connection it
-    goes on with the next revision."""
-
-    def __init__(self, kv: EtcdKV, connection: Connection, prefix: str, revision: int) -> None:
-        self._kv = kv  # a client that is dropped is closed
-        self._connection = connection
-        self.prefix = prefix
-        self.revision = revision
-        self._changes: deque[Change] = deque()
-        self._was_refused = False
-        self._stream: tuple[int, Any] | None = None
-        self._ended = threading.Event()
-
-    @property
-    def closed(self) -> bool:
-        return self._ended.is_set()
-
-    def __iter__(self) -> EtcdWatch:
-        return self
-
-    def __next__(self) -> Change:
-        while not self._changes or self.closed:
-            if self.closed:
-                raise StopIteration
-            self._receive()
-        return self._changes.popleft()
-
-    def _receive(self) -> None:
-        """Wait for what etcd sends next."""
-        stream = self._stream
-        try:
-            if stream is None:
-                stream = self._stream = self._connection.start(m.WATCH, watch_request(self.prefix, self.revision), None)
-                if self.closed:  # at this moment, by another thread
-                    stream[1].cancel()
-                    return
-            answer = next(stream[1], None)
-        except Timeout:
-            self._ended.wait(AGAIN_S)
-            return
-        except grpc.RpcError as error:
-            self._interrupted(stream, error.details() or "")
-            return
-        if answer is None:
-            self._interrupted(stream, "")
-        elif answer.canceled:
-            self._refused(answer)
+            lease.renewal_failed()
         else:
-            self._was_refused = False
-            self._changes.extend(changes_of(answer))
-            self.revision = self._changes[-1].revision if self._changes else self.revision
+            call.add_done_callback(partial(self._answered, lease, asked_at))
 
-    def _interrupted(self, stream: tuple[int, Any] | None, detail: str) -> None:
-        self._stream = None
-        if self.closed:
-            return
-        if self._connection.closed:
-            self.close()
-            raise Closed(CLOSED)
-        if stream is not None:
-            self._connection.leave(stream[0])
-        self._ended.wait(AGAIN_S)
-
-    def _refused(self, answer: Any) -> None:
-        self._stream = None
-        error = Compacted() if answer.compact_revision else refusal(answer.cancel_reason)
-        if needs_login(error, self._was_refused):
-            self._was_refused = True
-            self._connection.log_in_again()
-            return
-        self.close()
-        if isinstance(error, Compacted):
-            error = Compacted(self._kv.revision())
-        raise error or Unknown(f"etcd ended the watch: {answer.cancel_reason}")
-
-    def close(self) -> None:
-        self._ended.set()
-        if self._stream is not None:
-            self._stream[1].cancel()
-
-    def __enter__(self) -> EtcdWatch:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
+    def _answered(self, lease: RemoteLease, asked_at: int, call: Any) -> None:
+        try:
+            lease.renewed(asked_at, call.result().TTL)
+        except grpc.FutureCancelledError:  # the client is closed
+            pass
+        except grpc.RpcError as error:
+            if isinstance(refusal(error.details() or ""), StaleToken):
+                self._connection.log_in_again()
+            lease.renewal_failed()
+            self.changed.set()
 
 
 class EtcdKV:
@@ -420,15 +350,33 @@ class EtcdKV:
         return bool(self._run(calls.execute(BUILDER.cas(key, expected, new)[0]), timeout))
 
     def append(self, key: str, data: bytes, *, timeout: float = 10) -> bytes:
-        return bytes(self._run(calls.execute(BUILDER.append(key, data)[0]), timeout))
+        return bytes(self._connection.update(Update(BUILDER.append(key, data)[0], timeout)))
 
-    def increment(self, key: str, by: int = 1, *, timeout: float = 10) -> int:
-        return int(self._run(calls.execute(BUILDER.increment(key, by)[0]), timeout))
+    def increment(self, key: str, by: int = 1, *, ttl: float | None = None, timeout: float = 10) -> int:
+        return int(self._connection.update(Update(BUILDER.increment(key, by, ttl)[0], timeout)))
+
+    def ttl(self, key: str, *, timeout: float = 10) -> float | None:
+        return self._run(calls.ttl(BUILDER.key(key)), timeout)
+
+    def renew(self, key: str, ttl: float | None = None, *, timeout: float = 10) -> bool:
+        return bool(self._run(calls.execute(BUILDER.renew(key, ttl)[0]), timeout))
 
     def list(
-        self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10
+        self,
+        prefix: str = "",
+        *,
+        after: str | None = None,
+        limit: int | None = None,
+        consistency: Consistency = "linearizable",
+        timeout: float = 10,
     ) -> dict[str, bytes]:
-        return self._run(calls.list_keys(text(prefix, "a prefix"), is_serializable(consistency)), timeout)
+        return self._run(calls.list_keys(*checked_range(prefix, after, limit), is_serializable(consistency)), timeout)
+
+    def count(self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10) -> int:
+        return self._run(calls.count(text(prefix, "a prefix"), is_serializable(consistency)), timeout)
+
+    def delete_prefix(self, prefix: str, *, timeout: float = 10) -> int:
+        return int(self._run(calls.execute(BUILDER.delete_prefix(prefix)[0]), timeout))
 
     def pipeline(self, *, timeout: float = 10) -> Pipeline:
         return Pipeline(BUILDER, self._send_pipeline, timeout, self._new_lease)
@@ -447,16 +395,19 @@ class EtcdKV:
         return self._new_lease(ttl).grant(timeout)
 
     def _new_lease(self, ttl: float) -> Lease:
-        return EtcdLease(self, ttl)  # type: ignore[arg-type]
+        return EtcdLease(self, ttl)
 
-    def watch(self, prefix: str = "", *, since: int | None = None, timeout: float = 10) -> EtcdWatch:
+    def watch(
+        self, prefix: str = "", *, since: int | None = None, previous: bool = False, timeout: float = 10
+    ) -> EtcdWatch:
         prefix = text(prefix, "a prefix")
         since = self.revision(timeout=timeout) if since is None else checked_revision(since)
-        return EtcdWatch(self, self._connection, prefix, since)
+        return EtcdWatch(self, self._connection, prefix, since, previous)
 
     def close(self) -> None:
         """Calls under way raise Closed, or Unknown if they may have been applied. Idempotent."""
         self._connection.close()
+        self._keeper.changed.set()
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a client's kv cannot be pickled; the client can")

@@ -1,0 +1,152 @@
+"""Leases on etcd: their clock, and when each is renewed. `threads` and `loops` send the renewals.
+
+etcd runs on other machines, which go on while this one is suspended. So a lease counts with CLOCK_BOOTTIME, which
+includes that time; `time.monotonic` does not. Each lease is renewed on its own schedule, and no renewal waits for
+another. An unanswered one is repeated at the next node, and its answer still counts if it arrives in time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, Final
+from weakref import WeakSet
+
+from zcluster.client.lease import AsyncLease, HeldLease, Lease
+from zcluster.client.lookup import random_number
+from zcluster.engines.etcd.calls import is_key_lease
+from zcluster.transport import liveness
+from zcluster.types import MS, Nanoseconds
+
+RETRY_NS: Final = 250 * MS
+"""After a renewal that has failed."""
+SOON_NS: Final = 50 * MS
+"""Leases that are due within this time are renewed together."""
+SLEEP_NS_MAX: Final = 1_000 * MS
+"""Timers stand still during a suspend, so a keeper checks the clock at least this often."""
+
+
+def boot_ns() -> Nanoseconds:
+    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+
+
+def _suspended_ns() -> Nanoseconds:
+    """How far CLOCK_BOOTTIME is ahead of the monotonic clock; in this order of reading, never too much."""
+    return boot_ns() - time.monotonic_ns()
+
+
+class RemoteLease(HeldLease):
+    """A lease whose time includes suspends.
+
+    Attributes:
+        deadline: `valid_until` on the clock of `boot_ns`.
+        retry_at: no renewal is sent before this time, on the same clock.
+        silent_node: the node that has not answered the last renewal.
+    """
+
+    deadline: Nanoseconds = 0
+    retry_at: Nanoseconds = 0
+    silent_node: int | None = None
+
+    def __init__(self, *arguments: Any) -> None:
+        self._suspended_at_first = _suspended_ns()
+        super().__init__(*arguments)
+        while is_key_lease(self.id):
+            self.id = random_number()
+
+    @property
+    def valid_until(self) -> Nanoseconds:
+        return self.deadline and self.deadline - _suspended_ns()
+
+    @valid_until.setter
+    def valid_until(self, until: Nanoseconds) -> None:
+        """Set by the grant. A suspend since the lease was made may have come after the request, so it counts."""
+        self.deadline = until and until + self._suspended_at_first
+
+    @property
+    def alive(self) -> bool:
+        return not self.ended and boot_ns() < self.deadline and self._forks == liveness.forks
+
+    @property
+    def due_at(self) -> Nanoseconds:
+        return max(self.deadline - 2 * self.ttl_ns // 3, self.retry_at)
+
+    def seconds_left(self) -> float:
+        return max(self.deadline - boot_ns(), MS) / 1e9
+
+    def renewed(self, asked_at: Nanoseconds, granted_s: int) -> None:
+        """Take etcd's answer to a renewal sent at `asked_at`. A lease that was over stays over."""
+        self.silent_node = None
+        if granted_s > 0 and self.alive:
+            self.deadline = max(self.deadline, asked_at + self.ttl_ns)
+        else:
+            self.lose()
+
+    def renewal_failed(self) -> None:
+        self.retry_at = min(self.retry_at, boot_ns() + RETRY_NS)
+
+    def lose(self) -> None:
+        if not self.ended:
+            self.receive(None)
+
+
+class EtcdLease(RemoteLease, Lease):
+    """See `zcluster.client.lease.Lease`."""
+
+    _kv: Any
+
+    def _keep_alive(self) -> None:
+        self._kv._keeper.keep(self)
+
+    def receive(self, answer: None) -> None:
+        HeldLease.receive(self, answer)
+        if self._callbacks:
+            self._begin_callbacks()
+
+
+class AsyncEtcdLease(RemoteLease, AsyncLease):
+    """See `zcluster.client.lease.AsyncLease`."""
+
+    _kv: Any
+
+    def _keep_alive(self) -> None:
+        self._kv._connected().keep(self)
+
+    def receive(self, answer: None) -> None:
+        HeldLease.receive(self, answer)
+        if self._callbacks:
+            asyncio.get_running_loop().call_soon(self._call_back)
+
+
+class Renewals:
+    """The leases of one connection. A dropped lease is forgotten, and ends by itself. Safe for many threads."""
+
+    def __init__(self) -> None:
+        self._leases: WeakSet[RemoteLease] = WeakSet()
+        self._lock = threading.Lock()
+
+    def __bool__(self) -> bool:
+        return bool(self._leases)
+
+    def add(self, lease: RemoteLease) -> None:
+        with self._lock:
+            self._leases.add(lease)
+
+    def turn(self, renew: Callable[[RemoteLease], object]) -> float:
+        """End the leases whose time is over, and start `renew` for those that are due. Returns: seconds to sleep."""
+        with self._lock:
+            leases = list(self._leases)
+        wake_at = boot_ns() + SLEEP_NS_MAX
+        for lease in leases:
+            if not lease.alive:
+                lease.lose()
+                with self._lock:
+                    self._leases.discard(lease)
+                continue
+            if lease.due_at <= (now := boot_ns()) + SOON_NS:
+                lease.retry_at = now + lease.ttl_ns // 6
+                renew(lease)
+            wake_at = min(wake_at, lease.due_at, lease.deadline)
+        return max(0, wake_at - boot_ns()) / 1e9
