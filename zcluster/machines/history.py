@@ -114,7 +114,7 @@ class History:
         replaced_bytes = sum(map(len, filter(None, replaced[counted:])))
         if replaced_bytes > size_bytes:
             if replaced_bytes > size_bytes + BLOCK_BYTES and len(added) > 2:
-                self._settle_singly(counted)
+                self._settle_in_halves(counted)
                 return
             size_bytes = replaced_bytes + _size(added[::2])
         self.last += len(added) // 2
@@ -124,14 +124,15 @@ class History:
             self._begin_block()
             self._evict()
 
-    def _settle_singly(self, counted: int) -> None:
+    def _settle_in_halves(self, counted: int) -> None:
         """Spread the newest changes over several blocks: one small request can delete gigabytes."""
-        changes, replaced = self.latest[2 * counted :], self.replaced[counted:]
-        del self.latest[2 * counted :], self.replaced[counted:]
-        for key, stored, old in zip(changes[::2], changes[1::2], replaced, strict=True):
-            self.latest += (key, stored)
-            self.replaced.append(old)
-            self.settle()
+        middle = (counted + len(self.replaced)) // 2
+        changes, replaced = self.latest[2 * middle :], self.replaced[middle:]
+        del self.latest[2 * middle :], self.replaced[middle:]
+        self.settle()
+        self.latest += changes
+        self.replaced += replaced
+        self.settle()
 
     def _begin_block(self) -> None:
         self.latest: list[Any] = []

@@ -294,7 +294,7 @@ class KvStore:
         target = self._target
         stale = (self._overlay or None) if target is self._base else None
         short_key, value_bytes_max, short_number = self._short_key, self._value_bytes_max, self._short_number
-        owner, changes = self.leases.owner, self.changes.latest
+        owner, changes, replaced = self.leases.owner, self.changes.latest, self.changes.replaced
         revision = self.revision
         look_up = target.get if target is self._base and stale is None else self._stored
         usage, scans = self.usage, self.scans
@@ -316,6 +316,7 @@ class KvStore:
                             revision += 1
                             target[key] = stored = _revision_bytes(revision) + value
                             changes += (key, stored)
+                            replaced.append(old or b"")
                             if stale is not None:
                                 stale.pop(key, None)
                             results.append(revision)
@@ -329,6 +330,7 @@ class KvStore:
                         target[counter] = stored = _revision_bytes(revision) + b"%d" % number
                         size += len(stored) - len(old)
                         changes += (counter, stored)
+                        replaced.append(old)
                         results.append(number)
                         counted += 1
                         continue
@@ -363,6 +365,7 @@ class KvStore:
         changes = stored * 2
         changes[::2], changes[1::2] = keys, stored
         self.changes.latest += changes
+        self.changes.replaced += [value or b"" for value in old]
         self.changes.settle()
         self.revision = revisions[-1]
         self._count += len(keys)
@@ -522,6 +525,7 @@ class KvStore:
         if not stays_tied:
             self.leases.release(key)
         self.changes.latest += (key, stored)
+        self.changes.replaced.append(old or b"")
         return self.revision
 
     # -- leases and transactions --------------------------------------------------------------------------------------
@@ -686,7 +690,7 @@ class KvStore:
                 self._remove(key)
             self.leases.tie_again(key, tie)
         self.revision, self.leases.starts = before, starts
-        del changes[length:]
+        del changes[length:], self.changes.replaced[length // 2 :]
         return error
 
     def _compare(self, key: str, operand: bytes | int | None) -> bool:
@@ -890,6 +894,7 @@ class KvStore:
         self.usage.size_bytes -= total_size(keys, stored)
         self.revision += len(keys)
         self.changes.latest += chain.from_iterable(zip(keys, repeat(b"")))
+        self.changes.replaced += stored
 
     def _too_large(self, key: str, value: bytes) -> list[Any] | None:
         if len(key) > self._short_key:
@@ -1035,7 +1040,7 @@ class KvStore:
 
     def new_history(self, revision: int) -> History:
         """One that begins there."""
-        return History(revision, self._limits.history_changes, self._limits.history_bytes)
+        return History(revision, self._limits.history_changes, self._limits.history_bytes, self._stored)
 
     def forget_changes(self) -> None:
         """Whoever watches begins anew."""

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.unit.node.shared_state import SECOND, A, B, Leader
 from zcluster import wire
 from zcluster.machines.history import History
-from zcluster.machines.kv import StateLimits
+from zcluster.machines.kv import Puts, StateLimits
 from zcluster.machines.state_machine import ClusterMachine
 from zcluster.node import feeds, trail, watches
 from zcluster.node.watches import Watch, Watches
@@ -129,7 +129,6 @@ def small_history(leader: Leader) -> ClusterMachine:
     """Let the leader's history hold few changes: two blocks of 1,000."""
     machine = ClusterMachine(64, 1 << 20, 100, StateLimits(history_changes=1000, history_bytes=1 << 20))
     machine.upgrade(leader.machine.version)
-    machine.changes.stored_now = machine.kv._stored
     leader.machine = leader.replica.applied.machine = machine
     leader.turn()
     return machine
@@ -269,6 +268,61 @@ def test_revision_beyond_the_last_is_judged_behind_a_barrier() -> None:
     assert leader.turn() == [(A, 2, wire.RESULT, [2, None])]
     leader.apply(put("c"))
     assert leader.turn() == [(A, 1, wire.RESULT, [3, [3, "c", b"v"]])]
+
+
+# -- previous values ---------------------------------------------------------------------------------------------------
+def with_previous(leader: Leader, revision: int = 0) -> list[Any]:
+    """Returns: the one answer to a watch of all keys."""
+    leader.ask(wire.WATCH_PREVIOUS, 1, "", revision, True)
+    [answer] = settled(leader)
+    return list(answer)
+
+
+def test_previous_value_of_every_kind_of_write() -> None:
+    leader = Leader(wire.VERSION)
+    failing = wire.encode([[], [put("a", b"undone"), [wire.OP_INCREMENT, "a", 1]], []])
+    leader.apply(put("a", b""), put("a", b"1"), [wire.OP_INCREMENT, "a", 1], [wire.OP_INCREMENT, "a", 1])
+    leader.apply([wire.OP_TRANSACT, failing], [wire.OP_APPEND, "a", b"x"], [wire.OP_CAS, "a", b"3x", None])
+    leader.machine.kv.apply(Puts([(wire.OP_PUT, "a", b"p"), (wire.OP_PUT, "a", b"q")]))
+    leader.apply([wire.OP_DELETE_PREFIX, "a"])
+    values = [b"", b"1", b"2", b"3", b"3x", None, b"p", b"q", None]
+    _, changes = with_previous(leader)
+    assert (changes[2::4], changes[3::4]) == (values, [None, *values[:-1]])
+
+
+def restarted(leader: Leader) -> None:
+    machine = ClusterMachine(64, 1 << 20, 100)
+    machine.restore(leader.machine.capture().chunks())
+    machine.upgrade(wire.VERSION)
+    leader.machine = leader.replica.applied.machine = machine
+
+
+def test_previous_values_survive_a_restart() -> None:
+    leader = Leader(wire.VERSION)
+    leader.apply(put("a", b"1"), put("a", b"2"))
+    restarted(leader)
+    assert with_previous(leader, 1) == [2, [2, "a", b"2", b"1"]]
+
+
+def test_previous_value_that_an_older_checkpoint_lacks_is_not_made_up() -> None:
+    leader = Leader(version=3)
+    leader.apply(put("a", b"1"), put("a", b"2"))
+    leader.ask(wire.WATCH_PREVIOUS, 1, "", 0, True)
+    leader.turn()
+    leader.core.confirm()
+    assert [answer[2] for answer in leader.turn()] == [wire.FAILED]
+    restarted(leader)
+    leader.apply(put("a", b"3"))
+    assert with_previous(leader, 1) == [2, None]
+    assert with_previous(leader, 2) == [3, [3, "a", b"3", b"2"]]
+
+
+def test_deleted_values_do_not_swell_the_history() -> None:
+    leader = Leader(wire.VERSION)
+    history = small_history(leader).changes
+    leader.apply(*(put(f"k{number}", bytes(100_000)) for number in range(100)))
+    leader.apply([wire.OP_DELETE_PREFIX, "k"])
+    assert sum(len(wire.encode(row)) for row in history.capture(wire.VERSION)) <= 1 << 20
 
 
 # -- questions ---------------------------------------------------------------------------------------------------------
