@@ -60,7 +60,7 @@ def test_a_backup_under_writes_holds_everything_acknowledged_before_it(tmp_path:
 
 
 @pytest.mark.parametrize("nodes", [1, 5])
-def test_a_restored_cluster_of_another_size_goes_on_from_the_same_revision(tmp_path: Path, nodes: int) -> None:
+def test_a_restored_cluster_of_another_size_goes_on_from_a_higher_revision(tmp_path: Path, nodes: int) -> None:
     file = tmp_path / "b"
     with zcluster.LocalCluster(nodes=3, workers=0, value_bytes_max=4096) as cluster, cluster.connect() as client:
         for number in range(50):
@@ -75,10 +75,16 @@ def test_a_restored_cluster_of_another_size_goes_on_from_the_same_revision(tmp_p
         assert cluster.spec.settings.value_bytes_max == 4096, "settings nobody names are the old cluster's"
         with cluster.connect() as client:
             assert client.kv.list("k") == {key(n): b"v%d" % n for n in range(50)}
-            assert client.kv.put("more", b"x") == revision + 1
+            assert client.kv.get(key(49), meta=True).revision == revision
+            for since in (0, revision, revision + 1_000_000):
+                with pytest.raises(zcluster.Compacted):
+                    client.kv.watch(since=since).next(timeout=30)
+            first = client.kv.revision()
+            assert revision + 10**12 < first < 2**53
+            assert client.kv.put("more", b"x") == first + 1
             if nodes > 1:
                 cluster.wait_leader().kill()
-                assert client.kv.put("more", b"y") == revision + 2
+                assert client.kv.put("more", b"y") == first + 2
     again = zcluster.LocalCluster(nodes=nodes, workers=0, data_dir=data, value_bytes_max=4096)
     with again, again.connect() as client:
         assert client.kv.get("more") == (b"y" if nodes > 1 else b"x")
@@ -167,3 +173,16 @@ def test_who_dies_while_it_is_asked_is_waited_for_no_longer() -> None:
         never = wire.encode([1 << 40])
         assert not ask(cluster.spec, ["n2"], wire.CHECKPOINT, never, timeout_s=120, still=kill)
         assert time.monotonic() - began < 60
+
+
+def test_revisions_rise_with_every_restore_of_any_backup(tmp_path: Path) -> None:
+    """The same backup twice, then a backup of the first restored cluster, which the second one has overtaken."""
+    issued: list[int] = []
+    for source, target in [(None, "old"), ("old", "newer"), ("old", None), ("newer", None)]:
+        file = tmp_path / source if source else None
+        with zcluster.LocalCluster(nodes=1, workers=0, restore=file) as cluster, cluster.connect() as client:
+            issued.append(client.kv.put("k", b""))
+            if target:
+                cluster.backup(tmp_path / target)
+            issued.append(client.kv.put("k", b""))
+    assert issued == sorted(set(issued))

@@ -5,7 +5,8 @@
 
 A restored cluster is another cluster: it has an id of its own, so that nothing that still speaks to the old one, or of
 it, is listened to. Its session table is empty: a late frame of an old client is refused, and that client reports
-`Unknown`, never applied twice.
+`Unknown`, never applied twice. Its revisions go on above all that the old cluster can have issued, with an empty
+history (`node.first_revision`).
 
 The whole directory is made in a staging directory beside its place and gets its name by one rename, or by one exchange
 with what is there, so that a crash at any moment leaves no half-made cluster: at most a staging directory, which the
@@ -39,10 +40,12 @@ from zcluster.config import ClusterSpec, NodeSpec, Settings, make_settings, save
 from zcluster.errors import Conflict, DamagedBackup, Error, StorageError
 from zcluster.machines.state_machine import summarize
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
+from zcluster.node.first_revision import first_revision
 from zcluster.storage.backup_file import Manifest, open_backup
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import process as system
 from zcluster.system import run_files
+from zcluster.types import MS
 
 DESCRIPTORS: Final = Path("/proc/self/fd")
 
@@ -139,6 +142,7 @@ def seed_cluster(
             nodes=nodes or spec.nodes,
             created=True,
         )
+        origin.machine.kv.revision = first_revision(origin.machine.kv.revision, time.time_ns() // MS)
         seed_nodes(lambda _: PosixDisk(), spec, origin)
         save_spec(spec)
         _move(Path(spec.directory), directory, aside)
