@@ -19,6 +19,8 @@ Invariants:
   * Only proof that the process is the one that made the channel lets a method touch anything: a forked child gets
     `Closed` (or False) and makes a channel of its own.
   * Ctrl-C is held back while a message is half handled, and raised where it can do no harm.
+  * Under gevent the threads are greenlets (`green`). Names of `threading` are looked up at each use, since a program
+    may be patched after this module was imported.
 
 In this file: the process's ZeroMQ context, `SocketSet` (which event loops use by itself, see `aio`), `Shield` against
 Ctrl-C, `Waiters`, `Channel`.
@@ -36,12 +38,12 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from threading import get_ident
 from types import FrameType
 from typing import Any, Final, Protocol, cast
 
 import zmq
 
+from zcluster.client.green import open_epoll
 from zcluster.errors import Closed, LimitReached
 from zcluster.transport import liveness
 from zcluster.transport.datagrams import ACCEPTED, DatagramLink, DatagramReceiver
@@ -358,7 +360,7 @@ class Shield:
         self._outer: tuple[Shield, bool] | None = None
         self._pending = False
         self._shut = True
-        if get_ident() == threading.main_thread().ident:
+        if threading.get_ident() == threading.main_thread().ident:
             previous = _signal.getsignal(_signal.SIGINT)
             outer = getattr(previous, "__self__", None)
             if isinstance(outer, Shield):
@@ -520,7 +522,7 @@ class Channel:
         self._on_writable = on_writable
         self._quick = quick
         self._spin = AdaptiveSpin()
-        self._inner = select.epoll()
+        self._inner = open_epoll()
         self._sockets = SocketSet(self._inner, security, probe=probe, message_bytes_max=message_bytes_max)
         self._after: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._waiters = Waiters()
@@ -532,7 +534,7 @@ class Channel:
         self._watched = False  # the background thread may sleep on our descriptors
         self._inner_fd = self._inner.fileno()
         try:
-            self._outer = select.epoll()
+            self._outer = open_epoll()
             self._outer.register(self._inner_fd, select.EPOLLIN)
             for key, endpoint in endpoints.items():
                 self._sockets.connect(key, endpoint)
@@ -586,7 +588,7 @@ class Channel:
         else:
             with Shield():  # a half-sent message would corrupt every later one: Ctrl-C waits until the last part is out
                 sent = self._sockets.send(key, parts)
-        if self._sockets.unread and self._turning != get_ident():
+        if self._sockets.unread and self._turning != threading.get_ident():
             self._ring()
         return sent
 
@@ -603,7 +605,7 @@ class Channel:
         if done():
             return True
         give_up = NEVER if timeout_s is None else time.monotonic_ns() + int(timeout_s * 1e9)
-        me = get_ident()
+        me = threading.get_ident()
         self._check()
         if self._driver == me:  # called by a function given to `after`, on the thread that drives
             with Shield() as shield:
@@ -683,7 +685,7 @@ class Channel:
 
     def _turn(self, ready: Sequence[tuple[int, int]]) -> None:
         """Receive what is there, hand it on, meet deadlines. Needs the lock. `ready`: what the poll said."""
-        outer_turn, self._turning = self._turning, get_ident()
+        outer_turn, self._turning = self._turning, threading.get_ident()
         self._until = 0
         try:
             sockets = self._sockets
@@ -721,7 +723,7 @@ class Channel:
         It must not raise: exceptions are dropped, since there is nobody to tell.
         """
         self._after.append((function, args))
-        if self._turning != get_ident():
+        if self._turning != threading.get_ident():
             self._ring()
 
     def _run_after(self, shield: Shield | None) -> None:
@@ -772,7 +774,7 @@ class Channel:
         if self._forks != liveness.forks:
             return
         with self.lock:
-            if self._turning == get_ident() or self.closed:
+            if self._turning == threading.get_ident() or self.closed:
                 return
             if self._background is None:
                 self._start()

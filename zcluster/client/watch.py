@@ -8,11 +8,11 @@ A reader may be as slow as it likes. If it falls further behind than the cluster
 from __future__ import annotations
 
 import asyncio
+import queue
 import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Generator, Iterator
-from queue import Empty, SimpleQueue
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -142,7 +142,7 @@ class Watch(Reader):
     def __init__(self, kv: KV, connection: Connection, prefix: str, revision: int, previous: bool = False) -> None:
         super().__init__(connection, prefix, revision, previous)
         self._kv = kv  # a client that is dropped is closed
-        self._answers: SimpleQueue[Any] = SimpleQueue()
+        self._answers: queue.SimpleQueue[Any] = queue.SimpleQueue()  # looked up now: gevent may have replaced it
         self._ask()
 
     def receive(self, answer: Any) -> None:
@@ -178,7 +178,7 @@ class Watch(Reader):
             try:
                 if self.closed or not self._open(self._answers.get(timeout=rest_s)):
                     return None
-            except Empty:
+            except queue.Empty:
                 raise no_change(self.prefix, timeout) from None
             except NotSupported as error:
                 raise self._kv._advised(error, self._version) from None

@@ -1,0 +1,35 @@
+"""Programs whose threads are greenlets."""
+
+from __future__ import annotations
+
+import select
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from zcluster.client.green import open_epoll
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[zcluster.LocalCluster]:
+    with zcluster.LocalCluster(nodes=1, workers=1) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("patched", ["first", "late"])
+def test_store_watches_locks_and_tasks_work_under_gevent(shared: zcluster.LocalCluster, patched: str) -> None:
+    pytest.importorskip("gevent")
+    program = [sys.executable, str(Path(__file__).with_name("under_gevent.py")), str(shared.directory), patched]
+    done = subprocess.run(program, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stderr, done.stdout.split()[-1:]) == (0, "", ["forked_child"])
+
+
+def test_program_without_epoll_is_told_what_to_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "gevent.monkey", raising=False)
+    monkeypatch.delattr(select, "epoll")
+    with pytest.raises(zcluster.NotSupported, match=r"eventlet.*Use gevent"):
+        open_epoll()

@@ -1,0 +1,49 @@
+"""An epoll object for programs that gevent has patched.
+
+`gevent.monkey.patch_all()` makes threads greenlets and removes `select.epoll`, whose wait would stop all of them. An
+epoll descriptor can itself be waited for, so a greenlet leaves the waiting to gevent and then reads the events.
+"""
+
+from __future__ import annotations
+
+import select
+import sys
+import threading
+from collections.abc import Callable
+from importlib import import_module
+from typing import cast
+
+from zcluster.errors import NotSupported
+from zcluster.transport import liveness
+
+
+def open_epoll() -> select.epoll:
+    """Return an epoll object whose `poll` lets the program's other threads run. Raises: NotSupported."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None:
+        epoll: select.epoll = monkey.get_original("select", "epoll")()
+        return cast("select.epoll", _GreenEpoll(epoll)) if monkey.is_module_patched("threading") else epoll
+    if not hasattr(select, "epoll"):
+        raise NotSupported(
+            "zcluster needs select.epoll, which this program has removed, as eventlet.monkey_patch() does. "
+            "Use gevent (gunicorn -k gevent), threads (gunicorn -k gthread) or asyncio instead"
+        )
+    return select.epoll()
+
+
+class _GreenEpoll:
+    def __init__(self, epoll: select.epoll) -> None:
+        self._epoll = epoll
+        self._forks = liveness.forks
+        self._new_poll: Callable[[], select.poll] = import_module("gevent.select").poll
+        self.fileno, self.close = epoll.fileno, epoll.close
+        self.register, self.modify, self.unregister = epoll.register, epoll.modify, epoll.unregister
+
+    def poll(self, timeout_s: float) -> list[tuple[int, int]]:
+        if timeout_s > 0:
+            waiting = self._new_poll()
+            waiting.register(self._epoll.fileno(), select.POLLIN)
+            waiting.poll(timeout_s * 1000)
+            if self._forks != liveness.forks:  # unlike threads, greenlets survive a fork; the sockets are the parent's
+                threading.Event().wait()
+        return self._epoll.poll(0)
