@@ -47,6 +47,8 @@ class Fix(msgspec.Struct, frozen=True):
 
 DISK_FULL: Final = "DiskFull"
 """The code of a failure for want of room, whatever the class of its error."""
+OUT_OF_MEMORY: Final = "OutOfMemory"
+"""The same for want of memory."""
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -108,6 +110,8 @@ PROBLEMS: Final = {
     "no_successor": "writes go on while {nodes} lives; another proposer needs {needed} of {voters} voters",
     "no_proposer": "nobody can become the proposer: that needs {needed} of {voters} voters",
     "majority_repairing": "most nodes are in repair, without sound peers to repair from: restore their data",
+    "quota_near": "the store holds {percent}% of its quota of {quota_bytes:,} bytes; beyond it, adding data fails",
+    "quota_reached": "the store is full, at {percent}% of its quota of {quota_bytes:,} bytes: adding data fails",
     "router_paused": "the router is paused",
     "router_unreachable": "the router is unreachable",
     "worker_paused": "{nodes} is paused",
@@ -149,6 +153,8 @@ CHANGE_STEPS: Final = {
 
 FIRST: Final = {
     "make_room": "make room on the disk of {directory}; {nodes} will start without a command",
+    "free_memory": "free memory on this machine, or raise its limit (cgroup, ulimit), then: ",
+    "delete_keys": "delete keys; or, if there is memory for a larger quota: {command} down, then: ",
     "upgrade": "upgrade zcluster, then: ",
     "restore_accept_quorum": "put accept_quorum back in {directory}/cluster.json, then: ",
     "check_disk": "see to the disk of {directory} (is it full?), then: ",

@@ -24,7 +24,7 @@ from zcluster.admin import faults
 from zcluster.admin.access import find_leader
 from zcluster.config import JOINING, LEAVING, MEMBER, ClusterSpec, NodeSpec
 from zcluster.consensus.quorum import accept_quorum_size, service_quorum_size
-from zcluster.status import DISK_FULL, Failure, Fix, Problem, age_text, details, text
+from zcluster.status import DISK_FULL, OUT_OF_MEMORY, Failure, Fix, Problem, age_text, details, text
 from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.types import Index
@@ -34,6 +34,9 @@ HEALTHY: Final = "healthy"
 DEGRADED: Final = "degraded"
 NO_QUORUM: Final = "no_quorum"
 STOPPED: Final = "stopped"
+QUOTA_NEAR_PERCENT: Final = 80
+QUOTA_REACHED_PERCENT: Final = 99
+"""Writes are refused before they pass the quota, so a full store is a little below it."""
 LOOK_BACK: Final = 1_000
 """Events that are read to see whether a difference was told already."""
 
@@ -347,7 +350,25 @@ def explain(report: Map) -> tuple[list[Problem], list[Fix]]:
     fixes += [Fix("resume", (*paused, *workers))] if paused or workers else []
     fixes += [Fix("heal")] if broken else []
     fixes += [] if verified["equal"] else [Fix("verify", ("--help",))]
+    if (quota := _quota_problem(report)) is not None:
+        problems.append(quota)
+        larger = 2 * max(quota.facts["store_bytes"], quota.facts["quota_bytes"])
+        fixes.append(Fix("up", ("--quota-bytes", str(larger)), "delete_keys"))
     return problems, fixes
+
+
+def _quota_problem(report: Map) -> Problem | None:
+    """Warn of a store that approaches its quota, by the figures of the node that is furthest ahead."""
+    nodes = [node for node in report["nodes"] if node.get("quota_bytes")]
+    if not nodes:
+        return None
+    newest = max(nodes, key=lambda node: node["last_applied"])
+    size_bytes, quota_bytes = newest["store_bytes"], newest["quota_bytes"]
+    percent = 100 * size_bytes // quota_bytes
+    if percent < QUOTA_NEAR_PERCENT:
+        return None
+    facts = {"store_bytes": size_bytes, "quota_bytes": quota_bytes, "percent": percent}
+    return Problem("quota_reached" if percent >= QUOTA_REACHED_PERCENT else "quota_near", (), facts)
 
 
 def _node_problem(node: Map, report: Map) -> Problem | None:
@@ -377,6 +398,7 @@ _FIRST: Final = {
     "QuorumChanged": "restore_accept_quorum",
     "StorageError": "check_disk",
     DISK_FULL: "check_disk",
+    OUT_OF_MEMORY: "free_memory",
     "": "see_log",
 }
 """What has to be done before a node that has failed is started again; else its data have to come back."""

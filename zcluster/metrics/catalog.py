@@ -39,6 +39,8 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_messages_lost": Metric(COUNTER, "Messages that were dropped, or could not be sent", ("node", "reason")),
     "zcluster_events": Metric(COUNTER, "Events that the node recorded, by kind", ("node", "event")),
     "zcluster_keys": Metric(GAUGE, "Keys in the store", ("node",)),
+    "zcluster_store_bytes": Metric(GAUGE, "Size of the store, as its quota counts it", ("node",)),
+    "zcluster_store_quota_bytes": Metric(GAUGE, "The store's quota, while one is in force", ("node",)),
     "zcluster_sessions": Metric(GAUGE, "Clients whose writes are remembered", ("node",)),
     "zcluster_leases": Metric(GAUGE, "Leases, and keys with a ttl", ("node",)),
     "zcluster_watches": Metric(GAUGE, "Watches that the node serves", ("node",)),

@@ -98,6 +98,10 @@ def _of_node(name: str, answer: Map) -> Iterator[Sample]:
         "log_written_bytes": answer["bytes_written"],
     }
     yield from (Sample(f"zcluster_{metric}", (name,), value) for metric, value in gauges.items())
+    if "store_bytes" in answer:
+        yield Sample("zcluster_store_bytes", (name,), answer["store_bytes"])
+    if answer.get("quota_bytes"):
+        yield Sample("zcluster_store_quota_bytes", (name,), answer["quota_bytes"])
     yield from _by_label("zcluster_messages_lost", name, answer["counters"])
     metrics = answer.get("metrics")
     if metrics is None:
@@ -177,7 +181,7 @@ def _home_of(spec: ClusterSpec, worker: Map) -> int:
 class Collector:
     """For a registry of `prometheus_client`: a program that exposes metrics of its own can add a cluster's.
 
-    prometheus_client.REGISTRY.register(Collector(zcluster.cluster("default")))
+    prometheus_client.REGISTRY.register(Collector(cluster))
     """
 
     def __init__(self, cluster: Cluster) -> None:

@@ -1,8 +1,8 @@
 """`python -m zcluster.node CLUSTER_DIRECTORY NODE [--create]`: one replica process.
 
-Exit codes: 0 stopped cleanly; 73 the disk is full; 74 the disk failed; 78 the data directory is refused (missing,
-another cluster's, newer, damaged beyond local repair). But for the first the reason is also in `run/<node>.error`,
-where there is room for it.
+Exit codes: 0 stopped cleanly; 71 out of memory; 73 the disk is full; 74 the disk failed; 78 the data directory is
+refused (missing, another cluster's, newer, damaged beyond local repair). But for the first the reason is also in
+`run/<node>.error`, where there is room for it.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from pathlib import Path
 from zcluster import wire
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.entry import check_arguments
-from zcluster.errors import Error, StorageError
+from zcluster.errors import StorageError
 from zcluster.node import start
 from zcluster.node.memory import default_quota
+from zcluster.node.memory_exit import MemoryExit, lacks_memory
 from zcluster.node.observe import log
 from zcluster.node.replica import NameOf, Replica
 from zcluster.node.server import Server
@@ -45,13 +46,17 @@ def main(arguments: list[str]) -> int:
     directory, node = arguments[0], arguments[1]
     error_file = Path(directory) / "run" / f"{node}.error"
     serving = False
+    memory_exit = MemoryExit(error_file)
+    memory_exit.cover_threads()
     try:
         spec = load_spec(directory)
         error_file.unlink(missing_ok=True)
         server = prepare(spec, node, create="--create" in arguments[2:])
         serving = True
         server.run()
-    except (Error, OSError, MemoryError, RecursionError) as error:
+    except Exception as error:
+        if lacks_memory(error):
+            memory_exit.exit()
         full = is_full(error)
         text = f"{DISK_FULL if full else type(error).__name__}: {error}"  # see `status.Failure`
         log(node, text)

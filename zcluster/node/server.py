@@ -197,8 +197,12 @@ class Server:
                 self._turn()
                 self._pump_log()
             self._stop()
-        finally:
+        except MemoryError:
+            raise  # closing needs memory too, and could hang; see `memory_exit`
+        except BaseException:
             self._close()
+            raise
+        self._close()
 
     def _refresh_addresses(self) -> None:
         try:

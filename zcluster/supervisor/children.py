@@ -20,6 +20,7 @@ import msgspec
 
 from zcluster.config import FRESH, ClusterSpec
 from zcluster.errors import InvalidInput
+from zcluster.supervisor.oom import MemorySamples
 from zcluster.supervisor.restart import (
     FULL_AGAIN_MS,
     QUICK_DEATH_MS,
@@ -29,6 +30,7 @@ from zcluster.supervisor.restart import (
     gives_up,
     is_disk_full,
     known_exit,
+    memory_failure,
     unwritten_reason,
 )
 from zcluster.system import process as system
@@ -74,6 +76,7 @@ class Child:
         "failure",
         "kill_at",
         "kind",
+        "log_bytes",
         "name",
         "node",
         "paused_at",
@@ -90,6 +93,7 @@ class Child:
         self.node = node
         self.process: Process | None = None
         self.started = 0  # monotonic ns
+        self.log_bytes = 0  # the size of its log when it was started
         self.restarts = 0
         self.quick_deaths = 0
         self.restart_at: int | None = None  # monotonic ns
@@ -107,6 +111,13 @@ class Child:
         """It may start at once, whatever ended it."""
         self.failure = self.restart_at = None
         self.disk_full = False
+
+
+def _size_of(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except OSError:
+        return 0
 
 
 class Note(Protocol):
@@ -134,6 +145,7 @@ class Fleet:
         self.desired = self._read_desired()
         self.save_desired()  # that of nodes that are gone must not be found again by who has their names next
         self.closing = False
+        self.memory = MemorySamples()
         self.displaced = False  # our directory is gone: what has its name now, if anything, is another cluster's
         marks = {"ZCLUSTER_DIRECTORY": spec.directory, "ZCLUSTER_NAME": spec.name}
         if owner is not None:
@@ -232,6 +244,7 @@ class Fleet:
         assert child.process is None
         log = self.log_path(child)
         run_files.rotate_log(log)
+        child.log_bytes = _size_of(log)
         arguments = [*self.commands[child.kind], self.spec.directory]
         if child.kind != ROUTER:
             arguments.append(child.name)
@@ -242,6 +255,8 @@ class Fleet:
         environment = {**self._environment, "ZCLUSTER_PROCESS": child.name}
         child.process = system.spawn(child.name, child.kind, arguments, environment=environment, log=log)
         child.started = now
+        if child.kind == "replica":
+            self.memory.add(child.process.pid, now)
         child.restart_at = child.kill_at = None
         child.asked_to_die = child.disk_full = False
         with suppress(OSError):  # a full disk: `mend_run_files` tries again
@@ -263,6 +278,8 @@ class Fleet:
                 run_files.remove_run_file(self.spec.path, name)
             else:
                 child.process = found
+                if child.kind == "replica":
+                    self.memory.add(found.pid, now)
                 stat = found.stat()
                 child.started = now - int(stat.age_seconds * 1000 if stat else 0) * MS
         return self.living()
@@ -289,6 +306,7 @@ class Fleet:
     def collect(self, child: Child, now: int) -> str:
         """After the process has exited: empty the slot and decide what follows. Returns: how it died."""
         assert child.process is not None
+        evidence = self.memory.remove(child.process.pid, now)
         code = child.process.reap()
         child.process = None
         child.kill_at = None
@@ -299,6 +317,10 @@ class Fleet:
         child.exit_ms = time.time_ns() // MS
         if child.asked_to_die or asks_again(child.kind, code):
             delay = 0
+        elif child.kind == "replica" and (failure := memory_failure(code, self._last_words(child), evidence)):
+            child.failure, child.restart_at = failure, None
+            child.exit_text = f"out of memory ({child.exit_text})"
+            return child.exit_text
         else:
             error_text = self.error_text(child.name)
             child.disk_full = is_disk_full(child.kind, code, error_text)
@@ -313,6 +335,11 @@ class Fleet:
             child.quick_deaths = child.quick_deaths + 1 if quick else 1
         child.restart_at = now + delay * MS
         return child.exit_text
+
+    def _last_words(self, child: Child) -> str:
+        """Return the end of its log, unless an earlier run has written that."""
+        log = self.log_path(child)
+        return run_files.log_tail(log, 2) if _size_of(log) != child.log_bytes else ""
 
     def start_due(self, now: int) -> list[Child]:
         """Fill every empty slot that should be filled and whose pause is over."""

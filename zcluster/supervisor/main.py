@@ -224,6 +224,7 @@ class Supervisor:
         self.start_due()
         self.handlers.requests.answer_due()
         self.check_creation(now)
+        self.fleet.memory.sample(now)
         if now >= self.logs.next_look:
             self.logs.bound(now)
             self.fleet.mend_run_files()
@@ -235,6 +236,7 @@ class Supervisor:
     def _timeout_ms(self) -> int:
         assert self.handlers is not None and self.reconciler is not None
         moments = [self.logs.next_look, self.reconciler.next_deadline(), *self.handlers.requests.deadlines()]
+        moments.append(self.fleet.memory.due)
         due = self.fleet.next_deadline()
         if due is not None:
             moments.append(due)

@@ -5,15 +5,18 @@ exit 75 of a worker            a user's module has changed: it asks for a fresh 
 exit 73                        a full disk: it starts again when there is room (`has_room`). A worker says so of what
                                keeps it from writing to the run directory; where there is room, that is any other death
 exit 74 / 78 of a replica      its disk failed / its data are refused: it stays down; `start` tries again
+a replica without memory       exit 71, a crash of a library, or the OOM killer: it stays down; `start` tries again
 anything else                  the first one at once; deaths soon after a start wait longer and longer, up to a cap
 """
 
 from __future__ import annotations
 
-from typing import Final
+import signal
+from typing import Final, NamedTuple
 
-from zcluster.status import DISK_FULL, Failure
+from zcluster.status import DISK_FULL, OUT_OF_MEMORY, Failure
 
+EXIT_MEMORY: Final = 71
 EXIT_CANNOT_WRITE: Final = 73
 EXIT_DISK_FAILED: Final = 74
 EXIT_DATA_REFUSED: Final = 78
@@ -21,6 +24,9 @@ EXIT_MODULE_CHANGED: Final = 75
 
 NO_ROOM: Final = ("No space left on device", "Disk quota exceeded")
 """How the system says that a disk is full."""
+
+NO_MEMORY: Final = ("out of memory", "cannot allocate memory", "bad_alloc", "memoryerror")
+"""The last words, in lower case, of ZeroMQ, the C and C++ libraries and Python when an allocation fails."""
 
 ROOM_MS: Final = 1_000
 """Between two looks whether it has room again."""
@@ -30,6 +36,17 @@ QUICK_DEATH_MS: Final = 5_000
 """Dying sooner than this after the start counts towards the back-off; living longer clears it."""
 DELAY_MS_FIRST: Final = 50
 DELAY_MS_MAX: Final = {"replica": 3_000, "worker": 1_000, "router": 1_000}
+
+
+class Evidence(NamedTuple):
+    """Of a lack of memory; see `oom`.
+
+    `oom_kill`: the OOM killer has just struck in its cgroup. `near_limit`: it had a limit, and was using half of it
+    when last sampled, or was too young to say.
+    """
+
+    oom_kill: bool = False
+    near_limit: bool = False
 
 
 def delay_ms(kind: str, quick_deaths: int) -> int:
@@ -71,6 +88,28 @@ def is_disk_full(kind: str, code: int | None, error_text: str | None) -> bool:
     if not error_text or Failure.parse(error_text).code == DISK_FULL:
         return True
     return any(text in error_text for text in NO_ROOM)  # of an older zcluster
+
+
+def memory_failure(code: int | None, last_words: str, evidence: Evidence) -> str | None:
+    """Return the failure of a replica that has died for lack of memory, in the form of an error file; else None.
+
+    Args:
+        code: see `gives_up`.
+        last_words: the end of what this run has written to its log.
+
+    >>> memory_failure(-signal.SIGABRT, "FATAL ERROR: OUT OF MEMORY (src/yqueue.hpp:108)", Evidence())
+    'OutOfMemory: it ran out of memory: an allocation failed'
+    >>> memory_failure(-signal.SIGKILL, "", Evidence(near_limit=True)), memory_failure(1, "", Evidence(True, True))
+    (None, None)
+    """
+    if evidence.oom_kill and code in (-signal.SIGKILL, None):
+        return f"{OUT_OF_MEMORY}: it ran out of memory: the kernel's OOM killer ended it"
+    if evidence.near_limit and code == -signal.SIGSEGV:
+        return f"{OUT_OF_MEMORY}: it probably ran out of memory: SIGSEGV close to its limit (ulimit -d, -v)"
+    crashed = code not in (0, -signal.SIGKILL, -signal.SIGTERM, EXIT_CANNOT_WRITE, EXIT_DISK_FAILED, EXIT_DATA_REFUSED)
+    if code == EXIT_MEMORY or (crashed and any(words in last_words.lower() for words in NO_MEMORY)):
+        return f"{OUT_OF_MEMORY}: it ran out of memory: an allocation failed"
+    return None
 
 
 def gives_up(kind: str, code: int | None, error_text: str | None) -> bool:

@@ -1,0 +1,104 @@
+"""Evidence that a process which died without a word had run out of memory.
+
+SIGKILL   The kernel names the victim of its OOM killer only in its own log, which takes privileges to read. But it
+          counts the kills of each cgroup: a process that dies just after its count has risen is taken for the victim.
+SIGSEGV   Some libraries use the result of a failed allocation unchecked. Allocations fail under `ulimit -d` or `-v`, so
+          a crash of a process that was close to such a limit is taken for one.
+"""
+
+from __future__ import annotations
+
+import mmap
+import resource
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zcluster.supervisor.restart import Evidence
+from zcluster.types import MS, NEVER, Nanoseconds
+
+SAMPLE_EVERY: Final[Nanoseconds] = 2_000 * MS
+DYING: Final[Nanoseconds] = 3_000 * MS
+"""A large victim may take this long to exit after it was counted."""
+
+
+class _Sample:
+    """`used`: bytes by the resource limit that bounds them. `suspect_until`: the count has risen shortly before."""
+
+    def __init__(self, now: Nanoseconds) -> None:
+        self.added_at = now
+        self.counter: Path | None = None
+        self.kills = 0
+        self.suspect_until: Nanoseconds = 0
+        self.used: dict[int, int] = {}
+
+    def has_risen(self) -> bool:
+        return self.counter is not None and (_read_kills(self.counter) or 0) > self.kills
+
+
+class MemorySamples:
+    """Samples some processes. `due`: the time of the next sample. `root`: of /proc and /sys."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self.due: Nanoseconds = NEVER
+        self._root = root
+        self._samples: dict[int, _Sample] = {}
+
+    def add(self, pid: int, now: Nanoseconds) -> None:
+        self._samples[pid] = _Sample(now)
+        self._sample(pid, now)
+        self.due = min(self.due, now + SAMPLE_EVERY)
+
+    def sample(self, now: Nanoseconds) -> None:
+        if now >= self.due:
+            for pid in self._samples:
+                self._sample(pid, now)
+            self.due = now + SAMPLE_EVERY if self._samples else NEVER
+
+    def remove(self, pid: int, now: Nanoseconds) -> Evidence:
+        """Forget a process that has died and is not reaped yet."""
+        last = self._samples.pop(pid, None)
+        if last is None:
+            return Evidence()
+        young, near_limit = now - last.added_at < 2 * SAMPLE_EVERY, False
+        with suppress(OSError):
+            for kind, used in last.used.items():
+                limit, _ = resource.prlimit(pid, kind)
+                near_limit |= limit != resource.RLIM_INFINITY and (young or 2 * used >= limit)
+        return Evidence(now < last.suspect_until or last.has_risen(), near_limit)
+
+    def _sample(self, pid: int, now: Nanoseconds) -> None:
+        last = self._samples[pid]
+        with suppress(OSError):
+            pages = (self._root / f"proc/{pid}/statm").read_text().split()
+            for kind, field in ((resource.RLIMIT_AS, 0), (resource.RLIMIT_DATA, 5)):
+                last.used[kind] = int(pages[field]) * mmap.PAGESIZE or last.used.get(kind, 0)  # 0 once it has exited
+        if last.has_risen():
+            last.suspect_until = now + DYING
+        for counter in self._counters(pid):  # looked up each time: a process can be moved to another cgroup
+            if (kills := _read_kills(counter)) is not None:
+                last.counter, last.kills = counter, kills
+                return
+
+    def _counters(self, pid: int) -> Iterable[Path]:
+        """Yield the files that may count the kills of a process, the most specific one first."""
+        mount = self._root / "sys/fs/cgroup"
+        lines: list[str] = []
+        with suppress(OSError):
+            lines = (self._root / f"proc/{pid}/cgroup").read_text(errors="replace").splitlines()
+        for line in lines:
+            _, controllers, group = line.split(":", 2)
+            if not controllers:
+                yield mount / group.lstrip("/") / "memory.events"
+            elif "memory" in controllers.split(","):
+                yield mount / "memory" / group.lstrip("/") / "memory.oom_control"
+        yield self._root / "proc/vmstat"
+
+
+def _read_kills(counter: Path) -> int | None:
+    with suppress(OSError):
+        for line in counter.read_text().splitlines():
+            if line.startswith("oom_kill "):
+                return int(line.split()[1])
+    return None
