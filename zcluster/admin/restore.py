@@ -21,11 +21,10 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import IO, Any, BinaryIO, Final
 
@@ -41,7 +40,7 @@ from zcluster.errors import Conflict, DamagedBackup, Error, StorageError
 from zcluster.machines.state_machine import summarize
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
-from zcluster.storage.backup_file import Manifest, open_backup
+from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import process as system
 from zcluster.system import run_files
@@ -212,10 +211,14 @@ def received(source: Path | BinaryIO, beside: Path) -> Iterator[Path]:
 def _receive(source: Path | BinaryIO, beside: Path) -> IO[bytes]:
     place = next(parent for parent in (beside.absolute(), *beside.absolute().parents) if parent.is_dir())
     try:
-        copy = tempfile.TemporaryFile(dir=place)  # noqa: SIM115
-        with open(source, "rb") if isinstance(source, Path) else nullcontext(source) as stream:
-            shutil.copyfileobj(stream, copy)
-        copy.flush()
+        with (
+            ExitStack() as on_failure,
+            open(source, "rb") if isinstance(source, Path) else nullcontext(source) as stream,
+        ):
+            copy = on_failure.enter_context(tempfile.TemporaryFile(dir=place))
+            copy_backup(stream, copy, Path("the received backup"))
+            copy.flush()
+            on_failure.pop_all()
     except OSError as error:
         raise StorageError(f"cannot keep the received backup in {place}: {error.strerror or error}") from error
     return copy

@@ -7,6 +7,7 @@ count is left out.
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import accumulate
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from zcluster import wire
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import NotRunning
+from zcluster.escaping import escape
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
@@ -144,10 +146,11 @@ def _of_tasks(status: Map, answer: Map) -> Iterator[Sample]:
     yield Sample("zcluster_tasks", ("returned",), metrics["returned"])
     yield Sample("zcluster_tasks", ("failed",), metrics["failed"])
     yield Sample("zcluster_task_seconds", (), metrics["runs"])
+    totals: defaultdict[tuple[str, str], float] = defaultdict(int)  # two names may look alike once they are escaped
     for function in answer["functions"]:
-        name = function["function"] or UNKNOWN
-        yield Sample("zcluster_function_runs", (name,), function["runs"])
-        yield Sample("zcluster_function_seconds", (name,), function["seconds"])
+        for figure in ("runs", "seconds"):
+            totals[figure, escape(function["function"] or UNKNOWN)] += function[figure]
+    yield from (Sample(f"zcluster_function_{figure}", (name,), total) for (figure, name), total in totals.items())
 
 
 def _of_processes(spec: ClusterSpec, status: Map) -> Iterator[Sample]:
@@ -206,7 +209,7 @@ def families(cluster: str, samples: Iterable[Sample]) -> list[Family]:
         if family is None:
             make = {COUNTER: CounterMetricFamily, HISTOGRAM: HistogramMetricFamily}.get(kind, GaugeMetricFamily)
             family = found[sample.metric] = make(sample.metric, text, labels=("cluster", *labels))
-        values = (cluster, *sample.labels)
+        values = (escape(cluster), *sample.labels)
         if kind == HISTOGRAM:
             buckets = zip(map(_bound, sample.value["bounds_ms"]), accumulate(sample.value["counts"]), strict=False)
             total = ("+Inf", sum(sample.value["counts"]))
