@@ -20,6 +20,7 @@ from zcluster.machines.quota import Quota
 from zcluster.machines.scans import Scan
 from zcluster.node import leases
 from zcluster.node.leases import LeaseClock
+from zcluster.node.ttl_clock import TtlClock
 from zcluster.sim.applied import KeyValueModel
 from zcluster.sim.locks import GUARDED, Contender, check_tokens
 from zcluster.sim.run import Case, Run, run_case
@@ -161,9 +162,14 @@ def quota_ignored(patch: Patch) -> None:
 
 
 def progress_overstated(patch: Patch) -> None:
-    """A new leader takes most of each ttl that it inherits for spent."""
-    recorded_ms = Leases.recorded_ms
-    patch.setattr(Leases, "recorded_ms", lambda self, lease: recorded_ms(self, lease) // 8)
+    """The recorded ttl clock runs fast, so a new leader takes too much of each ttl for spent."""
+    tick = TtlClock.tick
+
+    def hasty(self: TtlClock, granted: Leases, now: int) -> list[Any]:
+        self._zero_at -= 2_000 * MS
+        return tick(self, granted, now)
+
+    patch.setattr(TtlClock, "tick", hasty)
 
 
 MISTAKES: dict[Callable[[Patch], None], int] = {
@@ -179,7 +185,7 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
     impatient: 1,
     listing_of_many_moments: 1,
     quota_ignored: 1,
-    progress_overstated: 1,
+    progress_overstated: 7,
 }
 """Where the search for each begins: the seeds before were seen to find nothing."""
 SEEDS_MAX = 20

@@ -192,10 +192,13 @@ class Tenant(Holder):
         super().__init__(world, client, promises, client.identity, TTLS_S)
         self.watch: SimulatedWatch | None = None
         self._history_changes = history_changes
+        self._is_ahead = False  # the watch has told of a revision that the model has not reached
 
     @property
     def is_content(self) -> bool:
         watch = self.watch
+        if self._is_ahead:
+            return False
         return watch is None or not self.model.changed_between(watch.prefix, watch.told, self.model.revision)
 
     def begin(self) -> None:
@@ -258,16 +261,31 @@ class Tenant(Holder):
         try:
             changes = watch.changes(answer)
         except Compacted as gap:
-            self._judge(watch, [])
-            self._check_gap(watch, gap.revision)
-            self._watch_from(watch.prefix, gap.revision)
+            self._once_applied(watch, gap.revision, partial(self._skip_gap, watch, gap.revision))
         except NotSupported:  # not yet
             self.watch = None
             self._later(self._open_watch)
         else:
-            self._judge(watch, changes)
-            pause = 0 if self._leaves else self._random.choice(PAUSES_MS)
-            self._world.after(pause * MS, watch.ask)
+            self._once_applied(watch, watch.revision, partial(self._read_on, watch, changes))
+
+    def _once_applied(self, watch: SimulatedWatch, revision: int, judge: Callable[[], None]) -> None:
+        """Watchers hear a long deletion slice by slice, while the model learns of it when it is complete."""
+        self.check()
+        self._is_ahead = watch is self.watch and revision > self.model.revision
+        if self._is_ahead:
+            self._world.after(10 * MS, self._once_applied, watch, revision, judge)
+        elif watch is self.watch:
+            judge()
+
+    def _skip_gap(self, watch: SimulatedWatch, revision: int) -> None:
+        self._judge(watch, [])
+        self._check_gap(watch, revision)
+        self._watch_from(watch.prefix, revision)
+
+    def _read_on(self, watch: SimulatedWatch, changes: Sequence[Change]) -> None:
+        self._judge(watch, changes)
+        pause = 0 if self._leaves else self._random.choice(PAUSES_MS)
+        self._world.after(pause * MS, watch.ask)
 
     def _judge(self, watch: SimulatedWatch, changes: Sequence[Change]) -> None:
         right = self.model.changed_between(watch.prefix, watch.told, watch.revision)
