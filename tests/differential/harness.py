@@ -3,32 +3,76 @@
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import queue
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
+from multiprocessing.connection import wait
 from pathlib import Path
 
-from verdict import Outcome, Program, judge
+from verdict import REFERENCES, Outcome, Program, judge
 
 import zcluster
 
 HERE = Path(__file__).resolve().parent
 RUN_SECONDS_MAX = 120
+STANDARD_MODULES = "concurrent.futures.process multiprocessing.synchronize multiprocessing.popen_fork textwrap"
+OUR_MODULES = "multiprocessing textwrap zcluster.admin.executor"
+
+
+class Launcher:
+    """A Python that has imported `modules` and forks for each run of `script`; see launcher/sitecustomize.py."""
+
+    def __init__(self, script: Path, modules: str) -> None:
+        self._socket, theirs = socket.socketpair()
+        variables = {
+            "DIFFERENTIAL_LAUNCHER": f"{theirs.fileno()} {modules}",
+            "PYTHONPATH": f"{HERE}:{HERE / 'launcher'}",
+        }
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, script],
+                env=os.environ | variables,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+            )
+        self._answers = self._socket.makefile("rb", buffering=0)
+
+    def run(self, directory: Path, variables: dict[str, str], outputs: list[Path]) -> int | None:
+        """Return the exit code; None if the run exceeded its time limit."""
+        self._socket.sendall(json.dumps([directory, variables, outputs], default=str).encode() + b"\n")
+        pid = int(self._answers.readline())
+        in_time = bool(wait([self._socket], RUN_SECONDS_MAX))
+        if not in_time:
+            with suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGKILL)
+        code = int(self._answers.readline())
+        return code if in_time else None
+
+    def close(self) -> None:
+        self._answers.close()
+        self._socket.close()
+        self._process.wait()
 
 
 class Lane:
-    """Runs one program at a time. Its clusters are reused, since starting one takes over a second."""
+    """Runs one program at a time. Clusters and imports are reused, because they cost far more than a program does."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
+        self._scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zcd-")))
+        self._script = self._scratch / "program" / "main.py"
         self._clusters: dict[str, str] = {}
+        self._launchers: dict[str, Launcher] = {}
 
     def _cluster_variables(self, source: str) -> dict[str, str]:
         for workers in (2, 1) if "Pool(1" in source else (2,):
@@ -39,35 +83,24 @@ class Lane:
         return self._clusters
 
     def run(self, program: Program, mode: str, private: bool) -> Outcome:
-        with tempfile.TemporaryDirectory(prefix="zcd-") as scratch:
-            directory = Path(scratch, "program")
-            directory.mkdir()
-            script = Path(shutil.copy(program.path, directory / "main.py"))
-            variables = {"DIFFERENTIAL_MODE": mode, "DIFFERENTIAL_DIRECTORY": str(directory), "PYTHONPATH": str(HERE)}
-            if mode in ("default", "forked") and not (private or program.private):
-                variables |= self._cluster_variables(script.read_text())
-            stdout, stderr = Path(scratch, "stdout"), Path(scratch, "stderr")
-            code = self._execute(script, variables, stdout, stderr)
-            return Outcome(code, stdout.read_text(errors="replace"), stderr.read_text(errors="replace"))
-
-    def _execute(self, script: Path, variables: dict[str, str], stdout: Path, stderr: Path) -> int | None:
-        with stdout.open("ab") as out, stderr.open("ab") as err:
-            process = subprocess.Popen(
-                [sys.executable, str(script)],
-                cwd=script.parent,
-                env=os.environ | variables,
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=err,
-                start_new_session=True,
-            )
-        try:
-            return process.wait(RUN_SECONDS_MAX)
-        except subprocess.TimeoutExpired:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-            return None
+        directory, outputs = self._script.parent, [self._scratch / "stdout", self._scratch / "stderr"]
+        directory.mkdir()
+        shutil.copy(program.path, self._script)
+        for output in outputs:
+            output.touch()
+        variables = {"DIFFERENTIAL_MODE": mode, "DIFFERENTIAL_DIRECTORY": str(directory)}
+        private = private or program.private
+        if mode not in REFERENCES and not private:
+            variables |= self._cluster_variables(self._script.read_text())
+        modules = "" if private else STANDARD_MODULES if mode in REFERENCES else OUR_MODULES
+        if modules not in self._launchers:
+            self._launchers[modules] = self._stack.enter_context(closing(Launcher(self._script, modules)))
+        code = self._launchers[modules].run(directory, variables, outputs)
+        outcome = Outcome(code, *(output.read_text(errors="replace") for output in outputs))
+        for output in outputs:
+            output.unlink()
+        directory.rename(self._scratch / f"done-{time.monotonic_ns()}")  # its processes may still be ending
+        return outcome
 
 
 def select(words: list[str]) -> list[Program]:

@@ -34,6 +34,8 @@ def backend(**arguments):
     if MODE != "loky":
         import zcluster.joblib  # noqa: F401
 
+        if "DIFFERENTIAL_CLUSTER_2" in os.environ:
+            arguments["cluster"] = os.environ["DIFFERENTIAL_CLUSTER_2"]
     return joblib.parallel_config(backend="loky" if MODE == "loky" else "zcluster", **arguments)
 
 

@@ -1,5 +1,7 @@
 """With joblib, `n_jobs` calls run at once, thread pools are limited, and the next block reuses the workers."""
 
+# cluster: private
+
 import os
 import time
 
