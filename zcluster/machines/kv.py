@@ -95,14 +95,17 @@ INDEX_LAG_MAX: Final = 1_000
 """Up to this backlog, the index is brought up to date when somebody lists: half a millisecond."""
 GONE_MAX: Final = 5_000
 """A query that lists skips at most so many keys that are gone but still in the index."""
-COUNT_KEYS: Final = 10_000
-"""Keys in one page of a scan that only counts."""
+PAGE_FACTOR: Final = 4
+"""A scan that only counts, or that competes with busy writers, has pages of up to so many times PAGE_KEYS."""
 SKIP_KEYS_MAX: Final = 100_000
 """A page of a scan passes over keys that are newer than the scan: twice as many as there were changes since its last
 page, so that writers cannot outrun it, but at most so many."""
 QUERY_KEYS: Final = 20_000
 """When a query has passed so many keys, its further scans find E_FULL."""
 DELETE_SLICE: Final = 5_000
+"""Keys that one turn deletes of a large prefix."""
+CACHED_KEYS: Final = 250
+"""So many keys and their values stay in the processor's cache from one pass over them to the next."""
 CHUNK_BYTES: Final = 64 << 10
 
 BUCKET_KEYS_MAX: Final = 1024
@@ -772,12 +775,13 @@ class KvStore:
         scan = self.scans.get(name)
         if scan is not None and scan.prefix == prefix and scan.can_page(after):
             del self.scans[name]
+            repeated = scan.position == after  # the client may go on from either answer, so the scan must stay
         elif revision is None:
-            scan = Scan(prefix, after, self.revision)
+            scan, repeated = Scan(prefix, after, self.revision), False
         else:
             return [E_NO_SCAN, "this node does not have the listing's revision; start again"]
         keys, stored, cursor = self._page(scan, name[1], after, limit, with_values=with_values)
-        if cursor is not None:
+        if cursor is not None or repeated:
             self.scans.keep(name, scan)
         if not with_values:
             return [len(keys), cursor, name[1]]
@@ -789,14 +793,16 @@ class KvStore:
         self, scan: Scan, revision: int, after: str | None, limit: int | None, *, with_values: bool
     ) -> tuple[list[str], list[bytes], str | None]:
         """Returns: keys, their stored values, and the key to go on after; None: the scan is complete."""
-        page_keys = self._limits.page_keys * (1 if with_values else COUNT_KEYS // PAGE_KEYS)
+        written = self.revision - scan.paged_at  # a page costs a turn: it may do as much as the writers of a turn did
+        page_keys = self._limits.page_keys
+        page_keys = min(page_keys + written, PAGE_FACTOR * page_keys) if with_values else PAGE_FACTOR * page_keys
         count = page_keys if limit is None else min(limit, page_keys)
-        may_pass = page_keys + GONE_MAX + min(2 * (self.revision - scan.paged_at), SKIP_KEYS_MAX)
+        may_pass = page_keys + GONE_MAX + min(2 * written, SKIP_KEYS_MAX)
         scan.paged_at = self.revision
         page: list[str] = []
         page_stored: list[bytes] = []
         size_bytes = 0
-        for candidates in scan.candidates(after, self._index.ranges(scan.prefix, after, min(RANGE_KEYS, count))):
+        for candidates in scan.candidates(after, self._index.ranges(scan.prefix, after, min(CACHED_KEYS, count))):
             values = self._stored_all(candidates)
             keys, stored = _present(
                 candidates, values if revision == self.revision else scan.rewind(candidates, values)
@@ -862,17 +868,18 @@ class KvStore:
             self._index.complete()
             ranges = self._index.ranges(prefix, after, min(RANGE_KEYS, slice_keys))
             candidates = list(islice(chain.from_iterable(ranges), slice_keys))
-            keys, stored = self._existing(candidates)
-            self._delete_all(keys, stored)
+            for start in range(0, len(candidates), CACHED_KEYS):
+                keys, stored = self._existing(candidates[start : start + CACHED_KEYS])
+                self._delete_all(keys, stored)
+                self.changes.settle()
+                deleted += len(keys)
             if candidates:
                 self._index.cut(candidates[0], candidates[-1])
-            deleted += len(keys)
             if len(candidates) < slice_keys:
                 self.deletion = None
                 return deleted
             after = candidates[-1]
         self.deletion = Deletion(deleted, after)
-        self.changes.settle()
         self._count -= 1  # the operation is counted by the call that completes it
         self._applied[OP_DELETE_PREFIX] -= 1
         raise Unfinished

@@ -704,6 +704,12 @@ class Replica:
             self._take_ready(ready, machine, installed)
         if self._reads.count:
             self._reads.serve(self.applied.index, self._answer_read)
+            if self._unfinished and self._knows_all_expiries():  # a long deletion must not cost clients their leases
+                self._reads.serve_keep_alives(self._answer_read)
+
+    def _knows_all_expiries(self) -> bool:
+        """Whether every entry that is not applied yet is this leader's own, so that `leases` knows what it ends."""
+        return self.core.is_leader and self.core.term == self._led_term and self._inherited_index is None
 
     def _take_ready(self, ready: Ready, machine: Machine | None, installed: SnapshotMeta | None) -> None:
         out = self._out

@@ -360,6 +360,16 @@ class Reads:
             self.deferred.popleft()
             self.count -= 1
 
+    def serve_keep_alives(self, answer: Callable[[Read], bool]) -> None:
+        """Hand the keep-alives whose barrier is confirmed to `answer`, although their index is not applied yet."""
+        for _, reads in self._indexed:
+            keep_alives = [read for read in reads if type(read[1]) is KeepAlive]
+            if keep_alives:
+                reads[:] = [read for read in reads if type(read[1]) is not KeepAlive]
+                self.count -= len(keep_alives)
+                for read in keep_alives:
+                    answer(read)
+
     def serve(self, last_applied: Index, answer: Callable[[Read], bool]) -> None:
         """Hand every read whose index is applied to `answer`, which tells whether it did; else the read is deferred."""
         if not self._indexed:

@@ -94,17 +94,17 @@ def test_pages_show_one_revision_and_the_size_is_exact(seed: int) -> None:
         count, revision = 0, None
         while revision is None or after is not None:
             op = [wire.OP_SCAN, "a", after, limit and limit - count, scan_id, revision, with_values]
-            content, after, revision = page = ask(store, *op)
-            for _ in range(draw.randrange(8)):
-                change_something(store, draw)
+            for _ in range(2):  # the first answer may be lost
+                content, after, revision = ask(store, *op)
+                for _ in range(draw.randrange(6)):
+                    change_something(store, draw)
+                if after is None or op[5] is None or draw.random() < 0.5:
+                    break
             if view is not None and draw.random() < 0.3:
                 view.close()
-            if after is not None and op[5] is not None:
-                assert ask(store, *op) == page, "a page whose answer was lost is asked for again"
             pairs += zip(content[::2], content[1::2], strict=True) if with_values else ()
             count += len(content) // 2 if with_values else content
         assert (pairs, count) == (expected if with_values else [], len(expected))
-        assert not store.scans
         assert store.usage.size_bytes == sum(len(key) + len(value) + KEY_BYTES for key, value in store.items())
         if view is not None:
             view.close()
@@ -132,6 +132,24 @@ def test_writers_do_not_outrun_a_scan() -> None:
         if cursor is None:
             break
     assert (count, cursor) == (500, None)
+
+
+def test_a_complete_scan_is_closed() -> None:
+    store = new_machine().kv
+    fill(store, "a", 5)
+    _, cursor, revision = ask(store, wire.OP_SCAN, "a", None, None, 1, None, True)
+    assert ask(store, wire.OP_SCAN, "a", cursor, None, 1, revision, True)[1] is None
+    assert not store.scans
+
+
+def test_a_scan_stays_when_only_the_repetition_of_a_page_reaches_the_end() -> None:
+    store = new_machine().kv
+    fill(store, "a", 8)
+    _, cursor, revision = ask(store, wire.OP_SCAN, "a", None, None, 1, None, True)
+    _, second_cursor, _ = ask(store, wire.OP_SCAN, "a", cursor, None, 1, revision, True)
+    fill(store, "b", 8)  # pages grow with the writes
+    assert ask(store, wire.OP_SCAN, "a", cursor, None, 1, revision, True)[1] is None
+    assert ask(store, wire.OP_SCAN, "a", second_cursor, None, 1, revision, True)[0][::2] == ["a06", "a07"]
 
 
 def test_an_abandoned_scan_is_closed() -> None:

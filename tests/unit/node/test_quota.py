@@ -30,7 +30,7 @@ def test_quota_is_proposed_when_it_differs() -> None:
         ("0::/a/b", "/ {} rw - cgroup2 cgroup2 rw", {"a/b/memory.max": "max", "a/memory.max": "500"}, [500]),
         ("0::/", "/ {} rw shared:4 - cgroup2 none rw", {"memory.max": "700", "memory.high": "600"}, [700, 600]),
         ("4:memory:/docker/x", "/docker/x {} rw - cgroup cgroup rw,memory", {"memory.limit_in_bytes": "800"}, [800]),
-        ("4:memory:/a", "/ {} rw - cgroup cgroup rw,cpu", {"a/memory.limit_in_bytes": "800"}, []),
+        ("4:cpu:/a", "/ {} rw - cgroup cgroup rw,cpu", {"a/memory.limit_in_bytes": "800"}, []),
         ("nonsense", "/ {} rw - cgroup2 cgroup2 rw", {"memory.max": "1"}, []),
     ],
 )

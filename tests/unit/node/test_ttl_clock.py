@@ -143,3 +143,17 @@ def test_long_deletion_takes_several_turns_and_no_checkpoint_falls_between() -> 
         assert not leader.replica.capture_now(0)
     assert turns >= 2
     assert answers == [(A, 9, wire.RESULT, [12_000])]
+
+
+def test_leases_are_kept_alive_during_a_long_deletion() -> None:
+    leader = Leader(version=4)
+    leader.turn()
+    leader.apply([wire.OP_GRANT, LEASE, 1_000], *([wire.OP_PUT, f"{number}", b""] for number in range(12_000)))
+    session = leader.machine.sessions.register(1)
+    leader.replica.client_message(A, wire.WRITE, 9, wire.encode((session, 1, 1, [[wire.OP_DELETE_PREFIX, ""]])), 0)
+    request = leader.ask(wire.KEEP_ALIVE, LEASE)
+    leader.turn()
+    leader.core.commit_all()
+    leader.core.confirm()
+    assert leader.turn() == [(A, request, wire.RESULT, [True])]
+    assert len(leader.machine.kv) > 0
