@@ -185,7 +185,8 @@ def test_a_wrong_first_argument_is_refused(wrong: Any) -> None:
 
 
 def test_more_workers_than_a_node_can_have_are_as_many_as_it_can() -> None:
-    assert _worker_count(10_000) == WORKERS_MAX
+    with pytest.warns(RuntimeWarning, match="start a cluster of several nodes"):
+        assert _worker_count(10_000) == WORKERS_MAX
 
 
 def test_an_executor_that_a_task_mentions_is_the_same_workers(files: Path, cluster: LocalCluster) -> None:

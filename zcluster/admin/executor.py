@@ -14,6 +14,7 @@ import concurrent.futures
 import os
 import sys
 import threading
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -35,6 +36,7 @@ from zcluster.tasks.futures import TaskFuture
 from zcluster.tasks.pool import TaskPool
 from zcluster.tasks.program import Program
 from zcluster.tasks.protocol import Options
+from zcluster.tasks.submitting_map import submitting_map
 
 if TYPE_CHECKING:
     from zcluster.engines.tasks import EnginePool
@@ -45,6 +47,11 @@ A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
 D = TypeVar("D")
+
+_TOO_MANY = (
+    "max_workers is {}, but a private cluster has {} workers at most. For more, start a cluster of several nodes "
+    "(zcluster up --nodes N --workers W) and pass its name"
+)
 
 
 class Executor(concurrent.futures.Executor):
@@ -186,11 +193,15 @@ class Executor(concurrent.futures.Executor):
             return iter(())
         check_arguments(iterables, chunksize, buffersize)
         _, _, calls_per_process = self._prepares
+        if calls_per_process is not None:
+            chunksize = 1  # a worker counts tasks
+        if getattr(self.submit, "__func__", None) is not _OWN_SUBMIT:
+            return submitting_map(self.submit, fn, iterables, timeout, chunksize or 1, buffersize, progress)
         return self._pool.map(
             fn,
             *iterables,
             timeout=timeout,
-            chunksize=chunksize if calls_per_process is None else 1,  # a worker counts tasks
+            chunksize=chunksize,
             buffersize=buffersize,
             every=True,
             progress=progress,
@@ -263,6 +274,9 @@ class Executor(concurrent.futures.Executor):
             self.shutdown()
 
 
+_OWN_SUBMIT = Executor.submit
+
+
 def _reopen(
     directory: str,
     initializer: Callable[..., object] | None,
@@ -316,6 +330,8 @@ def _worker_count(wanted: SupportsIndex | None) -> int:
         return min(WORKERS_MAX, usable_processors())
     with suppress(TypeError):
         if not isinstance(wanted, bool) and index(wanted) >= 1:
+            if index(wanted) > WORKERS_MAX:
+                warnings.warn(_TOO_MANY.format(index(wanted), WORKERS_MAX), RuntimeWarning, stacklevel=3)
             return min(WORKERS_MAX, index(wanted))
     raise InvalidInput(f"max_workers must be a whole number greater than 0, not {wanted!r}")
 

@@ -38,6 +38,7 @@ from zcluster.tasks import protocol as p
 from zcluster.tasks.byvalue import SCATTERED
 from zcluster.tasks.direct import answers_endpoint
 from zcluster.tasks.loan import CLAIM_NS, TASK_BYTES_MAX, Loan, socket_path
+from zcluster.tasks.payload import HANDED_OVER, load_if_urgent
 from zcluster.tasks.shared_files import ClientFiles
 from zcluster.transport import liveness
 from zcluster.transport.limits import prepare_client
@@ -631,6 +632,8 @@ class Link:
             if result[1] == p.RETURNED and result[2].startswith(p.REFERENCE):
                 self._settle_from_file(call, result[2])
                 return
+            if result[1] == p.RETURNED and (segments is not None or HANDED_OVER in result[2]):
+                segments = load_if_urgent(result[2], segments)
             call.settle(result[1], result[2], segments)
             if result[1] == p.UNPREPARED:
                 self._break(result[2])
@@ -648,7 +651,7 @@ class Link:
         except OSError as error:
             call.settle(p.LOST, f"its result cannot be read: {error}".encode(), None)
         else:
-            call.settle(p.RETURNED, b"", segments)
+            call.settle(p.RETURNED, b"", load_if_urgent(b"", segments))
 
     def _break(self, reason: bytes) -> None:
         """The initializer failed: none of the others can be run either, and no later ones."""

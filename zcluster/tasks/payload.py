@@ -459,8 +459,28 @@ _ERRORS: Final = {
 """Loaded when one is raised."""
 
 
+HANDED_OVER: Final = b"multiprocessing."
+"""In the pickle of a result that has a descriptor or shared memory of the worker, which may end before it is read."""
+SEARCHED_BYTES_MAX: Final = 1 << 20
+
+
+class Loaded(list[bytes]):
+    """In the place of the segments of a result that had to be unpickled when it arrived."""
+
+    def __init__(self, data: bytes, segments: Segments) -> None:
+        self.outcome = outcome(RETURNED, data, segments)
+
+
+def load_if_urgent(data: bytes, segments: Segments) -> Segments:
+    """The segments of a result that has just arrived, or `Loaded`. Other results are unpickled when they are read."""
+    pickled = bytes(segments[0][:SEARCHED_BYTES_MAX]) if segments else data
+    return Loaded(data, segments) if HANDED_OVER in pickled else segments
+
+
 def outcome(status: int, data: bytes, segments: Segments) -> tuple[Any, BaseException | None]:
     """(result, exception) of a task."""
+    if type(segments) is Loaded:
+        return segments.outcome
     if status == RETURNED:
         try:
             return load(data, segments), None

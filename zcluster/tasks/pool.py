@@ -93,6 +93,8 @@ class TaskPool:
         ready, data, segments = self._program.prepare_call(function, args, kwargs, self.chosen, link.files)
         future: TaskFuture[T] = TaskFuture(link, ready, data, segments, flags)
         future.pool = self
+        if segments is None:  # large data are not kept twice
+            future.arguments = function, args, kwargs
         if link.room <= 0:
             link.wait_for_room()
         link.put(future)

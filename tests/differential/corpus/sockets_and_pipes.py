@@ -30,4 +30,5 @@ if __name__ == "__main__":
         far.close()
         print(near.makefile().read())
         print(pool.submit(open_pipe).result().recv())
-        print(pool.submit(open_socket).result().makefile().read())
+        late = pool.submit(open_socket)
+    print(late.result().makefile().read())  # the worker that sent it has ended
