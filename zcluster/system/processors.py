@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from zcluster.cgroups import cgroup_directories
+
 
 def usable_processors() -> int:
     """The processors of the affinity mask, or fewer if a cgroup has a lower quota. At least 1."""
@@ -18,27 +20,9 @@ def usable_processors() -> int:
 
 def cgroup_quotas(process: Path) -> Iterator[int]:
     """The quotas of a process's cgroups and their ancestors in processors, rounded up. `process` is below /proc."""
-    for directory in _cgroup_directories(process):
+    for directory in cgroup_directories(process, "cpu"):
         for files in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):  # version 2, version 1
             with suppress(OSError, ValueError):  # no such controller, or the quota is "max"
                 quota, period = (int(word) for name in files for word in (directory / name).read_text().split())
                 if quota > 0 and period > 0:
                     yield math.ceil(quota / period)
-
-
-def _cgroup_directories(process: Path) -> Iterator[Path]:
-    try:
-        memberships, mounts = (os.fsdecode((process / name).read_bytes()) for name in ("cgroup", "mountinfo"))
-    except OSError:
-        return
-    groups: dict[str, Path] = {}  # by the type of the file system
-    for line in memberships.splitlines():
-        _, controllers, path = line.split(":", 2)
-        if not controllers or "cpu" in controllers.split(","):
-            groups["cgroup" if controllers else "cgroup2"] = Path(path)
-    for line in mounts.splitlines():
-        group = groups.get(line.partition(" - ")[2].partition(" ")[0])
-        if group is not None:
-            root, mount_point = map(Path, line.split()[3:5])
-            inside = group.relative_to(root) if group.is_relative_to(root) else Path()
-            yield from (mount_point / ancestor for ancestor in (inside, *inside.parents))
