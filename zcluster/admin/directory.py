@@ -32,6 +32,7 @@ CHANGEABLE: Final = frozenset(
         "verify_seconds",
         "preferred_leader",
         "watchers_max",
+        "quota_bytes",
     }
 )
 """Settings that a stopped cluster may get anew; the others are part of what its data mean, or of who may vote."""

@@ -11,7 +11,8 @@ Not here: any logic that a Python program might want as well; that lives in the 
     foreground  up --foreground
     signals     SIGTERM and SIGHUP as Ctrl-C
     settings    settings from flags, environment and files, with their origins; config show
-    data        put, get, del, cas, checkpoint; backup, restore, recover
+    data        put, get, keys, del, incr, ttl, renew, cas, checkpoint; backup, restore, recover
+    watch       watch
     tasks       submit, run, shell; tasks
     status      status, top, dashboard
     inspect     inspect, verify

@@ -243,9 +243,14 @@ class App:
         took = f"{seconds:.1f}s" if seconds is not None else ""
         self.say(" " + styled("✓", "green") + escape(f" {text:<24} {detail:<22} {took}".rstrip()))
 
+    @property
+    def can_ask(self) -> bool:
+        """Whether `confirm` asks a person."""
+        return not self.yes and not self.json and sys.stdin is not None and sys.stdin.isatty()
+
     def confirm(self, question: str) -> None:
         """Ask on a terminal; --yes, and anything that is no terminal, means yes. Raises: click.Abort."""
-        if not self.yes and not self.json and sys.stdin.isatty():
+        if self.can_ask:
             self.clear_transient()
             click.confirm(escape(question), abort=True, err=True)
 

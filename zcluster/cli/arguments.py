@@ -1,10 +1,11 @@
-"""What the words of a command line mean: spans of time, shares, processes, files that results are written to."""
+"""What the words of a command line mean: spans of time, sizes, shares, processes, files that results are written to."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
+import reprlib
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -16,22 +17,41 @@ from zcluster.cli.app import VERSION, App
 
 if TYPE_CHECKING:
     _FloatType = click.ParamType[float]
+    _IntType = click.ParamType[int]
 else:
-    _FloatType = click.ParamType  # not generic before click 8.4
+    _FloatType = _IntType = click.ParamType  # not generic before click 8.4
 
-_UNITS_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "": 1.0}
+_UNITS_S: Final = {"w": 604_800.0, "d": 86_400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
+_NUMBER: Final = r"\d{1,16}(?:\.\d{1,9})?"
+_SPAN: Final = rf"({_NUMBER})(ms|[wdhms])"
+DURATION_S_MAX: Final = 100 * 365 * _UNITS_S["d"]
 
 
 def parse_duration(text: str) -> float:
     """Seconds. Without a unit the number means seconds. Raises: ValueError.
 
-    >>> parse_duration("500ms"), parse_duration("10s"), parse_duration("1.5m"), parse_duration("3")
-    (0.5, 10.0, 90.0, 3.0)
+    >>> parse_duration("500ms"), parse_duration("1.5m"), parse_duration("3"), parse_duration("1d12h")
+    (0.5, 90.0, 3.0, 129600.0)
     """
-    match = re.fullmatch(r"(\d{1,9}(?:\.\d{1,9})?)(ms|s|m|h|)", text.strip())
+    spans = text.strip() + ("s" if re.fullmatch(_NUMBER, text.strip()) else "")
+    if not re.fullmatch(f"(?:{_SPAN}){{1,6}}", spans):
+        raise ValueError(f"{reprlib.repr(text)} is no duration; write e.g. 500ms, 10s, 2m, 1h30m or 7d")
+    seconds = sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_SPAN, spans))
+    if seconds > DURATION_S_MAX:
+        raise ValueError(f"{text!r} is more than 100 years")
+    return seconds
+
+
+def parse_size(text: str) -> int:
+    """Bytes. Units are powers of 1024, however they are spelt. Raises: ValueError.
+
+    >>> parse_size("4096"), parse_size("512M"), parse_size("1.5GiB"), parse_size("2 kb")
+    (4096, 536870912, 1610612736, 2048)
+    """
+    match = re.fullmatch(rf"(\d{{1,18}}) ?B?|({_NUMBER}) ?([KMGT])(?:I?B|I)?", text.strip().upper())
     if match is None:
-        raise ValueError(f"{text!r} is no duration; write e.g. 500ms, 10s or 2m")
-    return float(match[1]) * _UNITS_S[match[2]]
+        raise ValueError(f"{reprlib.repr(text)} is no size; write e.g. 65536, 512M or 2G")
+    return int(match[1]) if match[1] else int(float(match[2]) * (1 << 10 * " KMGT".index(match[3])))
 
 
 class Duration(_FloatType):
@@ -49,6 +69,28 @@ class Duration(_FloatType):
 
 
 DURATION: Final = Duration()
+
+
+class Size(_IntType):
+    """The type of options that take a number of bytes."""
+
+    name = "size"
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        try:
+            return parse_size(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+
+quota_option = click.option(
+    "--quota-bytes",
+    "--quota",
+    "quota_bytes",
+    type=Size(),
+    metavar="SIZE",
+    help="Refuse writes that add data beyond it: 512M, 2G. 0: derived from memory.",
+)
 
 
 class Share(_FloatType):

@@ -11,7 +11,7 @@ import click
 
 from zcluster import engine_words as words
 from zcluster.cli.app import App, pass_app
-from zcluster.cli.arguments import DURATION, complete_selector, nodes_argument
+from zcluster.cli.arguments import DURATION, complete_selector, nodes_argument, quota_option
 from zcluster.cli.foreground import run_in_foreground
 from zcluster.cli.main import verb
 from zcluster.cli.table import plain_table, plural, size_text
@@ -29,6 +29,7 @@ SETTING_FLAGS: Final = (
     "balance",
     "transport",
     "preferred_leader",
+    "quota_bytes",
 )
 
 
@@ -41,6 +42,7 @@ SETTING_FLAGS: Final = (
 @click.option("--balance", metavar="POLICY", help="round_robin (default), random, least_loaded, power_of_two.")
 @click.option("--transport", metavar="KIND", help="ipc (default), tcp.")
 @click.option("--preferred-leader", metavar="NODE", help="Who leads whenever it can (default: nobody is preferred).")
+@quota_option
 @click.option("--wait", "wait_s", type=DURATION, default=30.0, metavar="TIME", help="Until it is ready (default 30s).")
 @click.option("-f", "--foreground", is_flag=True, help="Stay, show the logs; Ctrl-C stops the cluster, twice at once.")
 @click.option(

@@ -1,4 +1,4 @@
-"""Verbs on the replicated store: put, get, keys, del, incr, cas, checkpoint; backup, restore, recover.
+"""Verbs on the replicated store: put, get, keys, del, incr, ttl, renew, cas, checkpoint; backup, restore, recover.
 
 Values are bytes. Text on the command line is stored as it was typed; without any, or with `-`, standard input is read.
 `get` writes exactly the bytes that are stored, so that `zcluster put k < file; zcluster get k > copy` copies a file.
@@ -13,15 +13,15 @@ import shlex
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
 import click
 
 from zcluster.cli.app import NOT_FOUND, NOT_SWAPPED, App, pass_app
-from zcluster.cli.arguments import DURATION, complete_selector, parse_duration
+from zcluster.cli.arguments import DURATION, complete_selector, parse_duration, quota_option
 from zcluster.cli.main import LITERAL, verb
 from zcluster.cli.table import plain_table, plural, size_text
-from zcluster.escaping import escape_json
+from zcluster.escaping import escape, escape_json
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -67,7 +67,9 @@ def value_fields(value: bytes | None, prefix: str = "value") -> dict[str, Any]:
 @verb("put", context_settings=LITERAL)
 @key_argument
 @click.argument("value", required=False)
-@click.option("--ttl", type=DURATION, metavar="TIME", help="Let the key go after so long, unless it is put again.")
+@click.option(
+    "--ttl", type=DURATION, metavar="TIME", help="Let the key go after so long (10m, 1d), unless it is put again."
+)
 @timeout_option
 @pass_app
 def put(app: App, key: str, value: str | None, ttl: float | None, timeout: float) -> None:
@@ -119,8 +121,7 @@ def parse_consistency(text: str) -> Any:
 @click.option("--meta", is_flag=True, help="Also say which revision of the store made it.")
 @timeout_option
 @pass_app
-@click.pass_context
-def get(ctx: click.Context, app: App, key: str, consistency: str, meta: bool, timeout: float) -> None:
+def get(app: App, key: str, consistency: str, meta: bool, timeout: float) -> None:
     """Write the value of KEY to standard output, byte for byte; exit 9 if there is none.
 
     Only on a terminal are control characters escaped.
@@ -140,9 +141,7 @@ def get(ctx: click.Context, app: App, key: str, consistency: str, meta: bool, ti
     made_by = {"revision": revision} if meta else {}
     app.emit({"key": key, "found": value is not None, **value_fields(value), **made_by})
     if value is None:
-        if not app.json:
-            app.error(f"no key {key!r}")
-        ctx.exit(NOT_FOUND)
+        _not_found(app, f"no key {key!r}")
     if not app.json:
         app.show_value(value)
         if sys.stdout.isatty() and not value.endswith(b"\n"):
@@ -167,25 +166,50 @@ def _why_late(app: App, late: Timeout) -> Error:
 @click.argument("prefix", default="")
 @click.option("--values", is_flag=True, help="Show the values, too.")
 @click.option("--count", is_flag=True, help="Only say how many there are.")
+@click.option("--after", metavar="KEY", help="Only keys that sort after this one.")
+@click.option("--limit", type=click.IntRange(0), metavar="N", help="At most so many keys.")
 @timeout_option
 @pass_app
-def keys(app: App, prefix: str, values: bool, count: bool, timeout: float) -> None:
-    """List the keys that begin with PREFIX (all, without one), in order, a line each.
+def keys(
+    app: App, prefix: str, values: bool, count: bool, after: str | None, limit: int | None, timeout: float
+) -> None:
+    """List the keys that begin with PREFIX (all, without one) at one moment, in order, a line each.
 
     A key or value that would not fit into a line stands there as JSON has it; --json gives all of them exactly.
+
+    \b
+    zcluster keys user/ --limit 100                     the first page
+    zcluster keys user/ --limit 100 --after user/099    the next one
     """
+    from zcluster.client.bulk import count_keys
+
     with app.connect() as client:
-        found = client.kv.list(prefix, timeout=timeout)
+        if count and after is None and limit is None:
+            _show_count(app, prefix, count_keys(client.kv, prefix, timeout=timeout))
+            return
+        pairs = client.kv.list(prefix, after=after, limit=None if limit is None else limit + 1, timeout=timeout)
+    more = limit is not None and len(pairs) > limit
+    if more:
+        pairs.popitem()
     if count:
-        app.show(f"{len(found)}")
-        app.emit({"prefix": prefix, "count": len(found)})
-        return
-    if app.json:
-        listed = [{"key": key, **(value_fields(value) if values else {})} for key, value in found.items()]
-        app.emit({"prefix": prefix, "count": len(found), "keys": listed})
-        return
-    for key, value in found.items():
-        app.show(f"{line_text(key)}\t{line_text(value.decode(errors='replace'))}" if values else line_text(key))
+        _show_count(app, prefix, len(pairs))
+    elif app.json:
+        listed = [{"key": key, **(value_fields(value) if values else {})} for key, value in pairs.items()]
+        app.emit({"prefix": prefix, "count": len(pairs), "keys": listed, **({} if limit is None else {"more": more})})
+    else:
+        for key, value in pairs.items():
+            app.show(f"{line_text(key)}\t{value_text(value)}" if values else line_text(key))
+        if more and pairs:
+            app.say(f"more keys follow: --after={escape(shlex.quote(next(reversed(pairs))))}")
+
+
+def _show_count(app: App, prefix: str, count: int) -> None:
+    app.show(f"{count}")
+    app.emit({"prefix": prefix, "count": count})
+
+
+def value_text(value: bytes) -> str:
+    return line_text(value.decode(errors="replace"))
 
 
 def line_text(text: str) -> str:
@@ -199,59 +223,105 @@ def line_text(text: str) -> str:
 @verb("incr", context_settings=LITERAL)
 @key_argument
 @click.option("--by", type=int, default=1, metavar="N", help="How much; may be negative (default 1).")
+@click.option("--ttl", type=DURATION, metavar="TIME", help="Let the key go after so long; a running ttl is kept.")
 @timeout_option
 @pass_app
-def incr(app: App, key: str, by: int, timeout: float) -> None:
-    """Add to the number under KEY, and print the new one. A missing key counts as 0."""
+def incr(app: App, key: str, by: int, ttl: float | None, timeout: float) -> None:
+    """Add to the number under KEY, and print the new one. A missing key counts as 0.
+
+    \b
+    zcluster incr requests/ada --ttl 1m      requests in the minute since the first one
+    """
     with app.connect() as client:
-        number = client.kv.increment(key, by, timeout=timeout)
+        number = client.kv.increment(key, by, ttl=ttl, timeout=timeout)
     app.show(f"{number}")
     app.emit({"key": key, "number": number})
 
 
-DELETED_AT_ONCE: Final = 1_000
+def _not_found(app: App, text: str) -> NoReturn:
+    if not app.json:
+        app.error(text)
+    raise click.exceptions.Exit(NOT_FOUND)
 
 
-def _delete_all(ctx: click.Context, app: App, prefix: str, timeout: float) -> None:
+@verb("ttl", context_settings=LITERAL)
+@key_argument
+@timeout_option
+@pass_app
+def show_ttl(app: App, key: str, timeout: float) -> None:
+    """Print the seconds until KEY expires, or `never`; exit 9 if there is no such key. `renew` changes them."""
     with app.connect() as client:
-        found = list(client.kv.list(prefix, timeout=timeout))
-        if found:
-            app.confirm(f"Delete {plural(len(found), 'key')}, from {found[0]!r} to {found[-1]!r}?")
-        deleted = 0
-        for start in range(0, len(found), DELETED_AT_ONCE):
-            with client.kv.pipeline(timeout=timeout) as pipeline:
-                results = [pipeline.delete(key) for key in found[start : start + DELETED_AT_ONCE]]
-            deleted += sum(result.result() for result in results)
-            app.transient(f"   deleted {deleted:,} of {len(found):,} …")
-    app.emit({"prefix": prefix, "deleted": deleted})
-    if not found:
-        if not app.json:
-            app.error(f"no key begins with {prefix!r}")
-        ctx.exit(NOT_FOUND)
-    app.say(f"deleted {plural(deleted, 'key')}")
+        seconds = client.kv.ttl(key, timeout=timeout)
+        exists = seconds is not None or client.kv.get(key, timeout=timeout) is not None
+        if seconds is None and exists:  # it may have been put, with a ttl, between the two reads
+            seconds = client.kv.ttl(key, timeout=timeout)
+    app.emit({"key": key, "found": exists, "ttl_seconds": seconds})
+    if not exists:
+        _not_found(app, f"no key {key!r}")
+    app.show("never" if seconds is None else f"{seconds:.3f}")
+
+
+@verb("renew", context_settings=LITERAL)
+@key_argument
+@click.option("--ttl", type=DURATION, metavar="TIME", help="A new ttl (default: the one it has, from now).")
+@timeout_option
+@pass_app
+def renew(app: App, key: str, ttl: float | None, timeout: float) -> None:
+    """Restart the ttl of KEY, or give it a new one; its value stays. Exit 9 if there is no such key."""
+    with app.connect() as client:
+        renewed = client.kv.renew(key, ttl, timeout=timeout)
+    app.emit({"key": key, "renewed": renewed})
+    if not renewed:
+        _not_found(app, f"no key {key!r}")
+    app.say("renewed")
 
 
 @verb("del", context_settings=LITERAL)
 @click.argument("key", required=False)
-@click.option("--prefix", metavar="TEXT", help="In place of KEY: all keys that begin so.")
+@click.option("--prefix", metavar="TEXT", help="In place of KEY: all keys that begin so, in one step.")
+@click.option("--dry-run", is_flag=True, help="With --prefix: list the keys, and delete nothing.")
 @timeout_option
 @pass_app
-@click.pass_context
-def delete(ctx: click.Context, app: App, key: str | None, prefix: str | None, timeout: float) -> None:
-    """Delete KEY, or all keys that begin with a text; exit 9 if there was none."""
+def delete(app: App, key: str | None, prefix: str | None, dry_run: bool, timeout: float) -> None:
+    """Delete KEY, or all keys that begin with a text; exit 9 if there was none.
+
+    On a terminal --prefix asks first. In a script an empty prefix, which means every key, needs --yes. The prefix
+    `user` also covers `users/ada`: end it with the separator, as in `user/`.
+    """
     if (key is None) == (prefix is None):
         raise click.UsageError("del takes a KEY or --prefix TEXT, one of them")
     if key is None:
-        _delete_all(ctx, app, prefix or "", timeout)
+        _delete_prefix(app, prefix or "", dry_run, timeout)
         return
+    if dry_run:
+        raise click.UsageError("--dry-run goes with --prefix")
     with app.connect() as client:
         existed = client.kv.delete(key, timeout=timeout)
     app.emit({"key": key, "existed": existed})
     if not existed:
-        if not app.json:
-            app.error(f"no key {key!r}")
-        ctx.exit(NOT_FOUND)
+        _not_found(app, f"no key {key!r}")
     app.say("deleted")
+
+
+def _delete_prefix(app: App, prefix: str, dry_run: bool, timeout: float) -> None:
+    from zcluster.client.bulk import delete_all
+
+    if not (prefix or dry_run or app.yes or app.can_ask):  # as from --prefix "$UNSET"
+        raise click.UsageError("an empty --prefix means every key; nothing was deleted. If you mean it: --yes")
+    with app.connect() as client:
+        names = list(client.kv.list(prefix, timeout=timeout)) if dry_run or app.can_ask else None
+        if names and not dry_run:
+            app.confirm(f"Delete {plural(len(names), 'key')}, from {names[0]!r} to {names[-1]!r}?")
+        app.notice("   deleting …")
+        deleted = 0 if dry_run or names == [] else delete_all(client.kv, prefix, timeout=timeout)
+    app.emit({"prefix": prefix, "deleted": deleted, **({"would_delete": names} if dry_run else {})})
+    if dry_run and names:
+        app.show("\n".join(map(line_text, names)))
+        app.say(f"would delete {plural(len(names), 'key')}")
+    elif deleted:
+        app.say(f"deleted {plural(deleted, 'key')}")
+    else:
+        _not_found(app, f"no key begins with {prefix!r}")
 
 
 @verb("cas", context_settings=LITERAL)
@@ -407,6 +477,7 @@ def _manifest_fields(file: str, manifest: Manifest) -> dict[str, Any]:
 @click.option("--durability", metavar="MODE", help="fsync, interval:10ms, none.")
 @click.option("--balance", metavar="POLICY", help="round_robin, random, least_loaded, power_of_two.")
 @click.option("--transport", metavar="KIND", help="ipc, tcp.")
+@quota_option
 @click.option("--wait", "wait_s", type=DURATION, default=30.0, metavar="TIME", help="Until it is ready (default 30s).")
 @pass_app
 def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
@@ -414,6 +485,9 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
 
     Settings not given are those of the cluster that was backed up. A cluster of that name is never touched (exit 6).
     A damaged file (exit 8) or one of a newer zcluster (exit 6) is refused, and nothing is made then.
+
+    Keys, their revisions, ttls and leases are kept. Clients' sessions and the history for watchers are dropped, and the
+    store's revision jumps above any that the old cluster can have issued.
     """
     from zcluster.admin import restore
     from zcluster.cli.clusters import StepReporter, show_ending

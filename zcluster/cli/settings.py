@@ -21,6 +21,7 @@ import click
 import msgspec
 
 from zcluster.cli.app import App, pass_app
+from zcluster.cli.arguments import parse_size
 from zcluster.cli.main import VerbGroup
 from zcluster.config import Settings, decode_text, make_settings
 from zcluster.errors import InvalidInput
@@ -107,7 +108,9 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
                 else f"known: {', '.join(kinds)}"
             )
             raise InvalidInput(f"{path}: unknown key {key!r}; {advice}")
-        if type(value) is not kinds[key]:
+        if _is_size(key) and isinstance(value, str):
+            content[key] = _parse_size(f"{path}: {key}", value)
+        elif type(value) is not kinds[key]:
             wanted = "a whole number" if kinds[key] is int else "text in quotes"
             raise InvalidInput(f"{path}: {key} must be {wanted}, not {reprlib.repr(value)}")
     return content
@@ -137,7 +140,20 @@ def _kinds() -> dict[str, type]:
     return {key: type(value) for key, value in msgspec.structs.asdict(Settings()).items()}
 
 
+def _is_size(setting: str) -> bool:
+    return "_bytes" in setting
+
+
+def _parse_size(origin: str, text: str) -> int:
+    try:
+        return parse_size(text)
+    except ValueError as error:
+        raise InvalidInput(f"{origin}: {error}") from None
+
+
 def _parse(variable: str, text: str, kind: type) -> Any:
+    if _is_size(variable.lower()):
+        return _parse_size(f"environment {variable}", text)
     if kind is int:
         try:
             return int(text)

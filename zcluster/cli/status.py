@@ -141,6 +141,8 @@ _PROBLEMS: Final = {
     "no_proposer": "Proposer",
     "workers_missing": "Workers",
     "states_differ": "DIVERGED",
+    "quota_near": "Quota",
+    "quota_reached": "Quota",
 }
 """Problems that the table does not show, and their labels."""
 _EXPENDABLE: Final = ("CKPT", "RSS", "CPU", "DISK", "APPLIED", "TERM", "LAG", "PID")

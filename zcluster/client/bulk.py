@@ -1,8 +1,11 @@
-"""Delete all keys under a prefix, also on a cluster whose nodes are too old for `kv.delete_prefix`."""
+"""Count and delete the keys under a prefix, also on a cluster whose nodes are too old to do that in one step."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
+
+from zcluster.errors import NotSupported
 
 if TYPE_CHECKING:
     from zcluster.client.kv import KV
@@ -10,8 +13,16 @@ if TYPE_CHECKING:
 DELETED_AT_ONCE: Final = 1_000
 
 
+def count_keys(kv: KV, prefix: str, *, timeout: float = 10) -> int:
+    with suppress(NotSupported):
+        return kv.count(prefix, timeout=timeout)
+    return len(kv.list(prefix, timeout=timeout))
+
+
 def delete_all(kv: KV, prefix: str, *, timeout: float = 10) -> int:
     """Returns: how many keys were deleted."""
+    with suppress(NotSupported):
+        return kv.delete_prefix(prefix, timeout=timeout)
     keys = list(kv.list(prefix, timeout=timeout))
     deleted = 0
     for start in range(0, len(keys), DELETED_AT_ONCE):

@@ -6,6 +6,7 @@
     cluster     ClusterUnderTest: a private cluster that knows what the test's clients did
     clients     clients whose key-value store is recorded
     recording   what they asked and were answered, also in other processes, and the history that it makes
+    ranges      listings in pages, as what they say of single keys
     during      faults while a block runs
     report      what a failed test is told
 

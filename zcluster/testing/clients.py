@@ -195,12 +195,18 @@ class RecordedWatch(Watch):
     def __next__(self) -> Change:
         return _told(self._record, super().__next__())
 
+    def next(self, timeout: float | None = None) -> Change:
+        return _told(self._record, super().next(timeout))
+
 
 class RecordedAsyncWatch(AsyncWatch):
     _record: Callable[..., Entry]
 
     async def __anext__(self) -> Change:
         return _told(self._record, await super().__anext__())
+
+    async def next(self, timeout: float | None = None) -> Change:
+        return _told(self._record, await super().next(timeout))
 
 
 def _told(record: Callable[..., Entry], change: Change) -> Change:

@@ -13,10 +13,12 @@ one record when an operation begins, one when it ends. So one whose process was 
 How each operation of the wire is judged, where it is none of those that a history has:
 
     list                a read of each key that it tells, and of each known one that it should have told
+    count, delete_prefix    themselves; in a transaction a count is left out, and a delete_prefix is a delete of each
+                        known key
     put with a ttl      a put, and a delete by the cluster itself (client 0) at any time after it, or never
-    or a lease
+    or a lease          (the same delete follows an increment or a renew with a ttl)
     watch               a change that it tells: a read of that value at any time before
-    grant, revoke, the store's revision    not about keys: left out
+    grant, revoke, ttl, renew, the store's revision    not about values: left out
 
 Times are those of the machine's monotonic clock, the same for all processes.
 """
@@ -26,7 +28,6 @@ from __future__ import annotations
 import os
 import struct
 import time
-from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -37,8 +38,9 @@ from weakref import WeakValueDictionary
 
 from zcluster import wire
 from zcluster.client.requests import Op
-from zcluster.sim.history import NO_EFFECT, Answer, Call, Comparison, Kind, Operation, Recorder, Status, part
+from zcluster.sim.history import NO_EFFECT, Answer, Call, Comparison, KeyRange, Kind, Operation, Recorder, Status, part
 from zcluster.system.process import read_environment
+from zcluster.testing.ranges import join_scans, keys_under, listed_values
 
 EVER: Final = -1
 """As `stale_ms`: the answer may be as old as the cluster."""
@@ -49,7 +51,7 @@ _LENGTH: Final = struct.Struct("<I")
 WATCHED: Final = 0
 """Stands for an operation: a watch told of a change of a key. The answer is that of OP_GET_META."""
 
-_READS: Final = (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST, WATCHED)
+_READS: Final = (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST, wire.OP_SCAN, wire.OP_COUNT, wire.OP_TTL, WATCHED)
 _PUTS: Final = (wire.OP_PUT, wire.OP_PUT_TTL, wire.OP_PUT_LEASE)
 _KINDS: Final[dict[int, Kind]] = {
     **dict.fromkeys(_PUTS, "put"),
@@ -60,7 +62,9 @@ _KINDS: Final[dict[int, Kind]] = {
     wire.OP_CAS: "cas",
     wire.OP_APPEND: "append",
     wire.OP_INCREMENT: "increment",
+    wire.OP_INCREMENT_TTL: "increment",
 }
+_PREFIX_KINDS: Final[dict[int, Kind]] = {wire.OP_COUNT: "count", wire.OP_DELETE_PREFIX: "delete_prefix"}
 
 
 class Entry:
@@ -220,6 +224,7 @@ def history(entries: Sequence[Entry], *, stale_reads: bool = False) -> list[Oper
         stale_reads: reads that were allowed to be old count from the earliest moment that they may tell of; else from
             their calls, as all others.
     """
+    entries = join_scans(entries)
     known = sorted({key for entry in entries for key in _keys(entry.op)})
     first_ns = min((entry.called_ns for entry in entries), default=0)
     found: list[Operation] = []
@@ -263,31 +268,43 @@ def _narrowed(reads: Sequence[Operation], others: Sequence[Operation]) -> Iterat
 
 
 def _operations(entry: Entry, known: Sequence[str], begin_ns: int) -> Iterator[Operation]:
-    code = entry.op[0]
-    if code in _READS:
-        if entry.status == "ok":
-            for key, answer in _told(entry, known):
-                yield _operation(entry, part("get", key), answer, begin_ns)
+    code, answered = entry.op[0], entry.status == "ok"
+    if code in _READS and not answered:
         return
-    if code == wire.OP_TRANSACT:
-        asked, branches = _transaction(entry.op)
-        answer = Answer()
-        if entry.status == "ok":
-            succeeded, results = entry.answer
-            applied = branches[0 if succeeded else 1]
-            answer = Answer(succeeded, None, [_answer(op, r) for op, r in zip(applied, results, strict=True)])
-        yield _operation(entry, asked, answer, begin_ns)
-        puts = [op for branch in branches for op in branch]
-    elif code in _KINDS:
-        answer = _answer(entry.op, entry.answer) if entry.status == "ok" else Answer()
-        yield _operation(entry, _asked(entry.op), answer, begin_ns)
-        puts = [entry.op]
+    ops: Sequence[Op] = [entry.op]
+    if code in _PREFIX_KINDS:
+        key_range = KeyRange(_PREFIX_KINDS[code], entry.op[1], size=entry.answer if answered else None)
+        asked = Operation(0, key_range.kind, "", 0, None, "unknown", key_range=key_range)
+        yield _operation(entry, asked, Answer(), begin_ns)
+    elif code == wire.OP_TRANSACT:
+        asked, answer = _transaction(entry, known)
+        if asked.keys:
+            yield _operation(entry, asked, answer, begin_ns)
+        ops = _branch_ops(entry.op)
     else:
-        return
+        for asked, answer in _on_single_keys(entry.op, entry.answer, answered, known):
+            yield _operation(entry, asked, answer, begin_ns)
     if entry.status != "fail":
-        for op in puts:
-            if op[0] in (wire.OP_PUT_TTL, wire.OP_PUT_LEASE):
-                yield Operation(THE_CLUSTER, "delete", op[1], begin_ns, None, "unknown")
+        for op in filter(_starts_expiry, ops):
+            yield Operation(THE_CLUSTER, "delete", op[1], begin_ns, None, "unknown")
+
+
+def _starts_expiry(op: Op) -> bool:
+    """A renew without a ttl only puts off a delete that an earlier operation has brought."""
+    if op[0] == wire.OP_RENEW:
+        return op[2] is not None
+    return op[0] in (wire.OP_PUT_TTL, wire.OP_PUT_LEASE, wire.OP_INCREMENT_TTL)
+
+
+def _on_single_keys(op: Op, result: Any, answered: bool, known: Sequence[str]) -> list[tuple[Operation, Answer]]:
+    """Express an operation of the wire as operations on one key each, with their answers."""
+    if op[0] in _KINDS:
+        return [(_asked(op), _answer(op, result) if answered else Answer())]
+    if op[0] == wire.OP_LIST and answered:
+        return [(part("get", key), Answer(text(value))) for key, value in listed_values(op, result, known)]
+    if op[0] == wire.OP_DELETE_PREFIX:
+        return [(part("delete", key), Answer()) for key in keys_under(op[1], None, known)]
+    return []
 
 
 _NOBODY: Final = Recorder()
@@ -304,7 +321,7 @@ def _asked(op: Op) -> Operation:
     value = expect = None
     if code == wire.OP_CAS:
         expect, value = map(text, arguments)
-    elif code == wire.OP_INCREMENT:
+    elif _KINDS[code] == "increment":
         value = str(arguments[0])
     elif arguments:
         value = text(arguments[0])
@@ -319,42 +336,35 @@ def _answer(op: Op, answer: Any) -> Answer:
     if code in (wire.OP_GET_META, WATCHED):
         revision, value = answer
         return Answer(text(value), revision)
-    if code == wire.OP_INCREMENT:
+    if _KINDS[code] == "increment":
         return Answer(str(answer))
     return Answer(text(answer) if isinstance(answer, bytes) else answer)
 
 
-def _transaction(op: Op) -> tuple[Operation, tuple[Sequence[Op], Sequence[Op]]]:
-    """(what was asked, the operations of both branches)."""
-    compared, then, otherwise = wire.decode(op[1])
+def _transaction(entry: Entry, known: Sequence[str]) -> tuple[Operation, Answer]:
+    compared, *branches = wire.decode(entry.op[1])
     compare: list[Comparison] = [(key, text(o) if isinstance(o, bytes) else o) for key, o in compared]
-    parts = [tuple(map(_asked, ops)) for ops in (then, otherwise)]
+    answer = Answer()
+    parts: list[tuple[Operation, ...]] = []
+    for ops, taken_if in zip(branches, (True, False), strict=True):
+        applied = entry.status == "ok" and entry.answer[0] == taken_if
+        results = entry.answer[1] if applied else [None] * len(ops)
+        singles = [one for op, r in zip(ops, results, strict=True) for one in _on_single_keys(op, r, applied, known)]
+        parts.append(tuple(asked for asked, _ in singles))
+        if applied:
+            answer = Answer(taken_if, None, [each for _, each in singles])
     asked = Operation(0, "transact", "", 0, None, "unknown", compare=tuple(compare), then=parts[0], otherwise=parts[1])
-    return asked, (then, otherwise)
+    return asked, answer
 
 
-def _told(entry: Entry, known: Sequence[str]) -> Iterator[tuple[str, Answer]]:
-    """Key -> what a read says of it."""
-    if entry.op[0] != wire.OP_LIST:
-        yield entry.op[1], _answer(entry.op, entry.answer)
-        return
-    _, prefix, after, _ = entry.op
-    pairs, more = entry.answer
-    told = dict(zip(pairs[::2], pairs[1::2], strict=True))
-    for key, value in told.items():
-        yield key, Answer(text(value))
-    first = bisect_left(known, prefix) if after is None else max(bisect_left(known, prefix), bisect_right(known, after))
-    for key in known[first:]:
-        if not key.startswith(prefix) or (more and key > pairs[-2]):
-            return
-        if key not in told:
-            yield key, Answer(None)
+def _branch_ops(transaction: Op) -> list[Op]:
+    _, then, otherwise = wire.decode(transaction[1])
+    return [*then, *otherwise]
 
 
-def _keys(op: Op) -> tuple[str, ...]:
-    if op[0] == wire.OP_TRANSACT:
-        return _transaction(op)[0].keys
-    return (op[1],) if op[0] in _KINDS else ()
+def _keys(op: Op) -> list[str]:
+    """The keys that an operation reads or writes by name."""
+    return [each[1] for each in (_branch_ops(op) if op[0] == wire.OP_TRANSACT else [op]) if each[0] in _KINDS]
 
 
 def text(value: bytes | None) -> str | None:

@@ -16,6 +16,7 @@ from zcluster.escaping import escape_lines
 from zcluster.events import Event
 from zcluster.sim.history import Operation
 from zcluster.sim.verdict import Verdict, describe, quoted
+from zcluster.testing.ranges import join_scans
 from zcluster.testing.recording import WATCHED, Entry, history, text
 
 if TYPE_CHECKING:
@@ -105,7 +106,7 @@ def timeline(events: Sequence[Event], entries: Sequence[Entry], began_ns: int, e
     def distance_ns(row: _Row) -> int:
         return min((max(row.begin_ns - moment, moment - row.end_ns, 0) for moment in moments), default=-row.end_ns)
 
-    rows = _rows(entries)
+    rows = _rows(join_scans(entries))
     shown = sorted(rows, key=distance_ns)[:OPERATIONS_SHOWN]
     lines = [(event["monotonic_ns"], who(event), sentence(event, engine)) for event in events]
     lines += [
@@ -158,8 +159,19 @@ def describe_entry(entry: Entry) -> str:
     if entry.op[0] == wire.OP_LIST:
         told = f": {plural(len(entry.answer[0]) // 2, 'key')}" if entry.status == "ok" else _ENDS[entry.status]
         return f"list {quoted(entry.op[1])}{told}"
+    if entry.op[0] in (wire.OP_TTL, wire.OP_RENEW):
+        return _describe_expiry(entry) + _ENDS[entry.status]
     if entry.op[0] == WATCHED:
         return f"is told of {entry.op[1]}: {quoted(text(entry.answer[1]))}"
     for operation in history([entry]):
         return describe(operation, named=True) + _ENDS[entry.status]
     return ""
+
+
+def _describe_expiry(entry: Entry) -> str:
+    code, key, *ttl_ms = entry.op
+    if code == wire.OP_TTL:
+        left = "none" if entry.answer is None else f"{entry.answer / 1000:g} s"
+        return f"ttl {key}" + (f": {left}" if entry.status == "ok" else "")
+    span = "" if ttl_ms[0] is None else f" for {ttl_ms[0] / 1000:g} s"
+    return f"renew {key}{span}" + (": absent" if entry.answer is False else "")

@@ -15,6 +15,7 @@ from click.testing import CliRunner, Result
 
 from zcluster.cli.main import root
 from zcluster.config import Settings, load_spec
+from zcluster.errors import NotSupported
 from zcluster.status import ChangeStep
 
 Run = Callable[..., Result]
@@ -40,10 +41,18 @@ class FakeKV:
     def delete(self, key: str, timeout: float = 10) -> bool:
         return self.data.pop(key, None) is not None
 
-    def list(self, prefix: str = "", *, timeout: float = 10) -> dict[str, bytes]:
-        return {key: value for key, value in sorted(self.data.items()) if key.startswith(prefix)}
+    def list(
+        self, prefix: str = "", *, after: str | None = None, limit: int | None = None, timeout: float = 10
+    ) -> dict[str, bytes]:
+        keys = [key for key in sorted(self.data) if key.startswith(prefix) and (after is None or key > after)]
+        return {key: self.data[key] for key in keys[:limit]}
 
-    def increment(self, key: str, by: int = 1, *, timeout: float = 10) -> int:
+    def count(self, prefix: str, *, timeout: float = 10) -> int:
+        raise NotSupported("as on a cluster of version 3")
+
+    delete_prefix = count
+
+    def increment(self, key: str, by: int = 1, *, ttl: float | None = None, timeout: float = 10) -> int:
         number = int(self.data.get(key, b"0")) + by
         self.data[key] = b"%d" % number
         return number

@@ -377,7 +377,8 @@ def test_unreadable_cluster(run: Run, home: Path, monkeypatch: pytest.MonkeyPatc
         raise PermissionError(13, "Permission denied", str(path))
 
     make_existing(home)
-    monkeypatch.setattr(Path, "read_bytes", refuse)
+    read = Path.read_bytes  # pytest imports modules with it
+    monkeypatch.setattr(Path, "read_bytes", lambda path: refuse(path) if home in path.parents else read(path))
     done = run("status")
     assert done.exit_code == 2, done.stderr
     assert done.stderr.startswith(f"error: cannot read {home}/default/cluster.json: Permission denied; it is another")

@@ -145,3 +145,37 @@ def test_record_that_was_cut_short_did_not_happen(tmp_path: Path) -> None:
         file.write_bytes(whole[:size])
         seen.add(tuple(e.status for e in recording.entries()))
     assert seen == {(), ("unknown",), ("ok",)}
+
+
+def scan(content: Any, cursor: str | None, called: int, *, after: str | None = None, limit: int | None = None) -> Entry:
+    """One page; without `after` the first. `content`: pairs, or their number."""
+    op = (wire.OP_SCAN, "", after, limit, 77, None if after is None else 5, isinstance(content, list))
+    return entry(op, [content, cursor, 5, 1], called, called + 1, client=2)
+
+
+@pytest.mark.parametrize(
+    ("pages", "result"),
+    [
+        ([scan(["a", b"old"], "a", 10), scan(["k", b"old"], None, 30, after="a")], "linearizable"),
+        ([scan(["a", b"old"], "a", 10), scan(["k", b"new"], None, 30, after="a")], "not_linearizable"),
+        ([scan(["a", b"old"], "a", 10), scan([], None, 30, after="a")], "not_linearizable"),
+        ([scan(["a", b"old"], "a", 10)], "linearizable"),
+        ([scan(["a", b"old"], None, 10, limit=1)], "linearizable"),
+        ([scan(1, "a", 10), scan(1, None, 30, after="a")], "linearizable"),
+        ([scan(1, "a", 10), scan(2, None, 30, after="a")], "not_linearizable"),
+        ([scan(1, "a", 10)], "linearizable"),
+    ],
+)
+def test_all_pages_of_a_listing_show_the_moment_of_the_first(pages: list[Entry], result: str) -> None:
+    writes = [put(b"old", 1, 2, "a"), put(b"old", 3, 4), put(b"new", 20, 21), put(b"new", 22, 23, "z")]
+    entries = sorted([*writes, *pages], key=lambda each: each.called_ns)
+    assert check_record(history(entries), 60).result == result
+
+
+@pytest.mark.parametrize(("after", "result"), [(None, "linearizable"), (b"v", "not_linearizable")])
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_delete_prefix_deletes(in_transaction: bool, after: bytes | None, result: str) -> None:
+    op = (wire.OP_DELETE_PREFIX, "k")
+    deleting = entry((wire.OP_TRANSACT, wire.encode([[], [op], []])), [True, [1]], 3, 4)
+    entries = [put(b"v", 1, 2), deleting if in_transaction else entry(op, 1, 3, 4), get(after, 5, 6)]
+    assert check_record(history(entries), 60).result == result

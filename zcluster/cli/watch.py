@@ -1,0 +1,88 @@
+"""The verb that shows changes of keys as they happen: watch."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from zcluster.cli.app import INTERRUPTED, App, json_line, pass_app, pause
+from zcluster.cli.arguments import DURATION
+from zcluster.cli.data import line_text, value_fields, value_text
+from zcluster.cli.main import LITERAL, verb
+
+if TYPE_CHECKING:
+    from zcluster.client.watch import Change, Watch
+
+HOUR_S: Final = 3600.0
+
+
+@verb("watch", context_settings=LITERAL)
+@click.argument("prefix", default="")
+@click.option("--values", is_flag=True, help="Show the values, too.")
+@click.option("--previous", is_flag=True, help="Show the values, and the value before each change.")
+@click.option("--since", type=click.IntRange(0), metavar="REVISION", help="Begin with what came after that revision.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="End after so many changes.")
+@click.option("--timeout", type=DURATION, metavar="TIME", help="Exit 7 if nothing changes for so long.")
+@pass_app
+def watch(
+    app: App, prefix: str, values: bool, previous: bool, since: int | None, limit: int | None, timeout: float | None
+) -> None:
+    """Show changes of the keys that begin with PREFIX (all, without one), a line each, until Ctrl-C.
+
+    A line has the revision, `put` or `delete`, and the key, with tabs between them; then the value and the previous
+    one, if asked for. With --json it is an object, always with the value, which is null if the key was deleted.
+
+    \b
+    zcluster watch jobs/ --limit 1 --timeout 1m      wait for the next change
+    """
+    from zcluster.errors import Closed, Timeout
+
+    with app.connect("changes") as client, client.kv.watch(prefix, since=since, previous=previous) as changes:
+        unread = _end_unread(changes)
+        try:
+            for _ in count() if limit is None else range(limit):
+                change = changes.next(timeout)
+                app.clear_transient()
+                click.echo(_json(change, previous) if app.json else _line(change, values or previous))
+                sys.stdout.flush()
+        except KeyboardInterrupt:  # the usual end; a reader of objects gets no error among them
+            sys.exit(INTERRUPTED)
+        except Timeout:
+            raise Timeout(f"no change under the prefix {prefix!r} arrived within {timeout:g} s") from None
+        except Closed:
+            if unread.is_set():
+                raise BrokenPipeError("the output has no reader") from None
+
+
+def _json(change: Change, previous: bool) -> str:
+    fields: dict[str, Any] = {"revision": change.revision, "key": change.key, **value_fields(change.value)}
+    return json_line(fields | (value_fields(change.previous, "previous") if previous else {}))
+
+
+def _line(change: Change, values: bool) -> str:
+    columns = [str(change.revision), "delete" if change.value is None else "put", line_text(change.key)]
+    if change.previous is not None:
+        columns += [value_text(change.value or b""), value_text(change.previous)]
+    elif values and change.value is not None:
+        columns.append(value_text(change.value))
+    return "\t".join(columns)
+
+
+def _end_unread(changes: Watch) -> threading.Event:
+    """Close the watch when standard output loses its reader. Returns: an event that is set then."""
+    unread = threading.Event()
+
+    def wait_for_hang_up() -> None:
+        try:
+            while True:
+                pause(HOUR_S)
+        except BrokenPipeError:
+            unread.set()
+            changes.close()
+
+    threading.Thread(target=wait_for_hang_up, name="zcluster-reader", daemon=True).start()
+    return unread
