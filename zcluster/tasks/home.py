@@ -39,6 +39,7 @@ import termios
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from multiprocessing import process
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -131,7 +132,9 @@ PLAIN: Final = b"p"  # a Batch, Results
 FILED: Final = b"f"  # the sizes of such a body and of its segments, which lie in the file that comes along
 NOTICE: Final = b"n"  # Ready, Exited
 FAILED: Final = b"x"  # a FailedRun, before its result; an older worker ignores it
-LEAVE: Final = b"l"  # to a home: end in order; with JOIN as the body, after the threads that its tasks have started
+LEAVE: Final = (
+    b"l"  # to a home: end in order; with JOIN as the body, after the threads and processes that its tasks have started
+)
 JOIN: Final = b"j"
 LOAN: Final = b"c"  # to a home: a Batch whose one task says for whom and of what kind; a socket comes along
 
@@ -309,7 +312,7 @@ class Home:
     def run(self, keep: bool = False) -> bool:
         """Until the worker says so or is gone, or the program's pool wants a new process.
 
-        Returns: whether the process is to wait for the threads that tasks have started.
+        Returns: whether the process is to wait for the threads and processes that tasks have started.
         """
         self._link.send(NOTICE + encode(Ready(os.getpid(), os.getppid(), self._answers is not None, keep)))
         join_threads = True
@@ -544,6 +547,7 @@ def main(
             interrupt.install()
             join_threads = home.run(settings.keep)
         if not join_threads:
+            vars(process)["_children"].clear()  # not joined either: they die with the process group
             _exit(0)
 
     _exit(startup.run_as_worker_process(loop, settings, worker_of(record), directory))

@@ -25,7 +25,7 @@ REPEAT_S: Final = 1.0
 UNANSWERED_MAX: Final = 3
 """Requests in a row that the router may leave unanswered."""
 NOTICE_S: Final = 10.0
-_CAUSES: Final = "A task may have put more into a multiprocessing queue than was read, or left a process running"
+_CAUSE: Final = "A task may have put more into a multiprocessing queue than was read"
 
 
 class _Answers:
@@ -53,7 +53,8 @@ def retire(link: Link, *, unlimited: bool) -> None:
     """End the runners of a link's program and wait for them. Does nothing while the link has unfinished calls.
 
     Args:
-        unlimited: wait as `ProcessPoolExecutor` does, also for the threads of tasks. Otherwise wait NOTICE_S at most.
+        unlimited: wait as `ProcessPoolExecutor` does, also for the threads and processes that tasks have started.
+            Otherwise wait NOTICE_S at most.
     """
     program = link.program_to_retire()
     if program is None:
@@ -75,8 +76,8 @@ def retire(link: Link, *, unlimited: bool) -> None:
 
 def _notify(workers: str, unlimited: bool) -> None:
     if unlimited:
-        text = f"waiting for the clean-up on {workers}. {_CAUSES}, or a thread that is no daemon. Ctrl-C ends it"
+        text = f"waiting for the clean-up on {workers}. {_CAUSE}, or left a thread or process running. Ctrl-C ends it"
     else:
-        text = f"the clean-up on {workers} is cut short after {NOTICE_S:g} s. {_CAUSES}"
+        text = f"the clean-up on {workers} is cut short after {NOTICE_S:g} s. {_CAUSE}"
     with suppress(AttributeError, OSError, ValueError):
         sys.stderr.write(f"zcluster: {text}.\n")

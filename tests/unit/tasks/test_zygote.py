@@ -101,6 +101,21 @@ def test_home_is_asked_for_again_if_the_zygote_has_just_died(worker: Worker, zyg
     assert [list(found.held) for found in worker._all_homes()] == [[(7, 1)]]
 
 
+def test_only_homes_that_no_executor_has_set_up_make_room(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zcluster.tasks.worker.HOMES_MAX", 2)
+    for key, keep in ((b"a", True), (b"b", False), (b"c", True), (b"d", True), (b"e", False)):
+        worker._start_home(p.Definition(key, b""))
+        process = worker._homes[key]
+        process._theirs.send(home.NOTICE + home.encode(home.Ready(os.getpid(), os.getpid(), keep=keep)))
+        process.receive()
+    assert list(worker._homes) == [b"a", b"c", b"d", b"e"]
+    for process in worker._all_homes():
+        process.pid = 0  # not ours to kill
+        worker._leaving.pop(process, None)
+        process.close()
+    worker._homes.clear()
+
+
 def test_task_for_which_no_process_can_be_started_is_told_so(worker: Worker, zygotes: Zygotes) -> None:
     give(worker, 1)
     for count in range(1, FRUITLESS_MAX + 1):
