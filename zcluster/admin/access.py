@@ -114,6 +114,18 @@ class Control:
             if gone:
                 self.ensure().close()
 
+    def take_over_from_other_installation(self) -> None:
+        """Replace a supervisor that would start nodes with the code of another installation than this one."""
+        supervisor = self.supervisor()
+        if supervisor is None:
+            return
+        try:
+            if system.runs_other_installation(supervisor.pid):
+                fence.check(self.directory)
+                self._replace(supervisor)
+        finally:
+            supervisor.close()
+
     def _replace(self, supervisor: Process) -> None:
         """End a supervisor that is of no use any more, and start one that adopts its children, if there are any."""
         supervisor.signal(signal.SIGKILL)

@@ -242,7 +242,9 @@ class Cluster(Access):
         Raises: Timeout, when a node does not come back; the next ones are left running.
         """
         names = []
-        for name in self.resolve(selector):
+        selected = self.resolve(selector)
+        self.control.take_over_from_other_installation()  # else a restart would not upgrade the node
+        for name in selected:
             if selector == "all" and name not in self.staying:
                 continue
             names.append(name)

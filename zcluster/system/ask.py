@@ -226,8 +226,12 @@ def outdated(spec: ClusterSpec, version: int) -> str:
     """Which nodes run code that does not know that cluster version, and what to do about them."""
     found = ask_status(spec, [node.name for node in spec.nodes], timeout_s=OUTDATED_S)
     old = [name for name, status in sorted(found.items()) if status.get("cluster_version_known", 1) < version]
+    silent = [node.name for node in spec.nodes if node.name not in found]
+    if silent and not old:  # the version rises only when every member has said that it knows it
+        said = f"{' '.join(silent)} {'does' if len(silent) == 1 else 'do'} not answer, and may run an older zcluster"
+        return f"{said}; {command(spec.path)} restart {silent[0]}"
     if not old:
-        return "some nodes run an older zcluster, or do not answer; restart them"
+        return f"all nodes know it now, so try again; if it is still refused, see {command(spec.path)} status"
     return f"{' '.join(old)} still run{'s' * (len(old) == 1)} an older zcluster; {command(spec.path)} restart {old[0]}"
 
 

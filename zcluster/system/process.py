@@ -177,6 +177,26 @@ def read_environment(pid: int) -> dict[str, str]:
     return {name: value for name, _, value in pairs}
 
 
+def runs_other_installation(pid: int) -> bool:
+    """Whether the children of a zcluster process would import zcluster from another place than ours would."""
+    try:
+        arguments, variables = (
+            Path(f"/proc/{pid}/{name}").read_bytes().split(b"\0") for name in ("cmdline", "environ")
+        )
+    except OSError:
+        return False
+    environment = {name: value for name, _, value in (os.fsdecode(one).partition("=") for one in variables)}
+    theirs = _installation(os.fsdecode(arguments[0]), environment)
+    return bool(arguments[0]) and theirs != _installation(sys.executable, child_environment())
+
+
+def _installation(executable: str, environment: dict[str, str]) -> str:
+    """The directory of PYTHONPATH that has zcluster, or else the directory of the interpreter."""
+    paths = filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
+    roots = (path for path in paths if os.path.exists(f"{path}/zcluster/__init__.py"))
+    return os.path.realpath(next(roots, os.path.dirname(executable)))
+
+
 def find_processes(directory: Path | str) -> Iterator[tuple[int, dict[str, str]]]:
     """(pid, variables) of all living processes that were started, directly or not, for the cluster in `directory`."""
     for entry in os.listdir("/proc"):
