@@ -193,8 +193,9 @@ def test_a_run_that_was_killed_leaves_no_cut_for_good_and_the_next_run_cleans_up
     named.wait_healthy(30)
     with named.connect() as client:
         assert client.kv.list(PREFIX)
+        client.kv.put(f"{PREFIX}notes", b"not a run's")
         assert call("chaos", "--every", "2s", "--for", "2s", "--faults", "slow")[0] == 0
-        assert client.kv.list(PREFIX) == {}
+        assert client.kv.list(PREFIX) == {f"{PREFIX}notes": b"not a run's"}
 
 
 def test_a_cluster_that_is_not_healthy_and_a_second_run_are_refused(named: Cluster) -> None:

@@ -127,7 +127,7 @@ def test_foreground_tells_a_crash_from_a_stop(tmp_path: Path, ending: str, code:
             assert any("In the foreground" in line for line in up.stderr)
             cluster = Cluster(tmp_path / "default")
             if ending == "down":
-                cluster.down()
+                cluster.down(timeout=30 * 86_400)  # longer than poll(2) can wait
             else:
                 status = cluster.status()
                 pids = [each["pid"] for each in (status["supervisor"], *status["nodes"], *status["routers"])]

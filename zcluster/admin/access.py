@@ -265,7 +265,7 @@ class Control:
             poller.register(supervisor.pidfd, zmq.POLLIN)
             poller.register(socket, zmq.POLLOUT)
             while (left_s := give_up - time.monotonic()) > 0:
-                ready = dict(poller.poll(int(left_s * 1000) + 1))
+                ready = dict(poller.poll(system.poll_ms(left_s)))
                 events = ready.get(socket, 0)
                 if events & zmq.POLLOUT:
                     with suppress(zmq.Again):  # it has died this very moment: `pidfd` will say so

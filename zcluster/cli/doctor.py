@@ -267,7 +267,9 @@ def check_trial() -> Finding:
     try:
         with (
             tempfile.TemporaryDirectory(prefix=TRIAL_PREFIX, dir=existing(home())) as place,
-            LocalCluster(data_dir=Path(place, "trial"), **asdict(replace(settings, workers=workers))) as cluster,
+            LocalCluster(
+                data_dir=Path(place, "trial"), **asdict(replace(settings, workers=workers, quota_bytes=0))
+            ) as cluster,
             cluster.connect() as client,
         ):
             client.kv.put("doctor", b"")

@@ -17,6 +17,7 @@ from zcluster import wire
 from zcluster.config import CLIENT, ClusterSpec, command
 from zcluster.errors import NotRunning
 from zcluster.system import fence
+from zcluster.system.process import poll_ms
 from zcluster.transport.sockets import Security, make_socket, open_context
 
 HELLO_AGAIN_S: Final = 0.2
@@ -98,7 +99,7 @@ class Connections:
                 self._poller.modify(socket, zmq.POLLIN | (zmq.POLLOUT if again <= now else 0))
                 due = min(due, again) if again > now else due
             came = False
-            for socket, events in self._poller.poll(max(0, int((due - now) * 1000 + 0.999))):
+            for socket, events in self._poller.poll(poll_ms(due - now)):
                 name = names[socket]
                 if events & zmq.POLLOUT:
                     self._greet(name)
@@ -205,7 +206,7 @@ def ask(
                 waiting &= set(still())
                 look_at = now + LOOK_S
             wait_s = left_s if still is None else min(left_s, LOOK_S)
-            for socket, events in poller.poll(int(wait_s * 1000) + 1):
+            for socket, events in poller.poll(poll_ms(wait_s)):
                 if events & zmq.POLLOUT:
                     content = body if isinstance(body, bytes) else body[names_of[socket]]
                     with suppress(zmq.Again):  # whom it was connected to has gone this very moment: it connects again

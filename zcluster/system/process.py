@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import errno
 import functools
+import math
 import os
 import select
 import signal
@@ -253,11 +254,16 @@ def _open_pidfd(pid: int, start_ticks: int) -> int | None:
     return descriptor
 
 
+def poll_ms(seconds: float) -> int:
+    """A timeout for poll(2): rounded up, and at most the 24 days that it can take."""
+    return min(math.ceil(max(0.0, seconds) * 1000), (1 << 31) - 1)
+
+
 def readable(descriptor: int, timeout_s: float = 0.0) -> bool:
     """Wait until a descriptor can be read; for a pidfd: until its process has exited."""
     poller = select.poll()
     poller.register(descriptor, select.POLLIN)
-    return bool(poller.poll(max(0.0, timeout_s) * 1000))
+    return bool(poller.poll(poll_ms(timeout_s)))
 
 
 # -- processes --------------------------------------------------------------------------------------------------------

@@ -8,6 +8,7 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -95,6 +96,11 @@ def test_up_output_names_cluster(run: Run, up: FakeUp, monkeypatch: pytest.Monke
     assert "Stop: zcluster -c two down" in done.stdout
     monkeypatch.setenv("ZCLUSTER_NAME", "two")
     assert "Stop: zcluster down" in run("up").stdout
+
+
+@pytest.mark.parametrize("option", ["--quota", "--quota-bytes"])
+def test_up_takes_a_quota(run: Run, up: FakeUp, option: str) -> None:
+    assert (run("up", option, "512M").exit_code, up.given) == (0, {"quota_bytes": 512 << 20})
 
 
 def test_up_json(run: Run, up: FakeUp) -> None:
@@ -244,6 +250,17 @@ def test_foreground_ends_with_cluster(
     done = run("up", "-f")
     assert (done.exit_code, foreground.downs) == (0, [])
     assert 'cluster "default" was stopped' in done.stderr
+
+
+@pytest.mark.parametrize(("failure", "code"), [("its disk failed", 3), (None, 130)])
+def test_foreground_ends_when_every_node_has_failed(
+    run: Run, foreground: Foreground, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, failure: str, code: int
+) -> None:
+    cluster.found = {"nodes": [{"failure": failure}]}
+    monkeypatch.setattr(cluster, "control", Mock(), raising=False)
+    monkeypatch.setattr(cluster, "conditions", lambda: {"n1": "down"}, raising=False)
+    monkeypatch.setattr("zcluster.cli.foreground.CHECK_S", -1.0)
+    assert (run("up", "-f").exit_code, foreground.downs) == (code, [10.0])
 
 
 @pytest.fixture

@@ -222,3 +222,14 @@ def test_interrupted_restore(run: Run, monkeypatch: pytest.MonkeyPatch, made: bo
     done = run("restore", "monday.zb")
     assert done.exit_code == 130
     assert ("the new cluster goes on" in done.stderr) is made
+
+
+@pytest.mark.parametrize(("answer", "code", "left"), [("n", 130, 2), ("y", 0, 0)])
+def test_del_prefix_on_a_terminal_shows_how_far_it_reaches(
+    run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, answer: str, code: int, left: int
+) -> None:
+    monkeypatch.setattr("zcluster.cli.app.App.can_ask", True)
+    cluster.client.kv.data = {"test/a": b"", "test2/a": b""}
+    done = run("del", "--prefix", "test", input=answer)
+    assert "Delete 2 keys, from 'test/a' to 'test2/a'?" in done.stderr
+    assert (done.exit_code, len(cluster.client.kv.data)) == (code, left)

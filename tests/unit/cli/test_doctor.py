@@ -13,19 +13,22 @@ from zcluster.cli import doctor
 from zcluster.cli.doctor import FAIL, OK, WARN
 
 
-def test_a_machine_that_runs_the_tests_can_run_zcluster(run: Run) -> None:
+def test_a_machine_that_runs_the_tests_can_run_zcluster(run: Run, home: Path) -> None:
     done = run("doctor", "--json")
     assert done.exit_code == 0
     report = json.loads(done.stdout)
     assert report["ok"] is True
     assert [c["name"] for c in report["checks"]][:4] == ["Python", "system", "libraries", "pidfd"]
-    assert "✓ Python" in run("doctor").stdout
+    assert (report["checks"][-1]["name"], report["checks"][-1]["verdict"]) == ("trial", OK)
+    assert not list(home.parent.glob(".zcluster*")) and not home.exists()
 
 
 def test_a_failed_check_is_8(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "examine", lambda name: [doctor.Finding("x", FAIL, "broken")])
+    monkeypatch.setattr(
+        doctor, "examine", lambda name: [doctor.Finding("y", OK, "fine"), doctor.Finding("x", FAIL, "broken")]
+    )
     done = run("doctor")
-    assert (done.exit_code, done.stdout) == (8, " ✗ x          broken\n")
+    assert (done.exit_code, done.stdout) == (8, " ✓ y          fine\n ✗ x          broken\n")
 
 
 def test_a_check_that_breaks_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,12 +39,38 @@ def test_a_check_that_breaks_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> No
     assert doctor.examine("default")[-1] == doctor.Finding("sync", FAIL, "RuntimeError: oops")
 
 
-def test_without_pidfds_no_cluster_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_pidfds_no_cluster_can_start(run: Run, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(pid: int) -> int:
         raise OSError(38, "Function not implemented")
 
     monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
     assert doctor.check_pidfd().verdict == FAIL
+    assert "pidfd_open" in run("up").stderr
+    assert not home.exists()
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "check"),
+    [
+        ("zcluster.toml", "nodes = 99", "settings"),
+        ("zcluster.toml", "accept_quorum = 2", "settings"),
+        ("../home/default/cluster.json", "[" * 100_000, "cluster"),
+        ("../home/default", "a file", "cluster"),
+        ("../home", "a file", "home"),
+    ],
+    ids=["range", "combination", "damaged", "no directory", "no home"],
+)
+def test_doctor_fails_where_up_does(run: Run, file: str, text: str, check: str) -> None:
+    Path(file).parent.mkdir(parents=True, exist_ok=True)
+    Path(file).write_text(text)
+    done = run("doctor")
+    assert (done.exit_code, f"✗ {check}" in done.stdout, run("up").exit_code) == (8, True, 2)
+
+
+def test_the_trial_finds_what_no_other_check_does(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("sys.executable", str(tmp_path / "gone"))
+    trial = doctor.examine("default")[-1]
+    assert (trial.name, trial.verdict, "is gone" in trial.text) == ("trial", FAIL, True)
 
 
 def test_a_socket_path_that_is_too_long_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

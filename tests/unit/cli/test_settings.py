@@ -138,3 +138,11 @@ def test_config_show_origins(run: Run, here: Path) -> None:
     assert lines[1].split(maxsplit=3) == ["workers", "=", "1", "# default"]
     settings = json.loads(run("config", "show", "--json").stdout)["settings"]
     assert settings["nodes"] == {"value": 5, "origin": str(here)}
+
+
+def test_sizes_have_units(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("zcluster.toml").write_text('quota_bytes = "1.5G"')
+    monkeypatch.setenv("ZCLUSTER_VALUE_BYTES_MAX", "2MiB")
+    shown = run("config", "show").stdout.splitlines()
+    assert {f"quota_bytes = {3 << 29}", f"value_bytes_max = {2 << 20}"} <= set(shown)
+    assert "'lots' is no size" in run("up", "--quota", "lots").stderr

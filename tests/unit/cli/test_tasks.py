@@ -211,6 +211,12 @@ def test_tasks_table(run: Run, router: list[int]) -> None:
     assert router == [3]
 
 
+def test_a_task_name_keeps_to_its_row(run: Run, router: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(NAP, "function", "a\n\u202eb")
+    shown = run("tasks", "-n", "3").stdout
+    assert (shown.count("\n"), r"a\n\u202eb" in shown, "\u202e" in shown) == (EXPECTED.count("\n"), True, False)
+
+
 def test_tasks_json(run: Run, router: list[int]) -> None:
     found = json.loads(run("tasks", "--json").stdout)
     assert (found["version"], found["cluster"], found["queued"], len(found["queue"])) == (1, "default", 12301, 3)
