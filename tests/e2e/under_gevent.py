@@ -73,3 +73,5 @@ with zcluster.connect(sys.argv[1]) as connected:
         check(connected, f"{sys.argv[2]}/{check.__name__}")
         sys.stdout.write(f"{check.__name__}\n")
         sys.stdout.flush()
+if sys.argv[2] == "late":
+    os._exit(0)  # `logging`, imported before the patch, would complain of its lock while the interpreter ends
