@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -11,7 +10,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-import psutil
 import pytest
 
 import zcluster
@@ -152,15 +150,23 @@ def test_turns_go_on_across_a_partition() -> None:
         assert next(leaders) == "second"
 
 
-def test_command_under_a_lock_does_not_outlive_it() -> None:
-    with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as client:
-        zcluster_here = [*COMMAND, "-c", str(cluster.directory)]
-        with program(*zcluster_here, "lock", "l", "--ttl", "1s", "--", "sh", "-c", "echo $$; exec sleep 100") as holder:
-            command = psutil.Process(int(line(holder)))
-            os.kill(holder.pid, signal.SIGKILL)
-            with Lock(client, "l"):
-                psutil.wait_procs([command], timeout=WATCHDOG_S)
-                assert not command.is_running() or command.status() == psutil.STATUS_ZOMBIE
+def test_locks_end_with_their_client_and_with_their_task() -> None:
+    def forget_to_release(client: zcluster.Client) -> int:
+        return Lock(client, "task", ttl=3600).acquire()
+
+    with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as other:
+        lost: list[str] = []
+        with ThreadPoolExecutor(1) as thread, cluster.connect() as client:
+            own, foreign = Lock(client, "own", ttl=3600), Lock(client, "foreign", ttl=3600)
+            own.acquire()
+            own.on_lost(lambda: lost.append("own"))
+            thread.submit(lambda: (foreign.acquire(), foreign.on_lost(lambda: lost.append("foreign")))).result()
+            client.close()
+            assert (own.held, lost, other.kv.list("zcluster/")) == (False, ["foreign"], {})
+            with pytest.raises(zcluster.LeaseExpired):
+                thread.submit(foreign.release).result()
+        token = other.submit(forget_to_release, other).result(WATCHDOG_S)
+        assert Lock(other, "task").acquire(WATCHDOG_S) > token
 
 
 def test_watch_ends_with_its_reader_and_with_ctrl_c() -> None:

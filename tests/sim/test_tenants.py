@@ -12,7 +12,7 @@ from zcluster.client.lease import HeldLease
 from zcluster.client.standing import LongPoll, StandingRequests
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
-from zcluster.coordination.queue import Claim, Queue
+from zcluster.coordination.queue import Queue, Ticket
 from zcluster.coordination.steps import Steps
 from zcluster.machines.history import History
 from zcluster.machines.leases import Leases
@@ -142,13 +142,11 @@ def unguarded_put(patch: Patch) -> None:
 def impatient(patch: Patch) -> None:
     """Whoever is in the queue of a lock has it."""
 
-    def enter(self: Queue, pipeline: Any, lease: Any, value: str) -> Steps[Claim]:
-        key = f"{self.prefix}{lease.id:016x}"
-        pipeline.put(key, value.encode(), lease=lease)
-        _, token = yield lambda kv, seconds: pipeline.execute(seconds)
-        return Claim(lease, key, token)
+    def wait(self: Queue, ticket: Ticket) -> Steps[int]:
+        yield from ()
+        return ticket.token
 
-    patch.setattr(Queue, "enter", enter)
+    patch.setattr(Queue, "wait", wait)
 
 
 def listing_of_many_moments(patch: Patch) -> None:

@@ -1,30 +1,41 @@
-"""Locks, semaphores and elections for event loops, with a `client.aio`. Each task has its own turn."""
+"""Locks, semaphores and elections for event loops, with a `client.aio`. Each task has its own turn.
+
+`acquire`, `release`, `campaign` and `resign` note the calling task before they return their coroutine, so the turn
+belongs to that task even if `asyncio.wait_for` runs the coroutine in another one.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from types import TracebackType
+from typing import Any, Literal, cast, overload
 
-from zcluster.coordination.claims import AsyncHolder, HasKV, this_process
-from zcluster.coordination.queue import Places, Queue, leader
+from zcluster.client.requests import text
+from zcluster.coordination.arguments import HasKV
+from zcluster.coordination.claims import AsyncHolder, check_kind, holder_name
+from zcluster.coordination.queue import Queue, ReadWriteQueue, SemaphoreQueue, leader
 from zcluster.coordination.steps import next_state, run_async
 from zcluster.errors import LeaseExpired
 
 
-class _AsyncBlock(AsyncHolder):
-    """What is held for the length of an `async with` block."""
+class AsyncBaseLock(AsyncHolder):
+    """The calls of `AsyncLock`, `AsyncSemaphore` and both sides of an `AsyncReadWriteLock`."""
 
-    async def acquire(self, timeout: float | None = None) -> int:
+    @overload
+    def acquire(self, timeout: float | None = None, *, blocking: Literal[True] = True) -> Coroutine[Any, Any, int]: ...
+    @overload
+    def acquire(self, timeout: float | None = None, *, blocking: bool) -> Coroutine[Any, Any, int | None]: ...
+    def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> Coroutine[Any, Any, int | None]:
         """See Lock.acquire."""
-        return await self._take(this_process(), timeout)
+        return self._take(self._caller(), holder_name(self._who), timeout, blocking)
 
-    async def release(self) -> None:
+    def release(self) -> Coroutine[Any, Any, None]:
         """See Lock.release."""
-        await self._give_back()
+        return self._give_back(self._caller())
 
     async def holders(self) -> list[str]:
         """See Lock.holders."""
-        return [entry.value for entry in await self._inside()]
+        return [entry.value for entry in await self._holders()]
 
     async def __aenter__(self) -> int:
         return await self.acquire()
@@ -40,38 +51,60 @@ class _AsyncBlock(AsyncHolder):
                 raise
 
 
-class AsyncLock(_AsyncBlock):
+class AsyncLock(AsyncBaseLock):
     """See Lock.
 
     >>> async with AsyncLock(client.aio, "report") as token:   # doctest: +SKIP
     ...     await write_report()
     """
 
-    def __init__(self, client: HasKV, name: str, ttl: float = 10) -> None:
-        super().__init__(client, Queue("lock", name), ttl)
+    def __init__(
+        self, client: HasKV, name: str, ttl: float = 10, *, who: str | None = None, timeout: float | None = None
+    ) -> None:
+        super().__init__(client, Queue("lock", name), ttl, who, timeout)
 
 
-class AsyncSemaphore(_AsyncBlock):
+class AsyncReadWriteLock:
+    """See ReadWriteLock; `read` and `write` are each used as an AsyncLock."""
+
+    def __init__(
+        self, client: HasKV, name: str, ttl: float = 10, *, who: str | None = None, timeout: float | None = None
+    ) -> None:
+        check_kind(client, "AsyncReadWriteLock", in_loop=True)
+        self.read = AsyncBaseLock(client, ReadWriteQueue(name, writes=False), ttl, who, timeout)
+        self.write = AsyncBaseLock(client, ReadWriteQueue(name, writes=True), ttl, who, timeout)
+
+
+class AsyncSemaphore(AsyncBaseLock):
     """See Semaphore."""
 
-    def __init__(self, client: HasKV, name: str, limit: int, ttl: float = 10) -> None:
-        super().__init__(client, Places("semaphore", name, limit), ttl)
+    def __init__(
+        self,
+        client: HasKV,
+        name: str,
+        limit: int,
+        ttl: float = 10,
+        *,
+        who: str | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        super().__init__(client, SemaphoreQueue(name, limit), ttl, who, timeout)
 
 
 class AsyncElection(AsyncHolder):
     """See Election."""
 
     def __init__(self, client: HasKV, name: str, ttl: float = 10) -> None:
-        self._queue = Queue("election", name)
-        super().__init__(client, self._queue, ttl)
+        super().__init__(client, Queue("election", name), ttl)
 
-    async def campaign(self, value: str, timeout: float | None = None) -> int:
+    def campaign(self, value: str, timeout: float | None = None) -> Coroutine[Any, Any, int]:
         """See Election.campaign."""
-        return await self._take(value, timeout)
+        taking = self._take(self._caller(), text(value, "a candidate's value"), timeout, blocking=True)
+        return cast("Coroutine[Any, Any, int]", taking)
 
-    async def resign(self) -> None:
+    def resign(self) -> Coroutine[Any, Any, None]:
         """See Election.resign."""
-        await self._give_back()
+        return self._give_back(self._caller())
 
     async def leader(self) -> str | None:
         """See Election.leader."""
@@ -81,7 +114,7 @@ class AsyncElection(AsyncHolder):
         """See Election.observe."""
         last: object = self
         while True:
-            last = found = await run_async(
+            last = value = await run_async(
                 self._client.kv, next_state(self._queue.prefix, lambda: leader(self._queue), last)
             )
-            yield found
+            yield value

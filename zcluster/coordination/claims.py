@@ -1,67 +1,92 @@
-"""What locks, semaphores and elections have in common: `Holder` for threads, `AsyncHolder` for tasks of event loops."""
+"""The base of locks, semaphores and elections: `Holder` for threads, `AsyncHolder` for tasks of event loops."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
-from zcluster.coordination.queue import Claim, Door, Entry
-from zcluster.coordination.steps import CALL_S, CALL_S_MIN, GaveUp, run, run_async
-from zcluster.errors import Conflict, Error, LeaseExpired, Timeout, Unknown
+from zcluster.client.requests import checked_revision, text, ttl_ms
+from zcluster.coordination.acquiring import Acquisition, Taken, describe_holders
+from zcluster.coordination.arguments import HasKV, check_blocking, check_callback, check_client, checked_timeout
+from zcluster.coordination.holdings import Holding, Holdings, holdings_of
+from zcluster.coordination.owners import Owner, calling_task, calling_thread
+from zcluster.coordination.queue import Entry, Queue, SemaphoreQueue
+from zcluster.coordination.steps import Steps, run, run_async
+from zcluster.errors import Closed, Conflict, LeaseExpired, Timeout
 
 if TYPE_CHECKING:
     from zcluster.client.transaction import AsyncTransaction, Transaction
 
 Guarded = TypeVar("Guarded")
+MERGED_VALUE_MAX: Final = 1_000
+"""A longer value travels in a pipeline of its own, since a pipeline's size is limited."""
 
 
-class HasKV(Protocol):
-    """A client of whatever has such a store; or its `aio`."""
-
-    @property
-    def kv(self) -> Any: ...
+class HeldByCaller(Conflict, Timeout):
+    """A caller asked, with a timeout, for a lock that it holds through another object: the wait could only time out."""
 
 
-def this_process() -> str:
-    """How others are told who holds something."""
-    return f"{os.path.basename(sys.argv[0]) or 'python'} (pid {os.getpid()})"
+def holder_name(who: str | None) -> str:
+    """The name under which others see a holder: `who`, or the program and its process id."""
+    if who is not None:
+        return who
+    program = os.path.basename(sys.argv[0]) if sys.argv else ""
+    return f"{program.encode(errors='replace').decode() or 'python'} (pid {os.getpid()})"
 
 
 class _Claims(Generic[Guarded]):
-    """The turns that callers have. Each thread or task has its own; objects may be shared."""
+    """The turns that were acquired through one object. Each thread or task has its own; objects may be shared."""
 
-    def __init__(self, client: HasKV, door: Door, ttl: float) -> None:
+    _in_loop: ClassVar[bool] = False
+
+    def __init__(
+        self, client: HasKV, queue: Queue, ttl: float, who: str | None = None, timeout: float | None = None
+    ) -> None:
+        check_kind(client, type(self).__name__, in_loop=self._in_loop)
+        ttl_ms(ttl)
         self._client = client
-        self._door = door
+        self._queue = queue
         self._ttl = ttl
-        self._claims: dict[object, Claim] = {}
+        self._who = None if who is None else text(who, "who")
+        self._timeout = checked_timeout(timeout)
+        self._turns: dict[tuple[int, Owner], list[Holding]] = {}  # by process too: a fork copies them
 
-    def _me(self) -> object:
-        """Who is calling. The process is part of it, for a fork copies all that there is."""
-        return os.getpid(), threading.current_thread()
+    def _caller(self) -> Owner:
+        return calling_task() if self._in_loop else calling_thread()
+
+    def _holdings(self) -> Holdings:
+        return holdings_of(self._client, asyncio.get_running_loop() if self._in_loop else None)
 
     @property
     def held(self) -> bool:
         """Whether the caller holds it. False as soon as others may, even if the cluster cannot be asked."""
-        claim = self._claims.get(self._me())
-        return claim is not None and claim.lease.alive
+        holding = self._find(self._caller())
+        return holding is not None and holding.held
 
-    def on_lost(self, callback: Callable[[], None]) -> None:
-        """Call `callback`, maybe in another thread, if it is lost before the caller gives it back. Raises: Conflict."""
-        self._claim().lease.on_lost(callback)
+    def _seconds_left(self) -> float:
+        """How long the caller's turn is certain to last if the cluster stops answering; 0 if it is not held."""
+        holding = self._find(self._caller())
+        if holding is None or not holding.held:
+            return 0.0
+        return max(0.0, float(holding.claim.lease.valid_until - time.monotonic_ns()) / 1e9)
+
+    def on_lost(self, callback: Callable[[], object]) -> None:
+        """Call `callback`, maybe in another thread, if it is lost before the caller releases it. Raises: Conflict."""
+        check_callback(callback)
+        self._holding(self._caller()).on_lost(callback)
 
     def transaction(self) -> Guarded:
         """A `kv.transaction()` that changes nothing, and whose result is false, once others may have had their turn.
 
         Raises: Conflict, if the caller holds nothing.
         """
-        claim = self._claim()
+        claim = self._holding(self._caller()).claim
         return self._guarded(claim.key, claim.token)
 
     def _guarded(self, key: str, token: int) -> Guarded:
@@ -70,36 +95,101 @@ class _Claims(Generic[Guarded]):
         guarded: Guarded = transaction
         return guarded
 
-    def _key_of(self, token: int, inside: list[Entry]) -> str:
-        for entry in inside:
+    def _guarded_for(self, token: int) -> Steps[Guarded]:
+        checked_revision(token)
+        for entry in (yield from self._queue.holders()):
             if entry.token == token:
-                return entry.key
-        raise LeaseExpired(f"{self._door.name} has passed on from the holder with token {token}")
+                return self._guarded(entry.key, token)
+        raise LeaseExpired(f"{self._queue.name} has passed on from the holder with token {token}")
 
-    def _claim(self) -> Claim:
-        claim = self._claims.get(self._me())
-        if claim is None:
+    def _find(self, owner: Owner) -> Holding | None:
+        """The owner's turn. One whose own object no longer exists passes to this object of the same name."""
+        if turns := self._turns.get((os.getpid(), owner)):
+            return turns[0]
+        if owner is None:
+            return None
+        try:
+            owned = self._holdings().of(owner)
+        except Closed:
+            return None
+        return next((one for one in owned if one.queue.prefix == self._queue.prefix and one.handle() is None), None)
+
+    def _holding(self, owner: Owner) -> Holding:
+        holding = self._find(owner)
+        if holding is None:
             raise Conflict(
-                f"{self._door.name} is not held here; each thread, and task of an event loop, has its own turn"
+                f"{self._queue.name} is not held here: a turn belongs to the thread or task that called acquire, "
+                "and ends with it"
             )
-        return claim
+        return holding
 
-    def _check_free(self) -> None:
-        if self.held:
-            raise Conflict(f"{self._door.name} is held here already: who waited for it would wait for itself")
+    def _forget(self, holding: Holding) -> None:
+        key = os.getpid(), holding.owner
+        remaining = [other for other in self._turns.pop(key, ()) if other is not holding]
+        if remaining:
+            self._turns[key] = remaining
 
-    def _late(self, timeout: float | None, inside: list[Entry]) -> Timeout:
-        who = f"; it is held by {', '.join(repr(entry.value) for entry in inside)}" if inside else ""
-        return Timeout(f"{self._door.name} was not free within {timeout:g} s{who}")
+    def _deadline(self, timeout: float | None, blocking: bool) -> float:
+        """Check the arguments of `acquire`. Returns: when to give up, in monotonic seconds."""
+        check_blocking(blocking, timeout)
+        return time.monotonic() + (self._seconds(timeout) if blocking else 0)
 
-    def _unanswered(self) -> Timeout:
-        return Timeout(f"{self._door.name} is not held: the cluster did not answer in time")
+    def _seconds(self, timeout: float | None) -> float:
+        return self._timeout if timeout is None else checked_timeout(timeout)
 
-    def _lost(self) -> LeaseExpired:
-        return LeaseExpired(
-            f"{self._door.name} was lost before it was given back: others may have had it meanwhile. Write through its "
-            "transaction(), which is refused then; a longer ttl makes it rarer"
+    def _check_deadlock(self, holdings: Holdings, deadline: float) -> None:
+        """Raises: Conflict, if the running thread or task would wait for itself."""
+        queue = self._queue
+        own = [one for one in holdings.of(self._caller()) if one.queue.prefix in (queue.prefix, *queue.rivals)]
+        same_object = any(one.handle() is self for one in own)
+        if same_object or len(own) >= (queue.capacity if isinstance(queue, SemaphoreQueue) else 1):
+            error = Conflict if same_object or deadline == math.inf else HeldByCaller
+            raise error(f"{own[0].queue.name} is held by this thread or task already; release it first")
+
+    def _acquire(
+        self, owner: Owner, value: str, timeout: float | None, blocking: bool, deadline: float
+    ) -> Steps[int | None]:
+        """Returns: the token; None if it is taken and the call is not blocking."""
+        holdings, queue = self._holdings(), self._queue
+        line = holdings.line(queue)
+        try:
+            self._check_deadlock(holdings, deadline)
+        except Conflict:
+            if blocking:
+                raise
+            return None
+        pipelines = holdings.pipelines if len(value) <= MERGED_VALUE_MAX else holdings.kv
+        wakeup = asyncio.Event() if self._in_loop else threading.Event()
+        try:
+            claim = yield from Acquisition(pipelines, queue, line, wakeup, deadline).steps(value, self._ttl)
+        except Taken:
+            if not blocking:
+                return None
+            holders = yield from describe_holders(queue, line)
+            raise Timeout(f"{queue.name} was not free within {self._seconds(timeout):g} s{holders}") from None
+        holding = Holding(holdings, queue, line, claim, owner, self)
+        holdings.add(holding)
+        key = os.getpid(), owner
+        self._turns[key] = [*(earlier for earlier in self._turns.get(key, ()) if earlier.held), holding]
+        return claim.token
+
+    def _release(self, holding: Holding) -> Steps[None]:
+        self._forget(holding)
+        ended_before = holding.ended
+        if (yield from holding.holdings.release([holding])):
+            return
+        if not ended_before:
+            holding.report_loss()
+        raise LeaseExpired(
+            f"{self._queue.name} was lost before it was released, because its ttl ran out, its key was deleted or its "
+            "client was closed: others may have held it meanwhile. Write through its transaction(), which is refused "
+            "then"
         )
+
+
+def check_kind(client: HasKV, name: str, *, in_loop: bool) -> None:
+    """Check the client of the class with this name. Raises: WrongType."""
+    check_client(client, name, in_loop=in_loop, twin=name.removeprefix("Async") if in_loop else f"Async{name}")
 
 
 class Holder(_Claims["Transaction"]):
@@ -110,84 +200,42 @@ class Holder(_Claims["Transaction"]):
 
         Raises: LeaseExpired, if its turn is over.
         """
-        return self._guarded(self._key_of(token, self._inside()), token)
+        return run(self._client.kv, self._guarded_for(token))
 
-    def _inside(self) -> list[Entry]:
-        return run(self._client.kv, self._door.inside())
+    def _holders(self, timeout: float = math.inf) -> list[Entry]:
+        return run(self._client.kv, self._queue.holders(), time.monotonic() + timeout)
 
-    def _take(self, value: str, timeout: float | None) -> int:
-        self._check_free()
-        give_up = None if timeout is None else time.monotonic() + timeout
-        while True:
-            kv = self._client.kv
-            pipeline = kv.pipeline()
-            lease = pipeline.lease(self._ttl)
-            try:
-                claim = run(kv, self._door.enter(pipeline, lease, value), lease, give_up)
-                self._claims[self._me()] = claim
-                return claim.token
-            except BaseException as error:
-                self._revoke(lease, CALL_S_MIN)
-                if isinstance(error, GaveUp):
-                    raise self._late(timeout, self._inside()) from None
-                if isinstance(error, Unknown):
-                    raise self._unanswered() from None
-                if not isinstance(error, LeaseExpired):  # this process did not run for so long: it queues again
-                    raise
+    def _take(self, value: str, timeout: float | None, blocking: bool) -> int | None:
+        deadline = self._deadline(timeout, blocking)
+        steps = self._acquire(self._caller(), value, timeout, blocking, deadline)
+        return run(self._client.kv, steps, deadline if blocking else math.inf)
 
     def _give_back(self) -> None:
-        claim = self._claim()
-        del self._claims[self._me()]
-        if not self._revoke(claim.lease, min(self._ttl, CALL_S)):
-            raise self._lost()
-
-    def _revoke(self, lease: Any, seconds: float) -> bool:
-        """Whether it still existed. If the cluster cannot be asked it ends by itself, within its ttl."""
-        with suppress(Error):
-            return bool(lease.revoke(timeout=seconds))
-        return True
+        holding = self._holding(self._caller())
+        run(holding.holdings.kv, self._release(holding))
 
 
 class AsyncHolder(_Claims["AsyncTransaction"]):
-    """For the tasks of event loops; the client is a `client.aio`."""
+    """For the tasks of event loops; the client is a `client.aio`.
 
-    def _me(self) -> object:
-        return os.getpid(), asyncio.current_task()
+    `owner` is the task that made the call. It differs from the running one under `asyncio.wait_for`, `shield`, `gather`
+    and `create_task`, which run the call in a task of its own.
+    """
+
+    _in_loop = True
 
     async def transaction_for(self, token: int) -> AsyncTransaction:
         """See Holder.transaction_for."""
-        return self._guarded(self._key_of(token, await self._inside()), token)
+        return await run_async(self._client.kv, self._guarded_for(token))
 
-    async def _inside(self) -> list[Entry]:
-        return await run_async(self._client.kv, self._door.inside())
+    async def _holders(self) -> list[Entry]:
+        return await run_async(self._client.kv, self._queue.holders())
 
-    async def _take(self, value: str, timeout: float | None) -> int:
-        self._check_free()
-        give_up = None if timeout is None else time.monotonic() + timeout
-        while True:
-            kv = self._client.kv
-            pipeline = kv.pipeline()
-            lease = pipeline.lease(self._ttl)
-            try:
-                claim = await run_async(kv, self._door.enter(pipeline, lease, value), lease, give_up)
-                self._claims[self._me()] = claim
-                return claim.token
-            except BaseException as error:
-                await self._revoke(lease, CALL_S_MIN)
-                if isinstance(error, GaveUp):
-                    raise self._late(timeout, await self._inside()) from None
-                if isinstance(error, Unknown):
-                    raise self._unanswered() from None
-                if not isinstance(error, LeaseExpired):
-                    raise
+    async def _take(self, owner: Owner, value: str, timeout: float | None, blocking: bool) -> int | None:
+        deadline = self._deadline(timeout, blocking)
+        steps = self._acquire(owner or self._caller(), value, timeout, blocking, deadline)
+        return await run_async(self._client.kv, steps, deadline if blocking else math.inf)
 
-    async def _give_back(self) -> None:
-        claim = self._claim()
-        del self._claims[self._me()]
-        if not await self._revoke(claim.lease, min(self._ttl, CALL_S)):
-            raise self._lost()
-
-    async def _revoke(self, lease: Any, seconds: float) -> bool:
-        with suppress(Error):
-            return bool(await lease.revoke(timeout=seconds))
-        return True
+    async def _give_back(self, owner: Owner) -> None:
+        holding = self._holding(owner or self._caller())
+        await run_async(holding.holdings.kv, self._release(holding))

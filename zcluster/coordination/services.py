@@ -12,10 +12,11 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final
 
-from zcluster.coordination.claims import HasKV
+from zcluster.client.requests import text
+from zcluster.coordination.arguments import HasKV, check_client
 from zcluster.coordination.queue import path
 from zcluster.coordination.steps import Steps, next_state, run
-from zcluster.errors import Closed, Error, WrongType
+from zcluster.errors import Closed, Error
 
 AGAIN_S: Final = 0.5
 CLOSE_S: Final = 2.0
@@ -29,17 +30,17 @@ class Registration:
     """
 
     def __init__(self, client: HasKV, service: str, address: str, ttl: float, name: str | None) -> None:
-        if not isinstance(address, str):
-            raise WrongType(f"an address is text, not {type(address).__name__}")
+        check_client(client, "register")
+        self._prefix = path("service", service)
         self.service = service
-        self.address = address
+        self.address = text(address, "an address")
+        name = None if name is None else text(name, "a name")
         self._client = client
         self._pid = os.getpid()
         self._ttl = ttl
         self._closed = threading.Event()
         self._lease: Any = client.kv.lease(ttl=ttl)
         self.name = name if name is not None else f"{self._lease.id:016x}"
-        self._prefix = path("service", service)
         self._enter(self._lease)
 
     def _enter(self, lease: Any) -> None:
@@ -87,6 +88,7 @@ class Services(dict[str, str]):
     """Name -> address of the living ones, when it was asked for."""
 
     def __init__(self, client: HasKV, service: str) -> None:
+        check_client(client, "services")
         self._client = client
         self._prefix = path("service", service)
         super().__init__(run(client.kv, self._living()))

@@ -1,145 +1,196 @@
-"""How one text serves threads and event loops: a recipe is a generator of *steps*, and whoever drives it waits in its
-own way.
+"""One implementation for threads and event loops: a recipe is a generator of *steps*, which a driver carries out.
 
     step                              its result
-    a function of the client's `kv`   what the call gives; in an event loop it is awaited. The function also gets the
-                                      seconds that the call may take
-    Change(prefix, since, removal)    the revision of the first such change
+    a function of the client's `kv`   the call's result; an event loop awaits it. The function also gets the seconds
+                                      that the call may take
+    Change(prefix, since, ...)        None, once the keys may have changed; the recipe reads them again
+    Sleep(seconds, wakeup)            None
 
-Errors of a call are raised in the generator, where the step stands.
+An exception during a step, including cancellation and Ctrl-C, is raised in the generator, which may then clean up.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Callable, Generator
+from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple, TypeVar
 
-from zcluster.errors import Compacted, LeaseExpired, Timeout
+from zcluster.errors import Busy, Compacted, LimitReached, NoQuorum, Timeout
 
 T = TypeVar("T")
 CALL_S: Final = 10.0
 CALL_S_MIN: Final = 1.0
-"""So long the cluster has to answer, also to who does not want to wait for others."""
+"""The cluster gets this long to answer, even if the caller's timeout is shorter."""
+POLL_S: Final = 0.2
+"""Interval for checking `Change.stop`, for retries, and for polling when the cluster has no room for a watch."""
 
 
-class GaveUp(Timeout):
-    """It took too long. That the cluster did not answer in time is another Timeout."""
+def never() -> bool:
+    return False
 
 
 class Change(NamedTuple):
-    """Wait until, after a revision, something happens to a key with this prefix; or until one is deleted."""
+    """Wait until a key with this prefix changes after revision `since`. The wait may also end without a change.
+
+    Attributes:
+        removal: only deletions count.
+        seconds: the longest wait.
+        stop: ends the wait by returning true. Must not use the network.
+    """
 
     prefix: str
     since: int
     removal: bool = False
+    seconds: float = math.inf
+    stop: Callable[[], bool] = never
 
 
-Step = Callable[[Any, float], Any] | Change
+class Sleep(NamedTuple):
+    """Wait for `seconds`, or until `wakeup` is set: a `threading.Event` or an `asyncio.Event`, to suit the driver."""
+
+    seconds: float
+    wakeup: Any = None
+
+
+Step = Callable[[Any, float], Any] | Change | Sleep
 Steps = Generator[Step, Any, T]
 
 
-def next_state(prefix: str, read: Callable[[], Steps[T]], last: object) -> Steps[T]:
-    """What `read` finds below a prefix, as soon as that is not `last`."""
+def is_outage(error: BaseException) -> bool:
+    """Whether a call changed nothing, and may succeed once the cluster serves again."""
+    return isinstance(error, Timeout | NoQuorum | Busy) and not isinstance(error, LimitReached)
+
+
+def retrying(
+    steps: Steps[T], stop: Callable[[], bool] = never, wait: Callable[[Change], Steps[None]] | None = None
+) -> Steps[T]:
+    """Run `steps`, repeating each call that fails in an outage until `stop()`. `wait` replaces each Change."""
+    result = None
     while True:
-        seen = yield lambda kv, seconds: kv.revision(timeout=seconds)
-        found = yield from read()
-        if found != last:
-            return found
-        yield Change(prefix, seen)
-
-
-def call_seconds(give_up: float | None) -> float:
-    """How long a call may take if all of it is to end at that monotonic time."""
-    return CALL_S if give_up is None else min(CALL_S, max(CALL_S_MIN, give_up - time.monotonic()))
-
-
-def run(kv: Any, steps: Steps[T], lease: Any = None, give_up: float | None = None) -> T:
-    """Carry out steps in this thread.
-
-    Args:
-        lease: waiting ends with it.
-        give_up: so does it at this monotonic time, in seconds.
-    Raises: LeaseExpired, GaveUp; what the steps raise.
-    """
-    try:
-        step = next(steps)
-        while True:
-            try:
-                if isinstance(step, Change):
-                    result = _wait(kv, step, lease, give_up)
-                else:
-                    result = step(kv, call_seconds(give_up))
-            except Exception as error:
-                step = steps.throw(error)
-            else:
-                step = steps.send(result)
-    except StopIteration as done:
-        found: T = done.value
-        return found
-
-
-def _wait(kv: Any, awaited: Change, lease: Any, give_up: float | None) -> int:
-    with kv.watch(awaited.prefix, since=awaited.since) as changes:
-        if lease is not None:
-            lease.on_lost(changes.close)
-        timer = None
-        if give_up is not None:
-            timer = threading.Timer(max(0.0, give_up - time.monotonic()), changes.close)
-            timer.daemon = True
-            timer.start()
         try:
-            for change in changes:
-                if change.value is None or not awaited.removal:
-                    return int(change.revision)
-        except Compacted as gap:  # it may have happened unseen: look again
-            return int(gap.revision)
-        finally:
-            if timer is not None:
-                timer.cancel()
-    raise _ended(lease)
+            step = steps.send(result)
+        except StopIteration as done:
+            value: T = done.value
+            return value
+        if wait is not None and isinstance(step, Change):
+            yield from wait(step)
+            result = None
+        else:
+            result = yield from _retry(step, stop)
 
 
-async def run_async(kv: Any, steps: Steps[T], lease: Any = None, give_up: float | None = None) -> T:
+def _retry(step: Step, stop: Callable[[], bool]) -> Steps[Any]:
+    while True:
+        try:
+            return (yield step)
+        except Exception as error:
+            if not is_outage(error) or stop():
+                raise
+        yield Sleep(POLL_S)
+
+
+def current_revision() -> Steps[int]:
+    return int((yield lambda kv, seconds: kv.revision(timeout=seconds)))
+
+
+def next_state(prefix: str, read: Callable[[], Steps[T]], last: object) -> Steps[T]:
+    """Return the result of `read` as soon as it differs from `last`. Waits through outages."""
+    while True:
+        revision = yield from retrying(current_revision())
+        state = yield from retrying(read())
+        if state != last:
+            return state
+        yield Change(prefix, revision)
+
+
+def call_seconds(deadline: float) -> float:
+    """The timeout of one call, for a recipe that should end at this monotonic time."""
+    return min(CALL_S, max(CALL_S_MIN, deadline - time.monotonic()))
+
+
+def run(kv: Any, steps: Steps[T], deadline: float = math.inf) -> T:
+    """Carry out steps in this thread. `deadline`, in monotonic seconds, shortens the timeouts of the calls."""
+    with closing(steps):
+        try:
+            step = next(steps)
+            while True:
+                try:
+                    result = _perform(kv, step, deadline)
+                except BaseException as error:
+                    step = steps.throw(error)
+                else:
+                    step = steps.send(result)
+        except StopIteration as done:
+            value: T = done.value
+            return value
+
+
+def _perform(kv: Any, step: Step, deadline: float) -> Any:
+    if isinstance(step, Change):
+        try:
+            _watch(kv, step)
+        except LimitReached:
+            time.sleep(min(POLL_S, step.seconds))
+    elif isinstance(step, Sleep):
+        (step.wakeup or threading.Event()).wait(min(step.seconds, threading.TIMEOUT_MAX))
+    else:
+        return step(kv, call_seconds(deadline))
+    return None
+
+
+def _watch(kv: Any, awaited: Change) -> None:
+    end = time.monotonic() + awaited.seconds
+    with suppress(Compacted), kv.watch(awaited.prefix, since=awaited.since) as changes:
+        while not awaited.stop() and (remaining := end - time.monotonic()) > 0:
+            with suppress(Timeout):
+                if changes.next(timeout=min(remaining, POLL_S)).value is None or not awaited.removal:
+                    return
+
+
+async def run_async(kv: Any, steps: Steps[T], deadline: float = math.inf) -> T:
     """`run` in an event loop; `kv` is that of `client.aio`."""
-    try:
-        step = next(steps)
-        while True:
-            try:
-                if isinstance(step, Change):
-                    result = await _wait_async(kv, step, lease, give_up)
-                else:
-                    result = await step(kv, call_seconds(give_up))
-            except Exception as error:
-                step = steps.throw(error)
-            else:
-                step = steps.send(result)
-    except StopIteration as done:
-        found: T = done.value
-        return found
-
-
-async def _wait_async(kv: Any, awaited: Change, lease: Any, give_up: float | None) -> int:
-    loop = asyncio.get_running_loop()
-    async with kv.watch(awaited.prefix, since=awaited.since) as changes:
-        if lease is not None:
-            lease.on_lost(changes.close)
-        timer = None if give_up is None else loop.call_later(max(0.0, give_up - time.monotonic()), changes.close)
+    with closing(steps):
         try:
-            async for change in changes:
-                if change.value is None or not awaited.removal:
-                    return int(change.revision)
-        except Compacted as gap:
-            return int(gap.revision)
-        finally:
-            if timer is not None:
-                timer.cancel()
-    raise _ended(lease)
+            step = next(steps)
+            while True:
+                try:
+                    result = await _perform_async(kv, step, deadline)
+                except GeneratorExit:  # the coroutine is being destroyed and cannot await a cleanup
+                    raise
+                except BaseException as error:
+                    step = steps.throw(error)
+                else:
+                    step = steps.send(result)
+        except StopIteration as done:
+            value: T = done.value
+            return value
 
 
-def _ended(lease: Any) -> LeaseExpired | GaveUp:
-    if lease is not None and not lease.alive:
-        return LeaseExpired("the lease ended while its holder waited")
-    return GaveUp("not in time")
+async def _perform_async(kv: Any, step: Step, deadline: float) -> Any:
+    if isinstance(step, Change):
+        try:
+            await _watch_async(kv, step)
+        except LimitReached:
+            await asyncio.sleep(min(POLL_S, step.seconds))
+    elif isinstance(step, Sleep):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if step.seconds == math.inf else step.seconds):
+                await (step.wakeup or asyncio.Event()).wait()
+    else:
+        return await step(kv, call_seconds(deadline))
+    return None
+
+
+async def _watch_async(kv: Any, awaited: Change) -> None:
+    end = time.monotonic() + awaited.seconds
+    with suppress(Compacted):
+        async with kv.watch(awaited.prefix, since=awaited.since) as changes:
+            while not awaited.stop() and (remaining := end - time.monotonic()) > 0:
+                with suppress(Timeout):
+                    change = await changes.next(timeout=min(remaining, POLL_S))
+                    if change.value is None or not awaited.removal:
+                        return

@@ -1,6 +1,6 @@
 """Callers that take turns by the lock of `coordination`, and write under it.
 
-    lease --> Queue.enter --> holds the lock --> writes with its token, the last time perhaps too late --> leaves
+    lease --> Queue.join, wait --> holds the lock --> writes with its token, the last time perhaps too late --> leaves
 
 Who waits for whom is production code, a generator of steps; they are carried out here on the session of a simulated
 client, as `coordination.steps.run` does on that of a program.
@@ -12,6 +12,7 @@ client, as `coordination.steps.run` does on that of a program.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -19,7 +20,7 @@ from typing import Any, Final, NamedTuple
 from zcluster import wire
 from zcluster.client.requests import versioned
 from zcluster.coordination.queue import Claim, Queue
-from zcluster.coordination.steps import CALL_S, Change, Step, Steps
+from zcluster.coordination.steps import CALL_S, Change, Sleep, Step, Steps
 from zcluster.errors import Compacted, Error, LeaseExpired, NotSupported
 from zcluster.sim.applied import READS, KeyValueModel
 from zcluster.sim.clients import Ask, SimulatedClient
@@ -32,6 +33,8 @@ GUARDED: Final = f"{PASSING}/guarded"
 """What is written under the lock: the token, and who has it."""
 CONTENDERS_MAX: Final = 4
 TTLS_S: Final = (0.3, 1, 3)
+CLOCK_ERRORS_MS: Final = (1, 1, 2_000, 60_000)
+"""The time of day names a waiter's key. A wrong one must not let two in."""
 
 
 class Request(NamedTuple):
@@ -42,17 +45,23 @@ class Request(NamedTuple):
 
 
 class Store:
-    """As much of a client's `kv` as the steps use. Nothing is called: see Request."""
+    """As much of a client's `kv` as the steps use. Calls return a Request; the revision is taken from the log."""
 
-    def list(self, prefix: str, *, timeout: float) -> Request:
-        return Request(Ask((_list(prefix),), only_reads=True, level=wire.LINEARIZABLE), _pairs)
+    def __init__(self, model: KeyValueModel) -> None:
+        self._model = model
+
+    def list(self, prefix: str, *, after: str | None, limit: int, timeout: float) -> Request:
+        return _read((wire.OP_LIST, prefix, after, limit), _pairs)
+
+    def revision(self, *, timeout: float) -> int:
+        return self._model.revision
 
     def pipeline(self) -> Pipeline:
         return Pipeline()
 
 
 class Pipeline:
-    """Likewise."""
+    """A pipeline whose `execute` returns a Request."""
 
     def __init__(self) -> None:
         self._ops: list[Op] = []
@@ -69,11 +78,15 @@ class Pipeline:
         assert meta
         self.add((wire.OP_GET_META, key), versioned)
 
-    def list(self, prefix: str) -> None:
-        self.add(_list(prefix), _pairs)
+    def list(self, prefix: str, *, after: str | None = None, limit: int) -> None:
+        self.add((wire.OP_LIST, prefix, after, limit), _pairs)
 
-    def execute(self, timeout: float) -> Request:
+    def execute(self, timeout: float) -> Request | deque[Request]:
+        """Reads with a listing among them are sent one after the other: the checker judges a listing alone, and the
+        queue must not depend on their being one step."""
         only_reads = all(op[0] in READS for op in self._ops)
+        if only_reads and any(op[0] == wire.OP_LIST for op in self._ops):
+            return deque(map(_read, self._ops, self._values_of))
         return Request(Ask(tuple(self._ops), program=True, only_reads=only_reads), self._values)
 
     def _values(self, answers: Sequence[Any]) -> Sequence[Any]:
@@ -87,8 +100,8 @@ class Pipeline:
         return found
 
 
-def _list(prefix: str) -> Op:
-    return (wire.OP_LIST, prefix, None, wire.LIST_COUNT_MAX)
+def _read(op: Op, value_of: Callable[[Any], Any]) -> Request:
+    return Request(Ask((op,), only_reads=True, level=wire.LINEARIZABLE), value_of)
 
 
 def _pairs(page: Any) -> dict[str, bytes]:
@@ -122,8 +135,15 @@ class Contender(Holder):
         pipeline = Pipeline()
         asked_at = self._world.now
         pipeline.add(tuple(lease.request()), lambda _: self._leaves or self._hold(lease, asked_at))
-        steps = self._queue.enter(pipeline, lease, self._value().decode())
+        steps = self._turn(pipeline, lease)
         self._advance(lease, steps, partial(next, steps))
+
+    def _turn(self, pipeline: Pipeline, lease: SimulatedLease) -> Steps[Claim]:
+        clock_ns = self._world.now + self._random.choice(CLOCK_ERRORS_MS) * MS
+        ticket = yield from self._queue.join(pipeline, lease, self._value().decode(), clock_ns)
+        if not ticket.admitted:
+            yield from self._queue.wait(ticket)
+        return (yield from self._queue.take(ticket))
 
     def _advance(self, lease: SimulatedLease, steps: Steps[Claim], resume: Callable[[], Step]) -> None:
         """Go on until the next step takes time."""
@@ -139,8 +159,28 @@ class Contender(Holder):
             if isinstance(step, Change):
                 self._await(lease, steps, step)
             else:
-                request = step(Store(), CALL_S)
-                self._client.ask(request.ask, CALLER, then=partial(self._answered, lease, steps, request))
+                assert not isinstance(step, Sleep)
+                request = step(Store(self.model), CALL_S)
+                if isinstance(request, Request):
+                    self._client.ask(request.ask, CALLER, then=partial(self._answered, lease, steps, request))
+                elif isinstance(request, deque):
+                    self._read_in_turn(lease, steps, request, [])
+                else:
+                    self._advance(lease, steps, partial(steps.send, request))
+
+    def _read_in_turn(
+        self, lease: SimulatedLease, steps: Steps[Claim], requests: deque[Request], results: list[Any]
+    ) -> None:
+        def answered(answer: Any) -> None:
+            if isinstance(answer, Exception):
+                self._advance(lease, steps, partial(steps.throw, answer))
+            else:
+                self._read_in_turn(lease, steps, requests, [*results, requests.popleft().value_of(answer)])
+
+        if requests and not self._leaves:
+            self._client.ask(requests[0].ask, CALLER, then=answered)
+        else:
+            self._advance(lease, steps, partial(steps.send, results))
 
     def _answered(self, lease: SimulatedLease, steps: Steps[Claim], request: Request, answer: Any) -> None:
         if isinstance(answer, Exception):
@@ -175,19 +215,19 @@ class Contender(Holder):
             return
         try:
             changes = watch.changes(answer)
-        except Compacted as gap:  # it may have happened unseen
-            seen: int | None = gap.revision
+        except Compacted:  # it may have happened unseen
+            changed = True
         except NotSupported as error:  # another cluster took the place of this one, and has not learned it yet
             self._end_watch()
             self._advance(lease, steps, partial(steps.throw, error))
             return
         else:
-            seen = next((one.revision for one in changes if one.value is None or not awaited.removal), None)
-        if seen is None:
+            changed = any(one.value is None or not awaited.removal for one in changes)
+        if not changed:
             watch.ask()
         else:
             self._end_watch()
-            self._advance(lease, steps, partial(steps.send, seen))
+            self._advance(lease, steps, partial(steps.send, None))
 
     # -- a turn -------------------------------------------------------------------------------------------------------
 

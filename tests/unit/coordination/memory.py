@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import threading
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, NamedTuple
 
-from zcluster.errors import Compacted, LeaseExpired
+from zcluster.errors import Compacted, LeaseExpired, Timeout
 
 GIVE_UP_S = 30.0
 
@@ -32,12 +34,14 @@ class Done(NamedTuple):
 
 
 class Store:
-    """What the clients share. `requests` counts calls, `wakes` the changes that watches were told."""
+    """What the clients share. `requests` counts calls and listed keys, `wakes` the changes that watches were told,
+    apart from those of a holder's guard."""
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
         self.data: dict[str, Versioned] = {}
         self.leases: dict[int, set[str]] = {}
+        self.lease_of: dict[str, int] = {}
         self.history: list[Changed] = []
         self.forgotten = 0
         self.requests = 0
@@ -47,8 +51,7 @@ class Store:
     def set(self, key: str, value: bytes | None, lease: int | None = None) -> int:
         if lease is not None and lease not in self.leases:
             raise LeaseExpired("no such lease")
-        for keys in self.leases.values():
-            keys.discard(key)
+        self.leases.get(self.lease_of.pop(key, 0), set()).discard(key)
         revision = len(self.history) + 1
         self.history.append(Changed(key, value, revision))
         if value is None:
@@ -57,6 +60,7 @@ class Store:
             self.data[key] = Versioned(value, revision)
             if lease is not None:
                 self.leases[lease].add(key)
+                self.lease_of[key] = lease
         self.changed.notify_all()
         return revision
 
@@ -66,6 +70,10 @@ class Store:
             for key in sorted(keys or ()):
                 self.set(key, None)
             return keys is not None
+
+    def wait_for(self, happened: Callable[[], object]) -> None:
+        with self.changed:
+            assert self.changed.wait_for(happened, GIVE_UP_S)
 
     def forget(self) -> None:
         """What has happened so far can no longer be watched."""
@@ -80,6 +88,7 @@ class Lease:
         self.id = next(store.ids)
         self.ttl = ttl
         self.alive = True
+        self.valid_until = float("inf")
         self.callbacks: list[Callable[[], object]] = []
 
     def grant(self) -> Lease:
@@ -125,6 +134,15 @@ class Watch:
                 return change
         return None
 
+    def next(self, timeout: float) -> Changed:
+        end = time.monotonic() + timeout
+        with self.store.changed:
+            while (change := self._next()) is None:
+                if not self.store.changed.wait(end - time.monotonic()):
+                    raise Timeout("no change")
+            self.store.wakes += threading.current_thread().name != "zcluster-locks"
+            return change
+
     def __iter__(self) -> Iterator[Changed]:
         while True:
             with self.store.changed:
@@ -148,11 +166,17 @@ class Operations:
         method = getattr(self.kv, name)
         return lambda *arguments, **options: self.calls.append(lambda: method(*arguments, **options))
 
+    def __len__(self) -> int:
+        return len(self.calls)
+
     def lease(self, ttl: float) -> Lease:
         lease = Lease(self.kv.store, ttl)
         self.kv.held.append(lease)
         self.calls.append(lease.grant)
         return lease
+
+    def revoke(self, lease: Lease) -> None:
+        self.calls.append(lambda: Lease.revoke(getattr(lease, "inner", lease)))
 
     def execute(self, _: float = 10) -> list[Any]:
         with self.kv.store.changed:
@@ -216,10 +240,20 @@ class KV:
                 self.store.set(key, None)
             return existed
 
-    def list(self, prefix: str = "", **_: object) -> dict[str, bytes]:
+    def list(
+        self, prefix: str = "", after: str | None = None, limit: int | None = None, **_: object
+    ) -> dict[str, bytes]:
         with self.store.changed:
-            self.store.requests += 1
-            return {key: found.value or b"" for key, found in sorted(self.store.data.items()) if key.startswith(prefix)}
+            keys = sorted(key for key in self.store.data if key.startswith(prefix) and key > (after or ""))[:limit]
+            self.store.requests += 1 + len(keys)
+            return {key: self.store.data[key].value or b"" for key in keys}
+
+    def count(self, prefix: str = "") -> int:
+        return len(self.list(prefix))
+
+    def delete_prefix(self, prefix: str) -> int:
+        with self.store.changed:
+            return sum(self.delete(key) for key in self.list(prefix))
 
     def revision(self, **_: object) -> int:
         return len(self.store.history)
@@ -238,3 +272,53 @@ class KV:
 class Client:
     def __init__(self, store: Store) -> None:
         self.kv = KV(store)
+
+
+class Awaited:
+    """Something whose methods are awaited, but for those that only prepare a call."""
+
+    def __init__(self, inner: Any) -> None:
+        self.inner = inner
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self.inner, name)
+        if name in ("pipeline", "transaction"):
+            return lambda: Awaited(attribute())
+        if isinstance(self.inner, Operations):
+            if name == "lease":
+                return lambda ttl: Awaited(attribute(ttl))
+            return self._awaited(attribute) if name in ("commit", "execute") else attribute
+        return self._awaited(attribute) if name == "revoke" or isinstance(self.inner, KV) else attribute
+
+    def __len__(self) -> int:
+        return len(self.inner)
+
+    def _awaited(self, call: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
+        async def wait(*arguments: Any, **options: Any) -> Any:
+            result = call(*arguments, **options)
+            await asyncio.sleep(0)
+            return result
+
+        return wait
+
+    def watch(self, prefix: str, since: int) -> AwaitedWatch:
+        return AwaitedWatch(self.inner.watch(prefix, since))
+
+
+class AwaitedWatch:
+    def __init__(self, inner: Watch) -> None:
+        self.inner = inner
+
+    async def __aenter__(self) -> AwaitedWatch:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.inner.close()
+
+    async def next(self, timeout: float) -> Changed:
+        return await asyncio.to_thread(self.inner.next, timeout)
+
+
+class AsyncClient:
+    def __init__(self, store: Store) -> None:
+        self.kv = Awaited(KV(store))

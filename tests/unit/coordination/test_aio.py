@@ -3,66 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any
 
 import pytest
 
-from tests.unit.coordination.memory import KV, Client, Operations, Store, Watch
-from zcluster.coordination import AsyncElection, AsyncLock, AsyncSemaphore, Lock
+from tests.unit.coordination.memory import GIVE_UP_S, AsyncClient, Client, Store
+from zcluster.coordination import AsyncElection, AsyncLock, AsyncReadWriteLock, AsyncSemaphore, Lock, line
 from zcluster.errors import Conflict, LeaseExpired, Timeout
-
-
-class Awaited:
-    """Something whose methods are awaited, but for those that only prepare a call."""
-
-    def __init__(self, inner: Any) -> None:
-        self.inner = inner
-
-    def __getattr__(self, name: str) -> Any:
-        found = getattr(self.inner, name)
-        if name in ("pipeline", "transaction"):
-            return lambda: Awaited(found())
-        if name == "lease" and isinstance(self.inner, Operations):
-            return lambda ttl: Awaited(found(ttl))
-        if name in ("revoke", "commit", "execute") or isinstance(self.inner, KV):
-            return self._awaited(found)
-        return found
-
-    def _awaited(self, call: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
-        async def wait(*arguments: Any, **options: Any) -> Any:
-            found = call(*arguments, **options)
-            return Awaited(found) if call.__name__ == "lease" else found
-
-        return wait
-
-    def watch(self, prefix: str, since: int) -> AwaitedWatch:
-        return AwaitedWatch(self.inner.watch(prefix, since))
-
-
-class AwaitedWatch:
-    def __init__(self, inner: Watch) -> None:
-        self.inner, self.changes, self.close = inner, iter(inner), inner.close
-
-    async def __aenter__(self) -> AwaitedWatch:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.close()
-
-    def __aiter__(self) -> AwaitedWatch:
-        return self
-
-    async def __anext__(self) -> Any:
-        change = await asyncio.to_thread(next, self.changes, None)
-        if change is None:
-            raise StopAsyncIteration
-        return change
-
-
-class AsyncClient:
-    def __init__(self, store: Store) -> None:
-        self.kv = Awaited(KV(store))
 
 
 def test_tasks_share_a_lock_with_each_other_and_with_threads() -> None:
@@ -136,5 +82,131 @@ def test_semaphore_and_election() -> None:
             assert leader == "a"
             break
         await election.resign()
+
+    asyncio.run(main())
+
+
+def test_turn_belongs_to_the_task_that_called_acquire() -> None:
+    async def main() -> None:
+        store = Store()
+        client = AsyncClient(store)
+        lock, election = AsyncLock(client, "l"), AsyncElection(client, "e")
+        await asyncio.wait_for(lock.acquire(), GIVE_UP_S)
+        await asyncio.create_task(election.campaign("a"))
+        assert lock.held and election.held
+        await asyncio.wait_for(lock.release(), GIVE_UP_S)
+        await asyncio.shield(election.resign())
+        assert store.data == store.leases == {}
+
+    asyncio.run(main())
+
+
+def test_lock_of_an_ended_task_is_released() -> None:
+    async def main() -> None:
+        lock = AsyncLock(AsyncClient(Store()), "l")
+
+        async def forget_to_release() -> int:
+            return await lock.acquire()
+
+        token = await asyncio.create_task(forget_to_release())
+        assert await lock.acquire(GIVE_UP_S) > token
+
+    asyncio.run(main())
+
+
+def test_locks_end_with_their_event_loop() -> None:
+    store = Store()
+
+    async def main() -> None:
+        client, holds = AsyncClient(store), asyncio.Event()
+
+        async def hold() -> None:
+            await AsyncLock(client, "cancelled").acquire()
+            holds.set()
+            await asyncio.Event().wait()
+
+        holding = asyncio.create_task(hold())
+        await AsyncLock(client, "main").acquire()
+        await holds.wait()
+        assert len(store.data) == 2 and not holding.done()
+
+    asyncio.run(main())
+    assert store.data == store.leases == {}
+
+
+@pytest.mark.parametrize("turns", range(8))
+def test_cancellation_at_any_moment_leaves_no_key(turns: int) -> None:
+    async def main() -> None:
+        store = Store()
+        semaphore = AsyncSemaphore(AsyncClient(store), "s", 1)
+
+        async def work() -> None:
+            async with semaphore:
+                await asyncio.sleep(0)
+
+        working = asyncio.create_task(work())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        working.cancel()
+        await asyncio.wait([working])
+        assert store.data == store.leases == {}
+
+    asyncio.run(main())
+
+
+def test_deleted_key_is_reported() -> None:
+    async def main() -> None:
+        store, lost = Store(), asyncio.Event()
+        lock = AsyncLock(AsyncClient(store), "l")
+        with pytest.raises(LeaseExpired):
+            async with lock:
+                lock.on_lost(lost.set)
+                Client(store).kv.delete_prefix("")
+                await asyncio.wait_for(lost.wait(), GIVE_UP_S)
+                assert not lock.held
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", ["lock", "semaphore", "read-write"])
+def test_cost_grows_linearly_and_order_is_kept(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(line, "QUEUED_MAX", 150)
+
+    async def requests_per_waiter(waiters: int) -> float:
+        store, order = Store(), []
+        client = AsyncClient(store)
+        shared = AsyncReadWriteLock(client, "x")
+        first, rest = {
+            "lock": (AsyncLock(client, "x"),) * 2,
+            "semaphore": (AsyncSemaphore(client, "x", 1),) * 2,
+            "read-write": (shared.write, shared.read),
+        }[kind]
+
+        async def work(number: int) -> None:
+            async with rest:
+                order.append(number)
+
+        async with first:
+            working = [asyncio.create_task(work(number)) for number in range(waiters)]
+            while len(store.data) <= min(waiters, line.QUEUED_MAX):
+                await asyncio.sleep(0)
+        await asyncio.gather(*working)
+        assert (sorted(order) if rest is shared.read else order) == list(range(waiters))  # readers go in together
+        assert store.data == store.leases == {}
+        return store.requests / waiters
+
+    assert asyncio.run(requests_per_waiter(300)) < 1.5 * asyncio.run(requests_per_waiter(30))
+
+
+def test_burst_without_blocking_gets_exactly_the_free_places() -> None:
+    async def main() -> None:
+        semaphore, tried = AsyncSemaphore(AsyncClient(Store()), "s", 70), asyncio.Barrier(100)
+
+        async def attempt() -> bool:
+            token = await semaphore.acquire(blocking=False)
+            await tried.wait()
+            return token is not None
+
+        assert await asyncio.gather(*(attempt() for _ in range(100))) == [True] * 70 + [False] * 30
 
     asyncio.run(main())

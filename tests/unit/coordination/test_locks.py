@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import gc
+import itertools
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
 import pytest
 
-from tests.unit.coordination.memory import GIVE_UP_S, Client, Operations, Store
-from zcluster.coordination import Election, Lock, Semaphore
-from zcluster.errors import Conflict, InvalidInput, LeaseExpired, Timeout, Unknown
+from tests.unit.coordination.memory import GIVE_UP_S, KV, AsyncClient, Client, Operations, Store
+from zcluster.coordination import AsyncLock, AsyncReadWriteLock, Dict, Election, Lock, ReadWriteLock, Semaphore
+from zcluster.coordination.services import Registration, Services
+from zcluster.errors import Conflict, InvalidInput, LeaseExpired, LimitReached, NoQuorum, Timeout, Unknown, WrongType
+from zcluster.transport import liveness
 
 T = TypeVar("T")
 
@@ -223,3 +229,248 @@ def test_election(store: Store, threads: ThreadPoolExecutor) -> None:
     waiting.result(GIVE_UP_S)
     assert changes.result(GIVE_UP_S) == "b"
     assert first.leader() == "b"
+
+
+# -- a holder is never wrong ------------------------------------------------------------------------------------------
+def test_lock_without_a_variable_stays_held_and_can_be_released(store: Store) -> None:
+    client = Client(store)
+    Lock(client, "l").acquire()
+    gc.collect()
+    assert Lock(Client(store), "l").acquire(blocking=False) is None
+    assert Lock(client, "l").held
+    Lock(client, "l").release()
+    assert store.data == store.leases == {}
+
+
+@pytest.mark.parametrize("replacement", [None, b"overwritten"])
+@pytest.mark.parametrize("others", [0, 2])
+def test_changed_key_is_reported_to_its_holder_alone(store: Store, replacement: bytes | None, others: int) -> None:
+    client, lost = Client(store), threading.Event()
+    lock, kept = Lock(client, "l"), [Semaphore(client, str(number), 1) for number in range(others)]
+    with pytest.raises(LeaseExpired), lock:
+        (key,) = store.data
+        lock.on_lost(lost.set)
+        for semaphore in kept:
+            semaphore.acquire()
+        while not client.kv.watches:
+            time.sleep(0.01)
+        with store.changed:
+            store.set(key, replacement)
+        assert lost.wait(GIVE_UP_S)
+        assert not lock.held
+    for semaphore in kept:
+        semaphore.release()
+
+
+def test_key_deleted_just_before_the_release_is_reported_once(store: Store) -> None:
+    lock, calls, lost = Lock(Client(store), "l"), [], threading.Event()
+    with pytest.raises(LeaseExpired), lock:
+        lock.on_lost(lambda: calls.append("lost"))
+        lock.on_lost(lost.set)
+        Client(store).kv.delete_prefix("")
+    assert lost.wait(GIVE_UP_S)
+    assert calls == ["lost"]
+    assert store.leases == {}
+
+
+def test_release_without_an_answer_raises_only_after_the_ttl(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    def execute(*_: object) -> None:
+        raise Unknown("no answer")
+
+    client = Client(store)
+    in_time, late = Lock(client, "a"), Lock(client, "b")
+    in_time.acquire()
+    late.acquire()
+    monkeypatch.setattr(Operations, "execute", execute)
+    client.kv.held[-1].alive = False
+    in_time.release()
+    with pytest.raises(LeaseExpired):
+        late.release()
+
+
+def test_lock_of_an_ended_thread_is_released(store: Store) -> None:
+    lock = Lock(Client(store), "l")
+    thread = threading.Thread(target=lock.acquire)
+    thread.start()
+    thread.join()
+    assert lock.acquire(GIVE_UP_S) > 1
+    lock.release()
+
+
+def test_lock_of_an_ended_pool_task_is_released(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    lock = Lock(Client(store), "l")
+    monkeypatch.setattr(liveness, "pool_task", object())
+    token = lock.acquire()
+    monkeypatch.setattr(liveness, "pool_task", object())
+    assert not lock.held
+    with lock as next_token:
+        assert next_token > token
+
+
+# -- waiting ----------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("error", [Timeout, NoQuorum, Unknown])
+def test_waiter_without_a_timeout_survives_an_outage(
+    store: Store, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+) -> None:
+    calls, execute = itertools.count(), Operations.execute
+
+    def flaky(pipeline: Operations, seconds: float) -> list[Any]:
+        if next(calls) < 2:
+            raise error("no answer")
+        return execute(pipeline, seconds)
+
+    monkeypatch.setattr(Operations, "execute", flaky)
+    with Lock(Client(store), "l"):
+        assert len(store.data) == 1
+
+
+def test_waiter_polls_when_there_is_no_room_for_a_watch(
+    store: Store, threads: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refused = threading.Event()
+
+    def watch(kv: KV, *_: object, **options: object) -> None:
+        if kv is client.kv:
+            refused.set()
+        raise LimitReached("watchers_max")
+
+    client = Client(store)
+    monkeypatch.setattr(KV, "watch", watch)
+    with Lock(Client(store), "l"):
+        waiting = threads.submit(Lock(client, "l").acquire)
+        assert refused.wait(GIVE_UP_S)
+    assert waiting.result(GIVE_UP_S) > 0
+
+
+@pytest.mark.parametrize("name", ["0" * 16, "f" * 16])
+@pytest.mark.parametrize("count", [1, 30])
+def test_earlier_keys_count_wherever_they_sort(store: Store, name: str, count: int) -> None:
+    """As the keys of older clients do, whose names are random."""
+    client = Client(store)
+    for number in range(count):
+        client.kv.put(f"zcluster/lock/l/{name}{number}", b"old")
+        client.kv.put(f"zcluster/semaphore-queue/s/{name}{number}", b"old")
+    assert Lock(client, "l").acquire(blocking=False) is None
+    assert Semaphore(client, "s", count).acquire(blocking=False) is None
+    with Semaphore(client, "s", count + 1, timeout=0):
+        pass
+
+
+def test_order_of_arrival_does_not_depend_on_the_clock(
+    store: Store, threads: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = iter([50, 90, 10, 20, 80, 30, 70, 40, 60, 5, 95, 45, 55])
+    monkeypatch.setattr("zcluster.coordination.acquiring.time_of_day_ns", lambda: next(clock))
+    order: list[int] = []
+
+    def hold(number: int) -> None:
+        with Lock(Client(store), "l"):
+            order.append(number)
+
+    with Lock(Client(store), "l"):
+        waiting = [start_waiting(store, threads, partial(hold, number), number + 2) for number in range(12)]
+        assert order == []
+    for future in waiting:
+        future.result(GIVE_UP_S)
+    assert order == list(range(12))
+
+
+def test_stalled_waiter_blocks_only_its_own_place(store: Store, threads: ThreadPoolExecutor) -> None:
+    client = Client(store)
+    with Semaphore(client, "s", 2):
+        client.kv.put("zcluster/semaphore-queue/s/stalled", b"")
+        waiting = start_waiting(store, threads, Semaphore(Client(store), "s", 2).acquire, 3)
+        assert not waiting.done()
+    assert waiting.result(GIVE_UP_S) > 0
+
+
+def test_readers_share_and_writers_keep_their_place(store: Store, threads: ThreadPoolExecutor) -> None:
+    events: list[str] = []
+    together = threading.Barrier(2)
+
+    def read() -> None:
+        with ReadWriteLock(Client(store), "x").read:
+            together.wait(GIVE_UP_S)
+            events.append("read")
+
+    def write() -> None:
+        with ReadWriteLock(Client(store), "x").write:
+            events.append("write")
+
+    shared = ReadWriteLock(Client(store), "x", who="first")
+    with shared.read as token:
+        with ReadWriteLock(Client(store), "x", who="second", timeout=0).read:
+            assert (shared.read.holders(), shared.write.holders()) == (["first", "second"], [])
+        with pytest.raises(Timeout, match="held by 'first'"):
+            ReadWriteLock(Client(store), "x").write.acquire(0)
+        with pytest.raises(Conflict):
+            shared.write.acquire()
+        waiting = [start_waiting(store, threads, work, keys) for keys, work in enumerate((write, read, read, write), 2)]
+        assert events == []
+        assert shared.read.transaction_for(token).commit()
+    for future in waiting:
+        future.result(GIVE_UP_S)
+    assert events == ["write", "read", "read", "write"]
+    assert store.data == store.leases == {}
+
+
+# -- arguments --------------------------------------------------------------------------------------------------------
+def test_taken_lock_without_blocking_and_with_a_timed_block(store: Store) -> None:
+    lock, other = Lock(Client(store), "l"), Lock(Client(store), "l", timeout=0.01)
+    assert lock.acquire(blocking=False)
+    assert lock.acquire(blocking=False) is None
+    assert other.acquire(blocking=False) is None
+    with pytest.raises(Timeout, match=r"within 0\.01 s"), other:
+        pass
+    assert len(store.data) == len(store.leases) == 1
+    lock.release()
+
+
+def test_second_object_of_a_held_name_does_not_deadlock(store: Store) -> None:
+    client = Client(store)
+    first, second = Lock(client, "l"), Lock(client, "l")
+    with first:
+        with pytest.raises(Conflict):
+            second.acquire()
+        with pytest.raises(Timeout):
+            second.acquire(timeout=GIVE_UP_S)
+        assert not second.held
+    with Semaphore(client, "s", 2), Semaphore(client, "s", 2), pytest.raises(Conflict):
+        Semaphore(client, "s", 2).acquire()
+
+
+MEANINGLESS: list[Callable[[Any], object]] = [
+    lambda client: Lock(client, "l").acquire(True),
+    lambda client: Lock(client, "l").acquire(-1),
+    lambda client: Lock(client, "l").acquire(float("nan")),
+    lambda client: Lock(client, "l").acquire("5"),
+    lambda client: Lock(client, "l").acquire(5, blocking=False),
+    lambda client: Lock(client, "l").acquire(blocking="no"),
+    lambda client: Lock(client, "l").on_lost(None),
+    lambda client: Lock(client, "l").transaction_for(None),
+    lambda client: Lock(client, "l", ttl=0),
+    lambda client: Lock(client, "l", who=5),
+    lambda client: Lock(client, "l", timeout=-1),
+    lambda client: Lock(client, b"l"),
+    lambda client: Election(client, "e").campaign(8000),
+    lambda client: Registration(client, 5, "here", 10, None),
+    lambda client: Registration(client, "web", "here", 10, 5),
+]
+
+
+@pytest.mark.parametrize("call", MEANINGLESS)
+def test_meaningless_argument_is_refused_before_any_request(store: Store, call: Callable[[Any], object]) -> None:
+    with pytest.raises((InvalidInput, WrongType)):
+        call(Client(store))
+    assert (store.requests, store.leases) == (0, {})
+
+
+def test_wrong_kind_of_client_is_refused(store: Store) -> None:
+    blocking = (Lock, ReadWriteLock, Election, Dict, Services, partial(Semaphore, limit=1))
+    for make in blocking:
+        for client in (AsyncClient(store), KV(store), "default", None):
+            with pytest.raises(WrongType, match="needs"):
+                make(client, "x")
+    for make in (AsyncLock, AsyncReadWriteLock):
+        with pytest.raises(WrongType, match=f"client.aio.* use {make.__name__.removeprefix('Async')}$"):
+            make(Client(store), "x")

@@ -1,0 +1,176 @@
+"""One call of `acquire`, as steps: through the client's line and the store's queue, until a deadline."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from time import time_ns as time_of_day_ns
+from typing import Any, Final
+
+from zcluster.client.log import LOGGER
+from zcluster.coordination.line import Line
+from zcluster.coordination.queue import Claim, Entry, Queue, Ticket
+from zcluster.coordination.steps import CALL_S_MIN, POLL_S, Change, Sleep, Steps, is_outage, retrying
+from zcluster.errors import Error, LeaseExpired, Timeout, Unknown
+
+SHORT_LINE: Final = 32
+"""In a line up to this length, each waiter whose time is up asks the store itself."""
+FIRST_SLEEP_S: Final = 1.0
+"""The first waiter checks its line this often: a holder that Ctrl-C interrupted may vanish without waking it."""
+NAMES_MAX: Final = 5
+NAMES_KEPT_S: Final = 1.0
+
+
+class Taken(Timeout):
+    """The lock was not free in time. Any other Timeout means that the cluster did not answer."""
+
+
+def revoke(lease: Any) -> Steps[bool]:
+    """Returns: whether the cluster answered. If not, the lease ends within its ttl."""
+    try:
+        yield lambda kv, _: lease.revoke(timeout=CALL_S_MIN)
+    except Error:
+        return False
+    return True
+
+
+def describe_holders(queue: Queue, line: Line) -> Steps[str]:
+    """Name the holders, for the end of an error message. The waiters of a long line share one answer."""
+    obstacles: list[Entry] = line.obstacles
+    if len(line) <= SHORT_LINE or time.monotonic() > line.obstacles_at + NAMES_KEPT_S:
+        line.obstacles_at = time.monotonic()
+        with suppress(Error):
+            obstacles = line.obstacles = yield from queue.obstacles()
+    if not obstacles:
+        return ""
+    more = f" and {len(obstacles) - NAMES_MAX} more" if len(obstacles) > NAMES_MAX else ""
+    return f"; it is held by {', '.join(repr(entry.value) for entry in obstacles[:NAMES_MAX])}{more}"
+
+
+class Acquisition:
+    """`pipelines` is a `kv` or a Merger; `wakeup`, an event that suits the driver; `deadline`, monotonic seconds."""
+
+    def __init__(self, pipelines: Any, queue: Queue, line: Line, wakeup: Any, deadline: float) -> None:
+        self._pipelines = pipelines
+        self._queue = queue
+        self._line = line
+        self._waiter = line.new_waiter(wakeup)
+        self._deadline = deadline
+        self._lease: Any = None
+        self._unrevoked: list[Any] = []
+
+    def steps(self, value: str, ttl: float) -> Steps[Claim]:
+        """Raises: Taken; Timeout, if the cluster did not answer before the deadline."""
+        warned = False
+        try:
+            while True:
+                try:
+                    return (yield from self._attempt(value, ttl))
+                except GeneratorExit:
+                    raise
+                except BaseException as error:
+                    yield from self._withdraw()
+                    if isinstance(error, Taken) or not (is_outage(error) or isinstance(error, Unknown | LeaseExpired)):
+                        raise
+                    if self._is_overdue():
+                        raise Timeout(f"{self._queue.name} is not held: the cluster did not answer in time") from error
+                    if isinstance(error, LeaseExpired):
+                        continue
+                    if not warned:
+                        warned = True
+                        LOGGER.warning("still waiting for %s: %s", self._queue.name, error)
+                    yield Sleep(POLL_S)
+        finally:
+            self._line.leave(self._waiter)
+
+    def _attempt(self, value: str, ttl: float) -> Steps[Claim]:
+        line, waiter = self._line, self._waiter
+        line.enter(waiter)
+        yield from self._sleep_until(lambda: line.may_join(waiter))
+        ticket = yield from self._join(value, ttl)
+        line.joined(waiter, ticket.token, self._queue.key_of(ticket))
+        while self._unrevoked:  # a restarted cluster gives their keys a fresh ttl, ahead of this one
+            yield from revoke(self._unrevoked.pop())
+        if not ticket.admitted:
+            yield from self._sleep_until(lambda: line.is_active(waiter))
+            self._check_lease()
+            if not line.is_cleared(ticket):
+                last = yield from retrying(self._queue.wait(ticket), self._must_stop, self._wait_for_change)
+                line.clear_up_to(ticket, last)
+        line.occupy(waiter, ticket.lease)
+        claim = yield from self._queue.take(ticket)
+        self._check_lease()
+        return claim
+
+    def _join(self, value: str, ttl: float) -> Steps[Ticket]:
+        pipeline = self._pipelines.pipeline()
+        self._lease = pipeline.lease(ttl)
+        try:
+            return (yield from self._queue.join(pipeline, self._lease, value, time_of_day_ns()))
+        except (GeneratorExit, Exception):
+            raise
+        except BaseException:  # cancelled while the put may still be unsent: only a pipeline cannot overtake it
+            with suppress(Error):
+                following = self._pipelines.pipeline()
+                following.revoke(self._lease)
+                yield lambda kv, _: following.execute(CALL_S_MIN)
+            raise
+
+    def _withdraw(self) -> Steps[None]:
+        lease, self._lease = self._lease, None
+        if lease is None:
+            return
+        try:
+            if not (yield from revoke(lease)):
+                self._unrevoked.append(lease)
+        finally:
+            self._line.vacate(lease)
+
+    def _sleep_until(self, ready: Callable[[], bool]) -> Steps[None]:
+        """Sleep in the line. Past the deadline, stay only while the line moves: the lock may well be free. Returns
+        early if the waiter has to ask the store out of line. Raises: Taken."""
+        line, waiter = self._line, self._waiter
+        progress, stalled_at = -1, math.inf
+        while True:
+            waiter.wakeup.clear()
+            if ready():
+                return
+            now = time.monotonic()
+            if now < self._deadline:
+                longest = math.inf if line.rank(waiter) else FIRST_SLEEP_S
+                yield Sleep(min(self._deadline - now, longest), waiter.wakeup)
+                continue
+            if line.is_crowded(waiter):
+                raise Taken
+            if progress != line.progress:
+                progress, stalled_at = line.progress, now + CALL_S_MIN
+            if now >= stalled_at:
+                return
+            if not line.stay_overdue(waiter):
+                if line.rank(waiter) > SHORT_LINE:
+                    raise Taken
+                return
+            yield Sleep(stalled_at - now, waiter.wakeup)
+
+    def _wait_for_change(self, change: Change) -> Steps[None]:
+        remaining = self._deadline - time.monotonic()
+        if remaining <= 0:
+            raise Taken
+        self._line.block(self._waiter)
+        try:
+            yield change._replace(seconds=min(change.seconds, remaining), stop=self._must_stop)
+        finally:
+            self._line.unblock(self._waiter)
+        self._check_lease()
+
+    def _is_overdue(self) -> bool:
+        return time.monotonic() >= self._deadline
+
+    def _must_stop(self) -> bool:
+        return not self._lease.alive or self._is_overdue()
+
+    def _check_lease(self) -> None:
+        if not self._lease.alive:
+            raise LeaseExpired("the lease ended while its holder waited")

@@ -1,0 +1,39 @@
+"""The owner of a lock: the thread, the task of an event loop, or the task of a pool that acquired it."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Any
+
+from zcluster.transport import liveness
+
+Owner = object
+
+
+def calling_thread() -> Owner:
+    """The calling thread, or the pool's task that it is running."""
+    thread = threading.current_thread()
+    if liveness.pool_task is not None and thread is threading.main_thread():
+        return liveness.pool_task
+    return thread
+
+
+def calling_task() -> asyncio.Task[Any] | None:
+    """The running task of an event loop, if there is one."""
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
+
+
+def has_ended(owner: Owner) -> bool:
+    """The main thread counts as running until the program ends."""
+    if asyncio.isfuture(owner):
+        return owner.done()
+    if not isinstance(owner, threading.Thread):
+        return owner is not liveness.pool_task
+    try:
+        return owner is not threading.main_thread() and not owner.is_alive()
+    except RuntimeError:  # a thread that was started outside Python has ended
+        return True
