@@ -6,19 +6,18 @@ Each key of it is one of the store, `zcluster/dict/NAME/KEY` with KEY as JSON; v
 from __future__ import annotations
 
 import json
-import pickle
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from contextlib import suppress
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast, overload
 
-import cloudpickle
-
-from zcluster.coordination.claims import HasKV
+from zcluster.coordination.arguments import HasKV, check_client
 from zcluster.coordination.queue import path
-from zcluster.errors import Unpicklable, WrongType
+from zcluster.coordination.values import dump, load
+from zcluster.errors import NotSupported, WrongType
 
 K = TypeVar("K")
 V = TypeVar("V")
+T = TypeVar("T")
 _MISSING: Final = object()
 DELETED_AT_ONCE: Final = 1_000
 
@@ -54,12 +53,11 @@ def _tuples(plain: Any) -> Any:
     return tuple(_tuples(part) for part in plain) if isinstance(plain, list) else plain
 
 
-def _dump(value: object) -> bytes:
-    try:
-        data: bytes = cloudpickle.dumps(value)
-    except Exception as error:
-        raise Unpicklable(f"a value of a Dict (a {type(value).__name__}) cannot be pickled: {error}") from error
-    return data
+def _order(key: object) -> tuple[int, Any]:
+    """Sort None first, then numbers, then text, then tuples."""
+    if isinstance(key, tuple):
+        return 3, [_order(part) for part in key]
+    return (0, 0) if key is None else (2, key) if isinstance(key, str) else (1, key)
 
 
 class Dict(MutableMapping[K, V]):
@@ -77,6 +75,7 @@ class Dict(MutableMapping[K, V]):
     """
 
     def __init__(self, client: HasKV, name: str) -> None:
+        check_client(client, "Dict")
         self._client = client
         self._name = name
         self._prefix = path("dict", name)
@@ -84,20 +83,24 @@ class Dict(MutableMapping[K, V]):
     def _key(self, key: object) -> str:
         return self._prefix + key_text(key)
 
+    def _snapshot(self) -> list[tuple[K, bytes]]:
+        """All keys and pickled values of one moment, sorted by key."""
+        stored = self._client.kv.list(self._prefix)
+        pairs = [(parse_key(key[len(self._prefix) :]), data) for key, data in stored.items()]
+        return sorted(pairs, key=lambda pair: _order(pair[0]))
+
     def copy(self) -> dict[K, V]:
-        """All of it, read at once, while `dict(d)` asks for one value after the other. Above about 1 MiB it comes in
-        parts, and others may write between them."""
-        found = self._client.kv.list(self._prefix)
-        return {parse_key(key[len(self._prefix) :]): pickle.loads(value) for key, value in found.items()}
+        """All of it as of one moment, at any size; `dict(d)` asks for one value after the other."""
+        return {key: load(data) for key, data in self._snapshot()}
 
     def __getitem__(self, key: K) -> V:
         data = self._client.kv.get(self._key(key))
         if data is None:
             raise KeyError(key)
-        return cast("V", pickle.loads(data))
+        return cast("V", load(data))
 
     def __setitem__(self, key: K, value: V) -> None:
-        self._client.kv.put(self._key(key), _dump(value))
+        self._client.kv.put(self._key(key), dump(value))
 
     def __delitem__(self, key: K) -> None:
         if not self._client.kv.delete(self._key(key)):
@@ -107,12 +110,17 @@ class Dict(MutableMapping[K, V]):
         return self._client.kv.get(self._key(key)) is not None
 
     def __iter__(self) -> Iterator[K]:
-        """The keys that there are when it begins, text and numbers each in their order."""
-        for key in self._client.kv.list(self._prefix):
-            yield parse_key(key[len(self._prefix) :])
+        """The keys that there are when it begins: None, then numbers, text and tuples, each in their order."""
+        for key, _ in self._snapshot():
+            yield key
 
     def __len__(self) -> int:
-        return len(self._client.kv.list(self._prefix))
+        pipeline = self._client.kv.pipeline()
+        pipeline.count(self._prefix)  # an older cluster refuses this at once, and `kv.count` only after a second
+        (count,) = pipeline.execute()
+        if isinstance(count, NotSupported):
+            return len(self._client.kv.list(self._prefix))
+        return int(self._client.kv.count(self._prefix) if isinstance(count, Exception) else count)
 
     def items(self) -> ItemsView[K, V]:
         """Of a `copy`."""
@@ -125,11 +133,17 @@ class Dict(MutableMapping[K, V]):
     def setdefault(self, key: K, default: V = None) -> V:  # type: ignore[assignment]  # as `dict` has it
         transaction = self._client.kv.transaction()
         transaction.compare(self._key(key), None)
-        transaction.put(self._key(key), _dump(default))
+        transaction.put(self._key(key), dump(default))
         transaction.otherwise.get(self._key(key))
         done = transaction.commit()
-        return default if done else cast("V", pickle.loads(done.results[0]))
+        return default if done else cast("V", load(done.results[0]))
 
+    @overload
+    def pop(self, key: K) -> V: ...
+    @overload
+    def pop(self, key: K, default: V) -> V: ...
+    @overload
+    def pop(self, key: K, default: T) -> V | T: ...
     def pop(self, key: K, default: Any = _MISSING) -> Any:
         transaction = self._client.kv.transaction()
         transaction.compare(self._key(key), None)
@@ -137,14 +151,14 @@ class Dict(MutableMapping[K, V]):
         transaction.otherwise.delete(self._key(key))
         done = transaction.commit()
         if not done:
-            return pickle.loads(done.results[0])
+            return load(done.results[0])
         if default is _MISSING:
             raise KeyError(key)
         return default
 
     def popitem(self) -> tuple[K, V]:
         for key in reversed(list(self)):
-            with suppress(KeyError):  # somebody was quicker
+            with suppress(KeyError):  # another client took it first
                 return key, self.pop(key)
         raise KeyError("popitem(): the dictionary is empty")
 
@@ -156,11 +170,14 @@ class Dict(MutableMapping[K, V]):
             return
         transaction = self._client.kv.transaction()
         for key, value in pairs.items():
-            transaction.put(self._key(key), _dump(value))
+            transaction.put(self._key(key), dump(value))
         transaction.commit()
 
     def clear(self) -> None:
-        """Delete the keys that there are when it begins."""
+        """Delete all keys in one step; in several on a cluster that is too old for `kv.delete_prefix`."""
+        with suppress(NotSupported):
+            self._client.kv.delete_prefix(self._prefix)
+            return
         keys = list(self._client.kv.list(self._prefix))
         for start in range(0, len(keys), DELETED_AT_ONCE):
             with self._client.kv.pipeline() as pipeline:

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import pickle
+import sys
+from types import ModuleType
+from typing import Any
+
+import cloudpickle
 import pytest
 
-from tests.unit.coordination.memory import Client, Store
+from tests.unit.coordination.memory import KV, Client, Store
 from zcluster.coordination import Dict
-from zcluster.errors import Unpicklable, WrongType
+from zcluster.errors import NotSupported, Unpicklable, WrongType
 
 
 @pytest.fixture
@@ -92,3 +98,76 @@ def test_what_cannot_be_pickled_changes_nothing(shared: Dict[object, object]) ->
     assert len(shared) == 0
     shared["function"] = lambda: 5
     assert shared["function"]() == 5  # type: ignore[operator]
+
+
+def test_keys_come_in_their_order(shared: Dict[object, object]) -> None:
+    keys = [None, -10, -2, 1.5, 2, 10, "", "a", "a\n", "a b", 'a"', (), (2, "b"), (10,), ("a", None)]
+    shared.update(dict.fromkeys(reversed(keys)))
+    assert list(shared) == list(shared.copy()) == keys
+    assert shared.popitem() == (keys[-1], None)
+
+
+def test_clear_works_on_an_older_cluster(shared: Dict[object, object], monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise NotSupported("an older cluster")
+
+    monkeypatch.setattr(KV, "delete_prefix", refuse)
+    shared.update(a=1, b=2)
+    shared.clear()
+    assert shared.copy() == {}
+
+
+SCRIPT = """
+import dataclasses, enum, typing
+class State(enum.Enum):
+    DONE = 1
+class Pair(typing.NamedTuple):
+    state: State
+@dataclasses.dataclass(frozen=True)
+class Point:
+    x: int
+    def version(self):
+        return VERSION
+    @dataclasses.dataclass
+    class Label:
+        text: str
+def make_local():
+    class Point:
+        pass
+    return Point()
+"""
+
+
+def run_script(monkeypatch: pytest.MonkeyPatch, source: str) -> Any:
+    """Run `source` as the main script of a program that has pickled nothing yet."""
+    script = ModuleType("__main__")
+    monkeypatch.setitem(sys.modules, "__main__", script)
+    cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.clear()
+    exec(compile(source, "script.py", "exec", dont_inherit=True), vars(script))
+    return script
+
+
+def test_values_of_a_scripts_classes_equal_those_of_its_next_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = Client(Store())
+    shared: Dict[str, Any] = Dict(client, "d")
+    first = run_script(monkeypatch, f"{SCRIPT}VERSION = 1")
+    shared["own"] = [first.Point(1), first.Point.Label("a"), first.Pair(first.State.DONE)]
+    shared["local"] = first.make_local()
+    client.kv.put('zcluster/dict/d/"from an older client"', cloudpickle.dumps({first.Point(2): first.State.DONE}))
+
+    second = run_script(monkeypatch, f"{SCRIPT}VERSION = 2")
+    assert shared["own"] == [second.Point(1), second.Point.Label("a"), second.Pair(second.State.DONE)]
+    assert shared["own"][0].version() == second.Point(0).version() == 2
+    assert not isinstance(shared["local"], second.Point)
+    assert shared["from an older client"] == {second.Point(2): second.State.DONE}
+
+    run_script(monkeypatch, "from pathlib import Path as Point")
+    assert (shared["own"][0].x, shared["own"][0].version()) == (1, 1)
+    assert pickle.loads(client.kv.get('zcluster/dict/d/"own"'))[0].x == 1  # as an older client reads it
+
+
+def test_value_whose_class_cannot_be_copied_is_stored_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = run_script(monkeypatch, "import threading\nclass Job:\n    mutex = threading.Lock()")
+    shared: Dict[str, object] = Dict(Client(Store()), "d")
+    shared["job"] = script.Job()
+    assert isinstance(shared["job"], script.Job)
