@@ -1,86 +1,59 @@
-"""Verbs on what changes and on who has a turn: watch, lock."""
+"""`zcluster lock`: run a command while holding a lock. Its processes are described in `tied`."""
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
-import sys
-import threading
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
-from zcluster.cli import tied
-from zcluster.cli.app import INTERRUPTED, App, pass_app, pause
+from zcluster.cli.app import App, pass_app
 from zcluster.cli.arguments import DURATION
-from zcluster.cli.data import line_text, value_fields
-from zcluster.cli.main import LITERAL, verb
-from zcluster.cli.programs import Program
+from zcluster.cli.data import line_text
+from zcluster.cli.main import Verb, report_error
 from zcluster.cli.tasks import choose_cluster
 
 if TYPE_CHECKING:
-    from zcluster.client.watch import Change, Watch
-    from zcluster.coordination import Lock
+    from zcluster.api import Client
+    from zcluster.cli.tied import Keeper
 
-HOUR_S = 3600.0
-
-
-@verb("watch", context_settings=LITERAL)
-@click.argument("prefix", default="")
-@click.option("--values", is_flag=True, help="Show the values, too.")
-@click.option("--since", type=click.IntRange(0), metavar="REVISION", help="Begin with what came after that revision.")
-@pass_app
-def watch(app: App, prefix: str, values: bool, since: int | None) -> None:
-    """Show changes of the keys that begin with PREFIX (all, without one), a line each, until Ctrl-C.
-
-    A line has the revision, `put` or `delete`, and the key, with tabs between them. With --json it is an object, always
-    with the value, which is null if the key was deleted.
-    """
-    with app.connect("changes") as client, client.kv.watch(prefix, since=since) as changes:
-        unread = _end_unread(changes)
-        try:
-            for change in changes:
-                app.clear_transient()
-                click.echo(_change_line(app, change, values))
-                sys.stdout.flush()
-        except KeyboardInterrupt:  # that is how it ends; whoever reads objects gets no error among them
-            sys.exit(INTERRUPTED)
-        if unread.is_set():
-            raise BrokenPipeError("nobody reads the output")
+LOOK_S = 2.0
+"""The longest wait for the name of the lock's holder."""
 
 
-def _change_line(app: App, change: Change, values: bool) -> str:
-    if app.json:
-        fields: dict[str, Any] = {"revision": change.revision, "key": change.key, **value_fields(change.value)}
-        return json.dumps(fields, ensure_ascii=False)
-    columns = [str(change.revision), "delete" if change.value is None else "put", line_text(change.key)]
-    if values and change.value is not None:
-        columns.append(line_text(change.value.decode(errors="replace")))
-    return "\t".join(columns)
+class _RunsCommand(Verb):
+    """Takes its own options before and after NAME, but none from the command on, with or without `--`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        options = [one for one in self.get_params(ctx) if isinstance(one, click.Option)]
+        with_value = {name for option in options if not (option.is_flag or option.count) for name in option.opts}
+        words, has_name = iter(enumerate(args)), False
+        for index, word in words:
+            if word == "--":
+                break
+            if word == "-" or not word.startswith("-"):
+                if has_name:
+                    return super().parse_args(ctx, [*args[:index], "--", *args[index:]])
+                has_name = True
+            elif _needs_next_word(word, with_value):
+                next(words, None)
+        return super().parse_args(ctx, args)
 
 
-def _end_unread(changes: Watch) -> threading.Event:
-    """End the watch when nobody can read what we write any more; the event says so."""
-    unread = threading.Event()
-
-    def look() -> None:
-        try:
-            while True:
-                pause(HOUR_S)
-        except BrokenPipeError:
-            unread.set()
-            changes.close()
-
-    threading.Thread(target=look, name="zcluster-reader", daemon=True).start()
-    return unread
+def _needs_next_word(word: str, with_value: set[str]) -> bool:
+    """Whether the word ends with an option whose value follows, as `--ttl` and `-qc` do."""
+    if word.startswith("--"):
+        return word in with_value
+    takes_value = [f"-{letter}" in with_value for letter in word[1:]]
+    return takes_value[-1] and not any(takes_value[:-1])
 
 
-@verb("lock")
+@click.command("lock", cls=_RunsCommand)
 @click.argument("name")
-@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND [ARGUMENT]...")
+@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]...")
 @click.option("--ttl", type=DURATION, default=10.0, metavar="TIME", help="How long it outlives us (default 10s).")
 @click.option("--timeout", type=DURATION, default=None, metavar="TIME", help="Give up waiting (default: never).")
 @pass_app
@@ -88,48 +61,107 @@ def _end_unread(changes: Watch) -> threading.Event:
 def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl: float, timeout: float | None) -> None:
     """Run COMMAND while holding the lock NAME; exit with its code.
 
-    If the lock cannot be kept, because we are paused or the cluster does not answer for the ttl, COMMAND is ended, and
-    the exit code is 6. It has the lock's token in ZCLUSTER_LOCK_TOKEN. With --json its output goes to standard error.
+    The lock is held until COMMAND and everything that it started have ended. If the lock is lost, they are ended and
+    the exit code is 6. COMMAND has the lock's token in ZCLUSTER_LOCK_TOKEN. With --json its output goes to standard
+    error.
 
     \b
     zcluster lock backups -- rsync -a data/ elsewhere/
     """
-    from zcluster.coordination import Lock
-    from zcluster.errors import InvalidInput, LeaseExpired
+    from zcluster.cli import tied
+    from zcluster.errors import InvalidInput
 
     if shutil.which(command[0]) is None:
+        if os.sep in command[0] and os.path.isfile(command[0]):
+            raise InvalidInput(f"{command[0]!r} is not executable; allow that with chmod +x")
         raise InvalidInput(f"there is no command {command[0]!r}")
-    cluster = app.running_cluster(f"lock {line_text(name)}")
-    environment = dict(os.environ)
-    choose_cluster(environment, app, cluster)
-    with cluster.connect() as client:
-        taken = Lock(client, name, ttl, who=f"{Path(command[0]).name} (pid {os.getpid()})")
-        for holder in taken.holders():
-            app.say(f"waiting for lock {line_text(name)}, held by {line_text(holder)}")
-        token = taken.acquire(timeout)
-        environment["ZCLUSTER_LOCK_TOKEN"] = str(token)
+    cluster = app.running_cluster()
+    client = cluster.connect()  # before the fork: a supervisor that this starts must not descend from the keeper
+    app.clear_transient()  # its timer is a thread, and a fork follows
+    environment = tied.caller_environment()
+    if app.cluster_given:
+        choose_cluster(environment, app, cluster)
+
+    def keep(keeper: tied.Keeper) -> int:
         try:
-            code = _run_locked(app, taken, command, environment)
+            app.notice(f"   waiting for lock {line_text(name)} …")
+            with client:
+                return _Job(app, keeper, client, name, command, ttl).run(cluster.name, environment, timeout)
+        except (Exception, KeyboardInterrupt) as error:
+            return report_error(app, error)
         finally:
-            with suppress(LeaseExpired):
-                taken.release()
-    if code is None:
-        raise LeaseExpired(f"lock {name!r} was lost: the command was ended")
-    app.emit({"cluster": cluster.name, "lock": name, "token": token, "exit_code": code})
-    ctx.exit(code)
+            app.clear_transient()
+
+    ctx.exit(tied.run_tied(command, keep, output=2 if app.json else None))
 
 
-def _run_locked(app: App, taken: Lock, command: tuple[str, ...], environment: dict[str, str]) -> int | None:
-    """Returns: the exit code; None: the lock was lost."""
-    app.clear_transient()  # the terminal is the command's now
-    start = [sys.executable, "-I", "-S", str(tied.__file__), str(os.getpid()), *command]
-    program = Program(start, environment, output=2 if app.json else None)
-    lost = threading.Event()
+class _Job:
+    """One run of a command under a lock, in the keeper process."""
 
-    def end() -> None:
-        lost.set()
-        program.end()
+    def __init__(
+        self, app: App, keeper: Keeper, client: Client, name: str, command: tuple[str, ...], ttl: float
+    ) -> None:
+        from zcluster.cli.tied import END_S
+        from zcluster.coordination import Lock
 
-    taken.on_lost(end)
-    code = program.wait()
-    return None if lost.is_set() else code
+        self._app = app
+        self._keeper = keeper
+        self._name = name
+        self._program = command[0]
+        who = f"{Path(self._program).name} (pid {keeper.front})".encode(errors="replace").decode()
+        self._lock = Lock(client, name, ttl, who=who)
+        self._margin_s = min(END_S, ttl / 10)
+
+    def run(self, cluster_name: str, environment: dict[str, str], timeout: float | None) -> int:
+        """Returns: the command's exit code. Raises: LeaseExpired, if the lock was lost."""
+        from zcluster.cli.tied import kill_descendants
+        from zcluster.errors import LeaseExpired
+
+        app, keeper, held = self._app, self._keeper, self._lock
+        token = self._acquire(timeout)
+        try:
+            held.on_lost(keeper.wake)
+            self._start(environment | {"ZCLUSTER_LOCK_TOKEN": str(token)})
+            code, others_run = keeper.wait(held._seconds_left, self._margin_s)
+            result = {"cluster": cluster_name, "lock": self._name, "token": token, "exit_code": code}
+            if others_run:
+                app.say(f"lock {line_text(self._name)} stays held until the command's background processes have ended")
+                with suppress(BrokenPipeError):
+                    app.emit(result)
+                keeper.linger(code, held._seconds_left, self._margin_s)
+        finally:
+            kill_descendants()
+        if keeper.lost:
+            raise LeaseExpired(f"lock {self._name!r} was lost: the command was ended")
+        try:
+            held.release()
+        except LeaseExpired:
+            raise LeaseExpired(f"lock {self._name!r} was lost before the command ended with code {code}") from None
+        with suppress(BrokenPipeError):
+            app.emit(result)
+        return code
+
+    def _acquire(self, timeout: float | None) -> int:
+        from zcluster.errors import NoQuorum, Timeout
+
+        waiting = f"waiting for lock {line_text(self._name)}"
+        try:
+            for holder in self._lock._holders(timeout=LOOK_S):
+                self._app.say(f"{waiting}, held by {line_text(holder.value)}")
+        except (Timeout, NoQuorum):
+            self._app.say(f"{waiting}: the cluster does not answer yet")
+        return self._lock.acquire(timeout)
+
+    def _start(self, environment: dict[str, str]) -> None:
+        from zcluster.errors import InvalidInput
+
+        self._app.clear_transient()  # the terminal is the command's now
+        try:
+            self._keeper.start(environment)
+        except FileNotFoundError:
+            raise InvalidInput(
+                f"cannot run {self._program!r}: its interpreter does not exist; check its #! line, also for Windows "
+                "line ends"
+            ) from None
+        except OSError as error:
+            raise InvalidInput(f"cannot run {self._program!r}: {error.strerror}") from None

@@ -1,28 +1,328 @@
-"""Run as a script: becomes COMMAND, which gets SIGTERM when the process that started it ends, however that ends.
+"""A command whose whole process tree is tied to a lock, for `zcluster lock`.
 
-python tied.py PARENT COMMAND [ARGUMENT]...
+    front    the process that the caller started: passes signals on, and exits with the command's code
+    └ keeper     holds the lock until the last descendant is gone; has a session of its own, so it survives the front
+      └ command      in the front's process group, with the caller's descriptors and signal settings
+
+The keeper is a subreaper: a descendant that detaches itself still becomes its child. If the front dies, the keeper ends
+the tree and then releases the lock. If the keeper dies, the front, also a subreaper, kills the tree at once.
 """
 
 from __future__ import annotations
 
 import ctypes
+import errno
+import json
 import os
+import select
+import shutil
 import signal
+import socket
 import sys
-from typing import Final
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Final, NoReturn
 
+import psutil
+
+END_S: Final = 5.0
+"""From SIGTERM to SIGKILL, if the lock lasts that long."""
+LOST_END_S: Final = 0.1
+"""The same once the lock is lost: the next holder may be running."""
+CHECK_S: Final = 0.2
+PASSED_ON: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+_ENDING: Final = (signal.SIGHUP, signal.SIGTERM)
+_IGNORED_BY_PYTHON: Final = (signal.SIGPIPE, signal.SIGXFSZ)
 _PR_SET_PDEATHSIG: Final = 1
+_PR_SET_CHILD_SUBREAPER: Final = 36
+_SI_KERNEL: Final = 0x80
+_FRONT_DIED: Final = signal.SIGRTMIN
 
 
-def main() -> None:
-    parent, *command = sys.argv[1:]
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
-    if os.getppid() != int(parent):
-        sys.exit(128 + signal.SIGTERM)
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and would pass that on
-        signal.signal(number, signal.SIG_DFL)
-    os.execvp(command[0], command)
+class Signalled(BaseException):
+    """A signal ended the wait for the lock."""
+
+    def __init__(self, number: int) -> None:
+        self.exit_code = 128 + number
 
 
-if __name__ == "__main__":
-    main()
+def _prctl(option: int, value: int) -> None:
+    ctypes.CDLL(None).prctl(option, value, 0, 0, 0)
+
+
+def caller_environment() -> dict[str, str]:
+    """The environment without what Python and bin/zcluster have added to it."""
+    environment = dict(os.environ)
+    for name in ("ZCLUSTER_COMMAND", "ZCLUSTER_IGNORED_SIGNALS", "LC_CTYPE"):
+        environment.pop(name, None)
+    for entry in Path("/proc/self/environ").read_bytes().split(b"\0"):
+        if entry.startswith(b"LC_CTYPE="):  # Python replaces the C locale
+            environment["LC_CTYPE"] = os.fsdecode(entry.partition(b"=")[2])
+    return environment
+
+
+def _ignored_by_caller() -> set[int]:
+    ignored = {int(number) for number in (*PASSED_ON, signal.SIGCHLD) if signal.getsignal(number) == signal.SIG_IGN}
+    with suppress(ValueError):
+        mask = int(os.environ.get("ZCLUSTER_IGNORED_SIGNALS", "0"), 16)
+        ignored |= {number for number in _IGNORED_BY_PYTHON if mask >> (number - 1) & 1}
+    return ignored
+
+
+def _inherited_descriptors() -> list[int]:
+    inherited = []
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            if os.get_inheritable(int(name)):
+                inherited.append(int(name))
+    return inherited
+
+
+def _signal_descendants(number: int) -> None:
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            process.send_signal(number)
+
+
+def kill_descendants(spared: Collection[psutil.Process] = ()) -> None:
+    """Kill and reap the children of this subreaper until none is left; their own children take their place."""
+    while children := [child for child in psutil.Process().children() if child not in spared]:
+        for child in children:
+            with suppress(psutil.Error):
+                for process in (child, *child.children(recursive=True)):
+                    process.kill()
+        for child in children:
+            with suppress(ChildProcessError):
+                os.waitpid(child.pid, 0)
+
+
+def _exit_code(status: int) -> int:
+    code = os.waitstatus_to_exitcode(status)
+    return 128 - code if code < 0 else code
+
+
+def run_tied(command: Sequence[str], keep: Callable[[Keeper], int], output: int | None) -> int:
+    """Run `keep` in the keeper. To be called in a process without other threads.
+
+    Args:
+        keep: takes the lock, uses the keeper, and returns the exit code.
+        output: a descriptor for the command's standard output, in place of ours.
+    Returns: the exit code, in the front.
+    """
+    ignored, front = _ignored_by_caller(), os.getpid()
+    awaited = {*PASSED_ON, signal.SIGCHLD} - (ignored - {signal.SIGCHLD})
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+    others = psutil.Process().children()  # of a shell that has replaced itself with this process
+    answer_in, answer_out = os.pipe()
+    keeper = os.fork()
+    if keeper == 0:
+        code = 1
+        try:
+            os.close(answer_in)
+            code = Keeper(front, answer_out).serve(command, keep, output, ignored, mask)
+        except Signalled as ending:
+            code = ending.exit_code
+        finally:
+            os._exit(code)
+    os.close(answer_out)
+    return _be_front(keeper, answer_in, awaited, others)
+
+
+def _be_front(keeper: int, answers: int, awaited: set[signal.Signals], others: list[psutil.Process]) -> int:
+    while True:
+        received = signal.sigwaitinfo(awaited)
+        if received.si_signo != signal.SIGCHLD:
+            if received.si_code != _SI_KERNEL or received.si_signo == signal.SIGHUP:
+                os.kill(keeper, received.si_signo)  # Ctrl-C and Ctrl-\ have reached the whole group already
+            continue
+        ended, status = os.waitpid(keeper, os.WNOHANG)
+        if select.select([answers], [], [], 0)[0] and (answer := os.read(answers, 1)):
+            return answer[0]
+        if ended:
+            if os.WIFSIGNALED(status):
+                kill_descendants(spared=others)
+            return _exit_code(status)
+
+
+class Keeper:
+    """The keeper's side.
+
+    Attributes:
+        front: the front's process id.
+        lost: the lock was lost, or about to be, and the tree was ended for that.
+    """
+
+    def __init__(self, front: int, answers: int) -> None:
+        self.front = front
+        self.lost = False
+        self._answers = answers
+        self._descriptors = _inherited_descriptors()
+        self._events: SimpleQueue[int] = SimpleQueue()
+        self._link, self._command_link = socket.socketpair()
+        self._command = 0
+        self._status: int | None = None
+        self._waits_for_lock = True
+        self._answered = False
+        self._signalled = False
+        self._kill_at: float | None = None
+
+    def serve(
+        self,
+        command: Sequence[str],
+        keep: Callable[[Keeper], int],
+        output: int | None,
+        ignored: set[int],
+        mask: set[int | signal.Signals],
+    ) -> int:
+        _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+        keeper = os.getpid()
+        self._command = os.fork()  # now, while there is no other thread; it waits for `start`
+        if self._command == 0:
+            try:
+                self._link.close()
+                _become(command, self._command_link, keeper, output, ignored, mask)
+            finally:
+                os._exit(127)
+        self._command_link.close()
+        handled = {*PASSED_ON, _FRONT_DIED, signal.SIGCHLD} - (ignored - {signal.SIGCHLD})
+        for number in handled:
+            signal.signal(number, self._on_signal)
+        _prctl(_PR_SET_PDEATHSIG, _FRONT_DIED)
+        if os.getppid() != self.front:
+            return 1
+        try:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, handled)
+            return keep(self)
+        finally:
+            self._waits_for_lock = False
+            kill_descendants()
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        if self._waits_for_lock and number != signal.SIGCHLD:
+            self._waits_for_lock = False  # the next signal must not interrupt the cleanup
+            raise KeyboardInterrupt if number == signal.SIGINT else Signalled(number)
+        self._events.put(number)
+
+    def wake(self) -> None:
+        """Check the lock now. From any thread."""
+        self._events.put(signal.SIGCHLD)
+
+    def start(self, environment: Mapping[str, str]) -> None:
+        """Start the command. Raises: OSError, if it cannot be executed."""
+        os.setsid()
+        self._waits_for_lock = False
+        with suppress(ConnectionError):  # a signal has ended it: `wait` reports that
+            self._link.sendall(json.dumps(dict(environment)).encode())
+            self._link.shutdown(socket.SHUT_WR)
+            if failure := self._link.recv(16):
+                raise OSError(int(failure), os.strerror(int(failure)))
+
+    def wait(self, seconds_left: Callable[[], float], margin_s: float) -> tuple[int, bool]:
+        """Wait for the command; if a signal ended it, or the lock is lost, end all that it started.
+
+        Args:
+            seconds_left: how long the lock is certain to last; 0 once it is lost.
+            margin_s: the tree gets SIGTERM when less than this is left, and SIGKILL when nothing is.
+        Returns: the exit code, and whether descendants still run.
+        """
+        while self._reap():
+            if self._status is not None and self._kill_at is None and self._events.empty():
+                if not self._signalled and not os.WIFSIGNALED(self._status):
+                    return _exit_code(self._status), True
+                self._end_tree(END_S)
+            self._supervise(seconds_left(), margin_s)
+        assert self._status is not None
+        return _exit_code(self._status), False
+
+    def linger(self, exit_code: int, seconds_left: Callable[[], float], margin_s: float) -> None:
+        """Let the front exit, then wait for the descendants that the command left running."""
+        _prctl(_PR_SET_PDEATHSIG, 0)
+        null = os.open(os.devnull, os.O_RDWR)
+        for descriptor in self._descriptors:  # a caller that reads a pipe to its end must not wait for the keeper
+            os.dup2(null, descriptor)
+        os.chdir("/")
+        self._answered = True
+        with suppress(OSError):
+            os.write(self._answers, bytes([exit_code]))
+            os.kill(self.front, signal.SIGCHLD)
+        while self._reap():
+            self._supervise(seconds_left(), margin_s)
+
+    def _reap(self) -> bool:
+        """Returns: whether any descendant is left."""
+        try:
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] == self._command and self._status is None:
+                    self._status = ended[1]
+        except ChildProcessError:
+            return False
+        return True
+
+    def _supervise(self, seconds_left: float, margin_s: float) -> None:
+        """Act on the lock's state, then on the next signal, if one comes soon."""
+        if seconds_left <= margin_s and not self.lost:
+            self.lost = True
+            self._end_tree(seconds_left or LOST_END_S)
+        elif seconds_left <= 0:
+            self._end_tree(LOST_END_S)
+        pause = CHECK_S if self.lost else min(CHECK_S, seconds_left - margin_s)
+        if self._kill_at is not None:
+            if time.monotonic() >= self._kill_at:
+                _signal_descendants(signal.SIGKILL)
+            else:
+                pause = min(pause, self._kill_at - time.monotonic())
+        try:
+            number = self._events.get(timeout=max(0.0, pause))
+        except Empty:
+            return
+        if number == _FRONT_DIED or (number in _ENDING and self._answered):
+            self._end_tree(END_S)
+        elif number != signal.SIGCHLD:
+            self._signalled = self._signalled or number in _ENDING
+            if self._status is None:
+                with suppress(OSError):
+                    os.kill(self._command, number)
+
+    def _end_tree(self, grace_s: float) -> None:
+        kill_at = time.monotonic() + grace_s
+        if self._kill_at is None:
+            _signal_descendants(signal.SIGTERM)
+        self._kill_at = min(kill_at, self._kill_at or kill_at)
+
+
+def _become(
+    command: Sequence[str],
+    link: socket.socket,
+    keeper: int,
+    output: int | None,
+    ignored: set[int],
+    mask: set[int | signal.Signals],
+) -> NoReturn:
+    """Wait for the environment, which the keeper sends once it holds the lock, and execute the command."""
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    with link.makefile("rb") as stream:
+        message = stream.read()
+    if not message or os.getppid() != keeper:
+        sys.exit()
+    environment = json.loads(message)
+    for number in (*PASSED_ON, *_IGNORED_BY_PYTHON, signal.SIGCHLD):
+        signal.signal(number, signal.SIG_IGN if number in ignored else signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    try:
+        if output is not None:
+            os.dup2(output, 1)
+        try:
+            os.execvpe(command[0], list(command), environment)
+        except OSError as error:
+            if error.errno != errno.ENOEXEC:
+                raise
+            # Without a #! line it is a shell script, as for execvp(3).
+            os.execve("/bin/sh", ["/bin/sh", shutil.which(command[0]) or command[0], *command[1:]], environment)
+    except OSError as error:
+        link.sendall(b"%d" % (error.errno or errno.ENOEXEC))
+    sys.exit()
