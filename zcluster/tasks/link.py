@@ -7,7 +7,8 @@ A call is any object with the attributes of `Call`. State is guarded by the chan
 called with it held. When the router is replaced, its successor asks who we are (WHO): we say so and submit again,
 marked as such, everything that was sent and has no result.
 
-Tasks are sent at once while few are on the way; while the workers have plenty, what comes is gathered for a moment.
+Tasks are sent at once while few are on the way; while the workers have plenty, what comes is gathered for a moment,
+and for longer during a burst of submits: a message costs each process on its way as much as many small tasks do.
 What they refer to, functions and contexts, is sent once (`Known`).
 """
 
@@ -54,6 +55,9 @@ ANSWERS: Final = 1
 TASKS_PER_FRAME: Final = 256
 GATHER: Final = 64
 GATHER_NS: Final = MS // 2
+BURST: Final = 16
+BURST_NS: Final = 4 * MS
+"""For this long after BURST tasks have left together, further ones are gathered until a frame is full."""
 FEW_PER_WORKER: Final = 4
 LOANS_MAX: Final = 16
 """Each takes a descriptor, and one thread cannot keep more workers busy with short tasks."""
@@ -283,6 +287,8 @@ class Link:
         self._cancelled_unsent = 0  # of those in `outbox`
         self._known = Known()
         self._flush_at: Nanoseconds = NEVER
+        self._flush_count = GATHER  # tasks that are sent without waiting for `_flush_at`
+        self._burst_until: Nanoseconds = 0
         self._alone_since = time.monotonic_ns()  # when the connection was lost
         self._give_up_at: Nanoseconds = NEVER  # waiting for the first router
         self._hello_again_at: Nanoseconds = NEVER  # waiting for the answer to our HELLO
@@ -385,12 +391,11 @@ class Link:
         with channel.lock:
             if self.closed or self.refused is not None:
                 raise self.refused or Closed("this pool is closed")
-            self._number += 1
-            call.number = self._number
+            number = call.number = self._number = self._number + 1
             if self._look_at == NEVER:
                 self._look_at = time.monotonic_ns() + LOOK_NS
                 channel.kick()
-            self.calls[self._number] = call
+            self.calls[number] = call
             if self._loans and not gather and len(self.calls) <= self.workers and self._send_loaned(call):
                 return
             self.outbox.append(call)
@@ -400,14 +405,26 @@ class Link:
                 channel.kick()
             if gather or not self._connected:
                 return
-            waiting = len(self.outbox)
-            if waiting >= GATHER or len(self.calls) - waiting < FEW_PER_WORKER * self.workers:
-                self.flush()
-            elif waiting == 1:
-                self._flush_at = time.monotonic_ns() + GATHER_NS
-                channel.kick()
-            elif time.monotonic_ns() >= self._flush_at:
-                self.flush()
+            if self._flush_at == NEVER:
+                self._gather_or_flush()
+            elif len(self.outbox) >= self._flush_count or time.monotonic_ns() >= self._flush_at:
+                self._flush_gathered()
+
+    def _gather_or_flush(self) -> None:
+        now = time.monotonic_ns()
+        if now < self._burst_until:
+            self._flush_at, self._flush_count = now + BURST_NS, TASKS_PER_FRAME
+        elif len(self.calls) - len(self.outbox) >= FEW_PER_WORKER * self.workers:
+            self._flush_at, self._flush_count = now + GATHER_NS, GATHER
+        else:
+            self.flush()
+            return
+        self.channel.kick()
+
+    def _flush_gathered(self) -> None:
+        is_burst = len(self.outbox) >= BURST
+        self.flush()
+        self._burst_until = time.monotonic_ns() + BURST_NS if is_burst else 0
 
     def flush(self) -> None:
         """Send what is waiting, as far as it was granted."""
@@ -578,7 +595,7 @@ class Link:
                 self.channel.after(self._hand_on)
         else:
             self._apply(news, segments)
-        if self.outbox:
+        if self.outbox and (self._flush_at == NEVER or self._flush_count == GATHER):  # not during a burst
             self.flush()
         self._count_room()
 
@@ -745,7 +762,7 @@ class Link:
             self._return_at = NEVER
             self.outbox.extendleft(reversed(self._returned.values()))
             self._returned.clear()
-        self.flush()
+        self._flush_gathered()
 
     # -- taking back --------------------------------------------------------------------------------------------------
     def claim(self, call: Call, then: Callable[[Call], None]) -> None:
