@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 import os
+import queue
 import random
 import sys
 import threading
@@ -25,7 +26,6 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import repeat
-from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from zcluster import errors
@@ -120,7 +120,7 @@ class Callbacks:
 
     def __init__(self, channel: channels.Channel) -> None:
         self._channel = channel
-        self._queue: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self._queue: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()  # gevent may replace it
         self._open = 0
         self._thread: threading.Thread | None = None
         self.here: list[Callable[[], object]] | None = None
@@ -145,7 +145,7 @@ class Callbacks:
         while True:
             try:
                 call = self._queue.get(timeout=CALLBACKS_IDLE_S)
-            except Empty:
+            except queue.Empty:
                 with self._channel.lock:
                     if self._queue.empty():
                         self._thread = None
