@@ -19,6 +19,7 @@ from zcluster.system import control
 pytestmark = pytest.mark.slow
 
 DATA = Path(__file__).parent.parent / "data"
+DAY_S = 24 * 3600
 OLDER = str(Path(__file__).with_name("older_node.py"))
 
 
@@ -34,6 +35,8 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
         expected |= {"n": b"42", "m": b"-7"}
     if version > 2:
         expected |= {"month": b"30 days", "leased": b"yes", "both": b"1"}
+    if version > 3:
+        expected |= {"visits": b"2", "renewed": b"kept"}
     for number in range(2):  # the second time from what the new code has written
         up(name, {})
         try:
@@ -41,6 +44,15 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
                 assert client.kv.list("") == expected
                 if version > 2:
                     assert client.kv.get("month", meta=True) == (b"30 days", 27)
+                    assert client.kv.ttl("month") == pytest.approx(30 * DAY_S, abs=600)
+                if version > 3:
+                    assert [client.kv.ttl(key) / DAY_S for key in ("visits", "renewed")] == pytest.approx(
+                        [20, 10], abs=0.01
+                    )
+                    with client.kv.watch("gone/", since=0, previous=True) as changes:
+                        assert [next(changes).previous for _ in range(4)] == [None, None, b"a", b"b"]
+                    with pytest.raises(zcluster.LimitReached, match="quota"):
+                        client.kv.put("large", bytes(1 << 20))
                 expected["n"] = b"%d" % client.kv.increment("n", number)
         finally:
             down(name)
@@ -67,6 +79,30 @@ def test_upgrade_node_by_node(engine: str, monkeypatch: pytest.MonkeyPatch) -> N
             cluster.restart("n1", timeout=5)
         assert cluster.status()["nodes"][0]["failure_code"] == "FormatTooNew"
         assert client.kv.increment("n") == 2
+
+
+def test_upgrade_from_version_3_keeps_ttls_leases_and_watches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Version 3's calls work throughout; the new ones name the nodes to restart until all know them."""
+    monkeypatch.setenv("OLDER_VERSION", "3")
+    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (OLDER,)})
+    with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as client:
+        kv, old = client.kv, list(cluster.nodes)
+        kv.put("a/ttl", b"", ttl=DAY_S)
+        with client.lease(ttl=120) as lease, kv.watch("a/n") as changes:
+            kv.put("a/leased", b"", lease=lease)
+            while old:
+                for call in (kv.count, kv.delete_prefix, kv.ttl, kv.renew):
+                    with pytest.raises(NotSupported, match=f"{' '.join(old)} still .* restart {old[0]}"):
+                        call("a/")
+                number = kv.increment("a/n")
+                assert changes.next(timeout=60).value == b"%d" % number
+                assert list(kv.list("a/")) == ["a/leased", "a/n", "a/ttl"]
+                (cluster.directory / f"{old[0]}.new").touch()
+                cluster.restart(old.pop(0))
+                assert cluster.verify()["equal"]
+            assert kv.ttl("a/ttl") == pytest.approx(DAY_S, abs=600) and lease.alive
+            assert kv.delete_prefix("a/") == 3
+            assert changes.next(timeout=60).value is None
 
 
 LATE = """

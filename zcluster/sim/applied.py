@@ -374,6 +374,8 @@ class KeyValueModel(FrameModel):
         self.changes: list[tuple[str, bytes | None]] = []
         self.since: dict[int, Index] = {}
         self.oldest = 0
+        self.replaced: dict[int, bytes | None] = {}  # revision -> the value before that change
+        self.previous_after = 0  # the revision after which watches can have previous values
         self.quota_bytes = 0
         self._ttl_starts = 0  # the last serial given
         self._in_transaction = False
@@ -417,7 +419,7 @@ class KeyValueModel(FrameModel):
             if begun == wire.SINCE[wire.OP_GET_META]:
                 self.oldest = self.revision
             if begun == wire.SINCE[wire.OP_RENEW]:
-                self._ttl_starts = self.revision
+                self._ttl_starts = self.previous_after = self.revision
         super().understand(version, index)
 
     # -- operations ---------------------------------------------------------------------------------------------------
@@ -522,6 +524,7 @@ class KeyValueModel(FrameModel):
             replaced_bytes = len(self.values[key]) if key in self.values else -len(key) - KEY_OVERHEAD_BYTES
             self._check_quota(self.size_bytes, self.size_bytes + len(value) - replaced_bytes)
         self.changes.append((key, value))
+        self.replaced[self.revision] = self.values.get(key)
         if value is None:
             del self.values[key], self.made[key]
         else:

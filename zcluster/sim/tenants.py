@@ -68,10 +68,15 @@ class SimulatedWatch(Reader):
     """told: changes up to this revision were judged. `take` gets each answer."""
 
     def __init__(
-        self, client: SimulatedClient, prefix: str, revision: int, take: Callable[[SimulatedWatch, Any], None]
+        self,
+        client: SimulatedClient,
+        prefix: str,
+        revision: int,
+        take: Callable[[SimulatedWatch, Any], None],
+        previous: bool = False,
     ) -> None:
         connection: Any = client
-        super().__init__(connection, prefix, revision)
+        super().__init__(connection, prefix, revision, previous)
         self.told = revision
         self._take = take
 
@@ -236,12 +241,12 @@ class Tenant(Holder):
         since = model.revision
         if draw.random() < 0.3:
             since = draw.randint(model.first_revision, since)
-        self._watch_from(draw.choice(("", PASSING, f"{PASSING}0", "k")), since)
+        self._watch_from(draw.choice(("", PASSING, f"{PASSING}0", "k")), since, previous=draw.random() < 0.4)
         if draw.random() < 0.5:
             self._later(self._reopen_watch)
 
-    def _watch_from(self, prefix: str, revision: int) -> None:
-        self.watch = SimulatedWatch(self._client, prefix, revision, self._take_changes)
+    def _watch_from(self, prefix: str, revision: int, *, previous: bool) -> None:
+        self.watch = SimulatedWatch(self._client, prefix, revision, self._take_changes, previous)
         self.watch.ask()
 
     def _close(self) -> None:
@@ -280,7 +285,7 @@ class Tenant(Holder):
     def _skip_gap(self, watch: SimulatedWatch, revision: int) -> None:
         self._judge(watch, [])
         self._check_gap(watch, revision)
-        self._watch_from(watch.prefix, revision)
+        self._watch_from(watch.prefix, revision, previous=watch.previous)
 
     def _read_on(self, watch: SimulatedWatch, changes: Sequence[Change]) -> None:
         self._judge(watch, changes)
@@ -292,12 +297,16 @@ class Tenant(Holder):
         if changes != right:
             where = f"{watch.prefix!r} from {watch.told} to {watch.revision}"
             raise Violation("watch", f"{where}: told {list(map(tuple, changes))}, right is {right}")
+        for change in changes if watch.previous else ():
+            if change.previous != (replaced := self.model.replaced[change.revision]):
+                raise Violation("watch", f"revision {change.revision} replaced {replaced!r}, not {change.previous!r}")
         watch.told = watch.revision
 
     def _check_gap(self, watch: SimulatedWatch, revision: int) -> None:
         """Only who is far behind has missed something. Half of the history is more than it forgets at a time."""
         model, since = self.model, watch.revision
-        far = since < max(model.first_revision, model.oldest) or model.revision - since >= self._history_changes // 2
+        oldest = max(model.first_revision, model.previous_after if watch.previous else model.oldest)
+        far = since < oldest or model.revision - since >= self._history_changes // 2
         if not far or not since < revision <= model.revision:
             raise Violation("watch", f"compacted up to {revision}, asked from {since}, the last is {model.revision}")
 
