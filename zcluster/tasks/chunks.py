@@ -26,7 +26,7 @@ from zcluster.tasks.protocol import CHUNK, DEFAULT, LOST, OVER_MEMORY, RETURNED,
 from zcluster.types import MS
 
 CHUNK_NS: Final = 8 * MS
-ITEMS_MAX: Final = 8192
+ITEMS_MAX: Final = 32_768
 CHUNK_BYTES: Final = 4 << 20
 FIXED_CHUNK_BYTES: Final = 256 << 20
 """A chunk ends early when its arguments exceed this: each call has its own copy, also of what `repeat` gives to all."""
@@ -48,17 +48,6 @@ _PLAIN: Final = (list, tuple, range, str, bytes, dict, set, frozenset)
 
 Results = tuple[list[Any], dict[int, Any]]
 """(results, failures by their place among them); a failure is an exception, or bytes: see `payload.dump_exception`."""
-
-
-class Singles:
-    """Items that are one argument each: pickled as they are, and made into tuples by who unpickles them. A tuple for
-    each would take several times as long, on both sides."""
-
-    def __init__(self, items: list[Any]) -> None:
-        self._items = items
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return zip, (self._items,)
 
 
 class Chunk:
@@ -206,7 +195,8 @@ class Map:
         self._fixed = chunksize if self.together else 1
         self._give_up = None if timeout is None else time.monotonic() + timeout
         self._buffersize = buffersize
-        if every and buffersize is None:
+        self._only_ranges = all(type(iterable) is range for iterable in iterables)
+        if every and buffersize is None and not self._only_ranges:
             iterables = (list(iterables[0] if self.single else zip(*iterables, strict=False)),)
             self._items: Iterator[Any] = iter(iterables[0])
         else:
@@ -239,7 +229,9 @@ class Map:
             size = max(1, min(int(CHUNK_NS / self._item_ns), GROWTH * self._largest, ITEMS_MAX))
         for items in (self._left, self._buffersize):
             if items is not None:
-                size = min(size, max(1, items // (2 * self._link.workers)))
+                # Finer parts balance the end better, but are not worth their messages if all the rest is little work.
+                is_little = self._item_ns is not None and items * self._item_ns < CHUNK_NS and self._buffersize is None
+                size = min(size, max(1, items // (self._link.workers * (1 if is_little else 2))))
         return size
 
     def arguments_for(self, items: list[Any]) -> tuple[Any, ...]:
@@ -248,8 +240,9 @@ class Map:
             return cast(tuple[Any, ...], items[0])
         if len(items) == 1:
             return [payload.set_apart((items[0],) if self.single else items[0])], payload.ALONE
-        calls: Any = Singles(items) if self.single else items
-        if not payload.ATOMS.issuperset(map(type, items if self.single else chain.from_iterable(items))):
+        calls: Any = payload.Singles(items) if self.single else items
+        values = items if self.single else chain.from_iterable(items)
+        if not self._only_ranges and not payload.ATOMS.issuperset(map(type, values)):
             bytes_max = CHUNK_BYTES if self._fixed is None else FIXED_CHUNK_BYTES
             calls = payload.Separate(list(zip(items)) if self.single else items, bytes_max)
         # With `chunksize` a callable is unpickled once for each chunk, as in concurrent.futures: it may be large.

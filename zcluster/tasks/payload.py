@@ -22,7 +22,7 @@ import io
 import operator
 import pickle
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
 from types import CoroutineType
@@ -56,6 +56,7 @@ Segments = list[bytes] | None
 ATOMS: Final = frozenset((type(None), bool, int, float, str, bytes))
 """Immutable types that refer to nothing else."""
 NO_ARGUMENTS: Final = _dumps((), 5)
+_RETURNED_NONE: Final = (RETURNED, _dumps(None, 5), None)
 ALONE: Final = "alone"
 """Follows the items of a chunk that has one call."""
 ONE_CALLABLE: Final = "one callable"
@@ -133,6 +134,16 @@ def _dump_plain(value: Any, keep: Keep, use: reducers.Use) -> bytes:
     pickler.dispatch_table = table
     pickler.dump(value)
     return file.getvalue()
+
+
+class Singles:
+    """Items of a chunk that are one argument each. A tuple for each would take several times as long, on both sides."""
+
+    def __init__(self, items: list[Any]) -> None:
+        self.items = items
+
+    def __iter__(self) -> Iterator[tuple[Any]]:
+        return zip(self.items)
 
 
 class Separate:
@@ -344,7 +355,7 @@ def run_call(
         reload: unpickles `function` again, if it carries data as a `partial` or a bound method does.
     """
     try:
-        arguments = _load_arguments(data, segments, files)
+        arguments: Any = () if data == NO_ARGUMENTS else _load_arguments(data, segments, files)
         if flags & CHUNK:
             if reload is not None and len(arguments) == 1:  # neither ALONE nor ONE_CALLABLE
                 function = partial(_call_reloaded, reload)
@@ -359,6 +370,8 @@ def run_call(
             value = coroutines.complete(value)
     except BaseException as error:
         return failed_call(error, dump_by_value)
+    if value is None:
+        return _RETURNED_NONE
     del arguments  # their memory may be needed for the result
     try:
         data, buffers = dump_parts(value, dump_by_value)
@@ -397,9 +410,14 @@ def run_chunk(
     """
     results: list[Any] = []
     failures: dict[int, bytes] = {}
-    began, remaining, atoms = time.monotonic_ns(), iter(items), ATOMS
+    began, atoms = time.monotonic_ns(), ATOMS
+    remaining = iter(items.items if isinstance(items, Singles) else items)
     while True:
         try:
+            if isinstance(items, Singles):
+                for argument in remaining:
+                    value = function(argument)
+                    results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone))
             for arguments in remaining:  # may unpickle them, which is part of the call
                 value = function(*arguments)
                 results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone))
@@ -483,7 +501,7 @@ def outcome(status: int, data: bytes, segments: Segments) -> tuple[Any, BaseExce
         return segments.outcome
     if status == RETURNED:
         try:
-            return load(data, segments), None
+            return _loads(data) if segments is None else load(data, segments), None
         except (Exception, SystemExit) as error:
             failure = Unpicklable(f"the result of the task cannot be unpickled here: {error}")
             failure.__cause__ = error
