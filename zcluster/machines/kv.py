@@ -102,6 +102,8 @@ SKIP_KEYS_MAX: Final = 100_000
 page, so that writers cannot outrun it, but at most so many."""
 QUERY_KEYS: Final = 20_000
 """When a query has passed so many keys, its further scans find E_FULL."""
+PASSED_KEY_BYTES: Final = 84
+"""A key that is counted or deleted by its prefix takes so much of REPLY_BYTES_MAX: a frame passes about 100,000."""
 DELETE_SLICE: Final = 5_000
 """Keys that one turn deletes of a large prefix."""
 CACHED_KEYS: Final = 250
@@ -835,6 +837,8 @@ class KvStore:
         """The keys with the prefix of an operation that has to be done in one go."""
         if list(map(type, op)) != [int, str]:
             return FewKeys([], [E_BAD_ARGUMENTS, BAD_ARGUMENTS])
+        if self._reply_bytes >= REPLY_BYTES_MAX:
+            return FewKeys([], [E_FULL, "too much in one go; read, count or delete fewer keys at a time"])
         self._index_new_keys()
         self._complete_index()
         keys: list[str] = []
@@ -843,11 +847,12 @@ class KvStore:
             keys += self._existing(candidates)[0]
             self._listed += len(candidates)
             if len(keys) > most:
-                text = (
-                    f"more than {most} keys have this prefix: too many for a pipeline or transaction; use kv.{call}()"
-                )
-                return FewKeys([], [E_TOO_LARGE, text])
-        return FewKeys(keys, None)
+                break
+        self._reply_bytes += PASSED_KEY_BYTES * min(len(keys), most)
+        if len(keys) <= most:
+            return FewKeys(keys, None)
+        text = f"more than {most} keys have this prefix: too many for a pipeline or transaction; use kv.{call}()"
+        return FewKeys([], [E_TOO_LARGE, text])
 
     def _delete_prefix(self, op: list[Any]) -> Any:
         """Raises: Unfinished, only if the operation is alone in its frame: that can be applied again."""

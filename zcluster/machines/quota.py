@@ -42,5 +42,5 @@ class Quota:
             E_LIMIT,
             f"the store is full: it holds {self.size_bytes:,} bytes, this write adds {growth_bytes:,}, and the quota "
             f"is {self.quota_bytes:,}. Nothing was changed. Delete keys, or stop the cluster and start it with a "
-            "higher quota_bytes",
+            "higher quota_bytes (up --quota-bytes)",
         ]

@@ -81,6 +81,7 @@ class LeaseClock:
         self._ending: dict[LeaseId, int | None] = {}  # in an entry that is under way: serial; None: marked as idle
         self._ending_at: Index = 0
         self.ttl_clock: TtlClock | None = None
+        self._replaying = False  # the last turn applied ticks of earlier leaders
         self._unheard: dict[int, None] = {}  # inherited leases that were not kept alive yet
         self._idle_at: Nanoseconds = NEVER  # when they are marked
         self._resumed: dict[int, None] = {}  # idle leases whose holders have asked
@@ -110,7 +111,8 @@ class LeaseClock:
             self._take_granted(leases, now)
         if leases.has_clock:
             self.ttl_clock = self.ttl_clock or TtlClock(leases.clock_ms, now)
-            if self.ttl_clock.follow(leases, applied, now):  # the log of earlier leaders is still being applied
+            replayed, self._replaying = self._replaying, self.ttl_clock.follow(leases, applied, now)
+            if replayed and not self._replaying:  # once, and not in each turn of a long replay
                 self._renew(leases, now)
         if self._ending and applied >= self._ending_at:
             self._settle(leases)
@@ -135,7 +137,7 @@ class LeaseClock:
         """The time that a lease or key has left; None: it is not counted yet."""
         if self._known.get(lease) != leases.ttls[lease]:
             return None
-        return max(0, self._ends[lease] - now) // MS
+        return min(max(0, self._ends[lease] - now) // MS, leases.recorded_ms(lease))
 
     def take_resumed(self) -> list[list[Any]]:
         """Operations that take the mark from idle leases whose holders have asked."""

@@ -201,6 +201,24 @@ def test_ranges_beside_other_operations_are_bounded(code: int) -> None:
     assert transact(store, [wire.OP_DELETE, "a00"], [code, "a"]) == [True, [True, 8]]
 
 
+def test_one_frame_passes_a_bounded_number_of_keys() -> None:
+    store = KvStore(64, 64)
+    store.understand(4)
+    fill(store, "a", 5_000)
+    results = store.apply([[wire.OP_COUNT, "a"]] * 21)
+    assert results[:20] == [5_000] * 20
+    assert results[20][0] == wire.E_FULL
+
+
+@pytest.mark.parametrize("prefix", ["a\x00", "a\xff", "a\ud7ff", "a\U0010ffff", "\U0010ffff"])
+def test_a_prefix_with_an_extreme_last_character_takes_no_neighbours(prefix: str) -> None:
+    store = new_machine().kv
+    others = ["", "a", "a\x01", "a\u0100", "a\ue000", "b"]
+    store.apply([[wire.OP_PUT, key, b""] for key in (*others, prefix, f"{prefix}x")])
+    assert run(store, wire.OP_COUNT, prefix) == run(store, wire.OP_DELETE_PREFIX, prefix) == 2
+    assert ask(store, wire.OP_LIST, "", None, 9)[0][::2] == others
+
+
 # -- ttls --------------------------------------------------------------------------------------------------------------
 def test_renew_outdates_an_expiry_and_changes_nothing_else() -> None:
     store = new_machine().kv

@@ -120,6 +120,8 @@ def test_replayed_log_gives_what_is_left() -> None:
     leader.apply([wire.OP_TICK, 0, 250, 1], [wire.OP_TICK, 250, 50_250, 1])
     leader.turn()
     assert read(leader, wire.OP_TTL, "k") == 10_000
+    serve(leader, 10 * SECOND + INTERVAL_MIN, step=TICK)
+    assert read(leader, wire.OP_GET, "k") is None
 
 
 def test_idle_cluster_writes_rarely() -> None:
