@@ -334,6 +334,8 @@ class SnapshotReceiver:
         reason: Exception | None = None
         try:
             machine = self._incoming.finish()
+        except MemoryError:
+            raise  # ends the replica (`memory_exit`), which would else be sent this checkpoint again and again
         except Exception as error:  # whatever it is, the leader must hear that this one did not work
             reason = error
         if machine is None:
