@@ -22,7 +22,9 @@ cas a 1 2
 get a --meta
 lock a -- true
 incr number
-keys --values
+keys --values --limit 9
+ttl a
+renew number --ttl 1d
 submit math:factorial 5
 submit math:factorial x
 submit time:sleep 5 --timeout 1s
@@ -70,6 +72,7 @@ chaos --every 1s --for 2s -o h.jsonl
 check h.jsonl
 run script.py
 del a
+del --prefix num --dry-run
 del --prefix num
 down
 status
@@ -83,10 +86,11 @@ check wrong.jsonl
 config show
 doctor
 completion bash
+help put
 version
 """
-RARE = {"url", "port", "cancelled"}
-"""Of `dashboard`, which has no end, and `tasks cancel`."""
+RARE = {"url", "port", "cancelled", "previous", "previous_base64"}
+"""Of `dashboard` and `watch`, which have no end, and `tasks cancel`."""
 WRONG = """
 {"client": 0, "op": "put", "key": "x", "value": "1", "call": 1, "return": 2, "status": "ok"}
 {"client": 1, "op": "get", "key": "x", "output": "2", "call": 3, "return": 4, "status": "ok"}

@@ -299,6 +299,8 @@ class _Fields:
 
     def _whole(self, name: str) -> int:
         found: int = self._typed(name, "a whole number" if name == "client" else "a whole number of ns", int)
+        if found.bit_length() > 64:
+            self._refuse(name, f"has at most 64 bits, not {found.bit_length():,}")
         return found
 
     def _number(self, name: str) -> str:
