@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import gc
 import multiprocessing
 import os
@@ -127,6 +128,20 @@ def test_nothing_can_be_submitted_when_the_program_has_ended(files: Path, cluste
     assert (done.stdout, done.stderr) == ("refused\n", "")
 
 
+@pytest.mark.parametrize(("end", "reason"), [("", "the program ended"), ("client.close()", "the client was closed")])
+def test_dropped_tasks_of_a_client_are_reported(end: str, reason: str, files: Path, cluster: LocalCluster) -> None:
+    body = f"""
+        client = zcluster.connect(pool._pool.spec.directory)
+        client.submit(abs, 1).result()
+        futures = [client.submit(time.sleep, 600) for _ in range(4)]
+        futures[3].cancel(running=True)
+        {end}
+    """
+    done = run(files, body, cluster)
+    assert (done.returncode, done.stderr.count("\n")) == (0, 1)
+    assert done.stderr.startswith(f"zcluster: 3 unfinished tasks were dropped because {reason}.")
+
+
 def test_a_forked_child_neither_waits_for_nor_ends_its_parents_tasks(files: Path) -> None:
     done = run(
         files,
@@ -247,6 +262,28 @@ def die_at(number: int, wrong: int) -> int:
     if number == wrong:
         os._exit(1)
     return number
+
+
+def test_map_shows_progress(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
+    monkeypatch.setenv("FORCE_COLOR", "1")  # as on a terminal
+    with Executor(cluster.directory) as executor:
+        assert list(executor.map(abs, [-1, -2, -3], progress=True)) == [1, 2, 3]
+    assert "3/3" in capfd.readouterr().err
+
+
+def test_a_burst_of_submits_is_sent_although_no_thread_drives_the_connection(cluster: LocalCluster) -> None:
+    with Executor(cluster.directory) as executor:
+        futures = [executor.submit(abs, -number) for number in range(1111)]
+        assert not concurrent.futures.wait(futures, TIMEOUT_S).not_done
+
+
+def test_terminating_the_workers_ends_running_calls(files: Path, cluster: LocalCluster) -> None:
+    executor = Executor(cluster.directory)
+    future = executor.submit(wait_for, files / "never")
+    executor.terminate_workers()
+    assert future.done()
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        executor.submit(abs, 1)
 
 
 def test_a_call_that_kills_its_worker_is_lost_alone(cluster: LocalCluster) -> None:

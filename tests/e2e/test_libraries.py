@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -40,7 +43,7 @@ def test_joblib() -> None:
     numpy = pytest.importorskip("numpy")
     import zcluster.joblib  # noqa: F401
 
-    with joblib.parallel_config(backend="zcluster"):
+    with joblib.parallel_config(backend="zcluster", idle_worker_timeout=1):  # `private_home` waits for their end
         parallel = joblib.Parallel(n_jobs=2)
         assert parallel(joblib.delayed(square)(n) for n in range(300)) == [n * n for n in range(300)]
         big = numpy.ones((600, 600))
@@ -48,6 +51,38 @@ def test_joblib() -> None:
         with pytest.raises(ZeroDivisionError):
             parallel(joblib.delayed(divmod)(1, n) for n in range(3))
         assert list(joblib.Parallel(return_as="generator")(joblib.delayed(abs)(n) for n in range(5))) == list(range(5))
+
+
+def count_running(directory: Path) -> int:
+    mark = directory / str(os.getpid())
+    mark.touch()
+    time.sleep(0.05)  # gives a surplus call the chance to show itself
+    running = len(os.listdir(directory))
+    mark.unlink()
+    return running
+
+
+def test_joblib_on_a_running_cluster(tmp_path: Path) -> None:
+    import joblib
+    import numpy
+
+    import zcluster.joblib
+
+    (marks := tmp_path / "marks").mkdir()
+    with (
+        zcluster.LocalCluster(nodes=1, workers=4) as cluster,
+        joblib.parallel_config(backend="zcluster", cluster=cluster.directory, idle_worker_timeout=1),
+    ):
+        assert joblib.effective_n_jobs(-1) == 4
+        assert max(joblib.Parallel(2)(joblib.delayed(count_running)(marks) for _ in range(16))) <= 2
+
+        overlapping = joblib.Parallel(2, return_as="generator")(joblib.delayed(abs)(n) for n in range(50))
+        big = numpy.zeros(200_000)
+        with joblib.Parallel(2) as parallel:
+            for expected in (0, 200_000):  # a change between two calls is seen
+                assert parallel(joblib.delayed(total)(big, 0) for _ in range(8)) == [expected] * 8
+                big += 1
+        assert list(overlapping) == list(range(50))
 
 
 def test_scikit_learn() -> None:
@@ -60,7 +95,7 @@ def test_scikit_learn() -> None:
     import zcluster.joblib  # noqa: F401
 
     features, labels = load_iris(return_X_y=True)
-    with joblib.parallel_config(backend="zcluster"):
+    with joblib.parallel_config(backend="zcluster", idle_worker_timeout=0.1):
         assert cross_val_score(LogisticRegression(max_iter=500), features, labels, cv=3).min() > 0.9
 
 

@@ -61,6 +61,25 @@ def test_an_endless_input_is_read_a_little_ahead_of_a_slow_consumer() -> None:
     assert next(inputs) <= 1001 + UNREAD * CHUNKS_PER_WORKER
 
 
+def test_large_items_end_a_chunk_early_and_none_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zcluster.tasks.chunks.FIXED_CHUNK_BYTES", 2500)
+    link: Any = QuickLink()
+    counts: list[int] = []
+    put = link.put
+    link.put = lambda chunk, gather: (counts.append(chunk.count), put(chunk, gather))
+    items = [[number, "x" * 1000] for number in range(20)]
+
+    def failing_input() -> Iterator[Any]:
+        yield from items
+        raise KeyError
+
+    results = Map(link, Program.current(), abs, (failing_input(),), None, 8).results()
+    assert list(itertools.islice(results, 20)) == items
+    assert max(counts) == 3
+    with pytest.raises(KeyError):
+        next(results)
+
+
 # -- coroutines -------------------------------------------------------------------------------------------------------
 @pytest.fixture
 def tasks(shared: Processes) -> Iterator[AsyncTasks]:

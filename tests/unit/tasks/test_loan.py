@@ -86,6 +86,20 @@ def stopped(processes: Processes) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
+def test_a_client_with_a_task_for_each_worker_borrows_them_all(shared: Processes, tmp_path: Path) -> None:
+    until, notes = time.monotonic() + TIMEOUT_S, tmp_path / "notes"
+    with TaskPool(shared.spec) as pool:
+        while pool._link is None or len(pool._link._loans) < 2:
+            for future in [pool.submit(act, "quick") for _ in range(2)]:
+                future.result(TIMEOUT_S)
+            assert time.monotonic() < until
+        slow = [pool.submit(act, "wait", str(notes)) for _ in range(2)]
+        wait_for(lambda: runs(notes) == 2 and all(future.running() for future in slow))  # both were claimed
+        Path(f"{notes}.go").touch()
+        assert len({future.result(TIMEOUT_S) for future in slow}) == 2
+    assert runs(notes) == 2
+
+
 def test_short_tasks_need_neither_router_nor_worker_and_are_counted(
     processes: Processes, pool: TaskPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -148,3 +148,28 @@ def test_segments_must_be_as_many_as_announced() -> None:
     for counts, parts in (([1], []), ([0], [b"a"]), ([-1], [b"a"]), ([2], [b"a"])):
         with pytest.raises(ValueError, match=r"segments|negative"):
             split_segments(counts, parts)
+
+
+# -- the calls of a chunk share nothing -------------------------------------------------------------------------------
+class FailsToLoad:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return int, ("no number",)
+
+
+def test_each_call_of_a_chunk_has_its_own_arguments_and_fails_alone() -> None:
+    shared, large = [1, 2], pickle.PickleBuffer(bytearray(INLINE_BYTES_MAX))
+    items = [(shared,), (FailsToLoad(),), (shared,), ([large, 3],)]
+    _, (_, results, failures) = outcome(list.pop, payload.Separate(items, 1e9), flags=CHUNK)
+    assert (results, list(failures)) == ([2, None, 2, 3], [1])
+
+
+@pytest.mark.parametrize("size", [1, INLINE_BYTES_MAX])
+def test_a_later_call_of_a_chunk_cannot_change_a_result(size: int) -> None:
+    reused = bytearray(size)
+
+    def fill(number: int) -> pickle.PickleBuffer:
+        reused[0] = number
+        return pickle.PickleBuffer(reused)
+
+    _, (_, results, _) = outcome(fill, payload.Singles([1, 2, 3]), flags=CHUNK)
+    assert [result[0] for result in results] == [1, 2, 3]
