@@ -156,13 +156,17 @@ def test_locks_end_with_their_client_and_with_their_task() -> None:
 
     with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as other:
         lost: list[str] = []
-        with ThreadPoolExecutor(1) as thread, cluster.connect() as client:
+        with ThreadPoolExecutor(1) as thread, ThreadPoolExecutor(1) as waiter, cluster.connect() as client:
             own, foreign = Lock(client, "own", ttl=3600), Lock(client, "foreign", ttl=3600)
             own.acquire()
             own.on_lost(lambda: lost.append("own"))
             thread.submit(lambda: (foreign.acquire(), foreign.on_lost(lambda: lost.append("foreign")))).result()
+            with other.kv.watch("zcluster/") as changes:
+                waiting = waiter.submit(own.acquire)
+                changes.next(WATCHDOG_S)
             client.close()
-            assert (own.held, lost, other.kv.list("zcluster/")) == (False, ["foreign"], {})
+            assert isinstance(waiting.exception(WATCHDOG_S), zcluster.Closed)
+            assert (own.held, lost, other.kv.list("zcluster/lock/foreign/")) == (False, ["foreign"], {})
             with pytest.raises(zcluster.LeaseExpired):
                 thread.submit(foreign.release).result()
         token = other.submit(forget_to_release, other).result(WATCHDOG_S)

@@ -13,7 +13,7 @@ from zcluster.client.log import LOGGER
 from zcluster.coordination.line import Line
 from zcluster.coordination.queue import Claim, Entry, Queue, Ticket
 from zcluster.coordination.steps import CALL_S_MIN, POLL_S, Change, Sleep, Steps, is_outage, retrying
-from zcluster.errors import Error, LeaseExpired, Timeout, Unknown
+from zcluster.errors import Closed, Error, LeaseExpired, Timeout, Unknown
 
 SHORT_LINE: Final = 32
 """In a line up to this length, each waiter whose time is up asks the store itself."""
@@ -101,6 +101,7 @@ class Acquisition:
                 line.clear_up_to(ticket, last)
         line.occupy(waiter, ticket.lease)
         claim = yield from self._queue.take(ticket)
+        self._check_open()
         self._check_lease()
         return claim
 
@@ -135,6 +136,7 @@ class Acquisition:
         progress, stalled_at = -1, math.inf
         while True:
             waiter.wakeup.clear()
+            self._check_open()
             if ready():
                 return
             now = time.monotonic()
@@ -170,6 +172,10 @@ class Acquisition:
 
     def _must_stop(self) -> bool:
         return not self._lease.alive or self._is_overdue()
+
+    def _check_open(self) -> None:
+        if self._line.closed:
+            raise Closed(f"the client was closed while it waited for {self._queue.name}")
 
     def _check_lease(self) -> None:
         if not self._lease.alive:

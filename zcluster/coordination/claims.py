@@ -57,6 +57,10 @@ class _Claims(Generic[Guarded]):
         self._timeout = checked_timeout(timeout)
         self._turns: dict[tuple[int, Owner], list[Holding]] = {}  # by process too: a fork copies them
 
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy, such as a task gets, holds nothing."""
+        return {**self.__dict__, "_turns": {}}
+
     def _caller(self) -> Owner:
         return calling_task() if self._in_loop else calling_thread()
 
@@ -109,10 +113,10 @@ class _Claims(Generic[Guarded]):
         if owner is None:
             return None
         try:
-            owned = self._holdings().of(owner)
+            owned = self._holdings().of(owner, self._queue.prefix)
         except Closed:
             return None
-        return next((one for one in owned if one.queue.prefix == self._queue.prefix and one.handle() is None), None)
+        return next((one for one in owned if one.handle() is None), None)
 
     def _holding(self, owner: Owner) -> Holding:
         holding = self._find(owner)
@@ -140,7 +144,7 @@ class _Claims(Generic[Guarded]):
     def _check_deadlock(self, holdings: Holdings, deadline: float) -> None:
         """Raises: Conflict, if the running thread or task would wait for itself."""
         queue = self._queue
-        own = [one for one in holdings.of(self._caller()) if one.queue.prefix in (queue.prefix, *queue.rivals)]
+        own = [one for prefix in {queue.prefix, *queue.rivals} for one in holdings.of(self._caller(), prefix)]
         same_object = any(one.handle() is self for one in own)
         if same_object or len(own) >= (queue.capacity if isinstance(queue, SemaphoreQueue) else 1):
             error = Conflict if same_object or deadline == math.inf else HeldByCaller

@@ -97,7 +97,7 @@ class Holdings:
         self._client = client  # a client that is dropped is closed
         self._mutex = threading.RLock()
         self._lines: weakref.WeakValueDictionary[tuple[str, float], Line] = weakref.WeakValueDictionary()
-        self._by_owner: dict[Owner, list[Holding]] = {}
+        self._by_owner: dict[tuple[Owner, str], list[Holding]] = {}  # and by the queue's prefix
         self._changes = 0
         self._guard: threading.Thread | asyncio.Task[None] | None = None
 
@@ -108,21 +108,22 @@ class Holdings:
                 line = self._lines[queue.prefix, queue.capacity] = Line(queue.capacity)
             return line
 
-    def of(self, owner: Owner) -> list[Holding]:
-        return [holding for holding in tuple(self._by_owner.get(owner, ())) if holding.held]
+    def of(self, owner: Owner, prefix: str) -> list[Holding]:
+        return [holding for holding in tuple(self._by_owner.get((owner, prefix), ())) if holding.held]
 
     def all(self) -> list[Holding]:
         with self._mutex:
             return [holding for owned in self._by_owner.values() for holding in owned]
 
-    def waiting_keys(self) -> list[str]:
+    def close_lines(self) -> list[str]:
+        """Let no waiter get its turn any more. Returns: the waiters' keys."""
         with self._mutex:
-            return [key for line in list(self._lines.values()) for key in line.queued_keys()]
+            return [key for line in list(self._lines.values()) for key in line.close()]
 
     def add(self, holding: Holding) -> None:
         with self._mutex:
             self._start_guard()
-            self._by_owner.setdefault(holding.owner, []).append(holding)
+            self._by_owner.setdefault((holding.owner, holding.queue.prefix), []).append(holding)
             self._changes += 1
         holding.claim.lease.on_lost(holding.lose)
 
@@ -135,10 +136,10 @@ class Holdings:
             if vacate:
                 holding.line.vacate(holding.claim.lease)
             self._changes += 1
-            owned = self._by_owner[holding.owner]
+            owned = self._by_owner[holding.owner, holding.queue.prefix]
             owned.remove(holding)
             if not owned:
-                del self._by_owner[holding.owner]
+                del self._by_owner[holding.owner, holding.queue.prefix]
             return True
 
     def release(self, holdings: Sequence[Holding]) -> Steps[bool]:
@@ -189,10 +190,10 @@ class Holdings:
     async def _wind_down(self) -> None:
         """Release the locks of tasks that end now. If the loop goes on with other holders, so does a new guard."""
         try:
-            cancelled = [owner for owner in self._by_owner if isinstance(owner, asyncio.Task) and owner.cancelling()]
+            cancelled = {task for task, _ in self._by_owner if isinstance(task, asyncio.Task) and task.cancelling()}
             if cancelled:
                 await asyncio.wait(cancelled, timeout=CLOSE_S)
-            await run_async(self.kv, self._release_abandoned())
+            await run_async(self.kv, self._release_abandoned(report=False))
         finally:
             asyncio.get_running_loop().call_later(ROUND_S, self._resume_guard)
 
@@ -210,7 +211,7 @@ class Holdings:
                     return
                 next_round = time.monotonic() + ROUND_S + ROUND_S_PER_LOCK * len(self.all())
             try:
-                yield from self._release_abandoned()
+                yield from self._release_abandoned(report=True)
                 yield from self._check_keys()
             except Closed:
                 for holding in self.all():
@@ -220,12 +221,15 @@ class Holdings:
                     LOGGER.warning("cannot check the keys of held locks: %r", error)
                 yield Sleep(POLL_S)
 
-    def _release_abandoned(self) -> Steps[None]:
+    def _release_abandoned(self, *, report: bool) -> Steps[None]:
+        """`report`: run `on_lost`, for work that the owner has left running."""
         while abandoned := [holding for holding in self.all() if has_ended(holding.owner)][:BATCH_KEYS]:
             for holding in abandoned:
                 LOGGER.warning("releasing %s: the thread or task that held it has ended", holding.queue.name)
                 if (handle := holding.handle()) is not None:
                     handle._forget(holding)
+                if report:
+                    self._report_loss(holding)
             yield from self.release(abandoned)
 
     def _check_keys(self) -> Steps[None]:
@@ -244,12 +248,14 @@ class Holdings:
             return self._changes != changes or any(has_ended(holding.owner) for holding in holdings)
 
         if not is_outdated():
-            yield Change(_common_prefix(keys), revision, stop=is_outdated)
+            yield Change(_common_prefix(keys), revision, stop=is_outdated, stop_check_s=POLL_S)
 
     def _lose(self, holding: Holding, *, report: bool = True) -> None:
-        """End a holding; its callbacks run outside the guard, which they must not hold up."""
-        if not self.remove(holding) or not report:
-            return
+        if self.remove(holding) and report:
+            self._report_loss(holding)
+
+    def _report_loss(self, holding: Holding) -> None:
+        """Run the callbacks outside the guard, which they must not hold up."""
         if self.loop is not None:
             self.loop.call_soon(holding.report_loss)
             return
@@ -304,7 +310,7 @@ def release_at_close(stores: Sequence[object], blocking_kv: Callable[[], Any]) -
         closing = [holdings for holdings in _registry.values() if any(holdings.kv is kv for kv in stores)]
     keys = []
     for holdings in closing:
-        keys += holdings.waiting_keys()
+        keys += holdings.close_lines()
         for holding in holdings.all():
             keys.append(holding.claim.key)
             if holding.owner in (calling_thread(), calling_task()) or has_ended(holding.owner):

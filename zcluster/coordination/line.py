@@ -50,6 +50,7 @@ class Line:
     """Safe for many threads.
 
     Attributes:
+        closed: the client is being closed.
         progress: rises whenever a waiter gets its key, gets its turn or gives up.
         obstacles, obstacles_at: the holders that were last named in an error, and when they were asked for.
     """
@@ -57,6 +58,7 @@ class Line:
     def __init__(self, capacity: float) -> None:
         self._capacity = capacity
         self._holders: WeakSet[Any] = WeakSet()  # their leases; one that is dropped ends its turn
+        self.closed = False
         self.progress = 0
         self.obstacles: list[Entry] = []
         self.obstacles_at = 0.0
@@ -132,8 +134,10 @@ class Line:
                 return bisect_left(self._queued, waiter.token, key=_by_token)
             return len(self._queued) + len(self._joining) + bisect_left(self._outside, waiter.number, key=_by_number)
 
-    def queued_keys(self) -> list[str]:
+    def close(self) -> list[str]:
+        """Returns: the waiters' keys."""
         with self._mutex:
+            self.closed = True
             return [waiter.key for waiter in self._queued]
 
     def _remove(self, waiter: Waiter) -> None:

@@ -26,7 +26,7 @@ CALL_S: Final = 10.0
 CALL_S_MIN: Final = 1.0
 """The cluster gets this long to answer, even if the caller's timeout is shorter."""
 POLL_S: Final = 0.2
-"""Interval for checking `Change.stop`, for retries, and for polling when the cluster has no room for a watch."""
+"""Interval for retries, and for polling when the cluster has no room for a watch."""
 
 
 def never() -> bool:
@@ -39,7 +39,7 @@ class Change(NamedTuple):
     Attributes:
         removal: only deletions count.
         seconds: the longest wait.
-        stop: ends the wait by returning true. Must not use the network.
+        stop: ends the wait by returning true. Called every `stop_check_s` seconds; must not use the network.
     """
 
     prefix: str
@@ -47,6 +47,7 @@ class Change(NamedTuple):
     removal: bool = False
     seconds: float = math.inf
     stop: Callable[[], bool] = never
+    stop_check_s: float = 1.0
 
 
 class Sleep(NamedTuple):
@@ -147,7 +148,7 @@ def _watch(kv: Any, awaited: Change) -> None:
     with suppress(Compacted), kv.watch(awaited.prefix, since=awaited.since) as changes:
         while not awaited.stop() and (remaining := end - time.monotonic()) > 0:
             with suppress(Timeout):
-                if changes.next(timeout=min(remaining, POLL_S)).value is None or not awaited.removal:
+                if changes.next(timeout=min(remaining, awaited.stop_check_s)).value is None or not awaited.removal:
                     return
 
 
@@ -191,6 +192,6 @@ async def _watch_async(kv: Any, awaited: Change) -> None:
         async with kv.watch(awaited.prefix, since=awaited.since) as changes:
             while not awaited.stop() and (remaining := end - time.monotonic()) > 0:
                 with suppress(Timeout):
-                    change = await changes.next(timeout=min(remaining, POLL_S))
+                    change = await changes.next(timeout=min(remaining, awaited.stop_check_s))
                     if change.value is None or not awaited.removal:
                         return

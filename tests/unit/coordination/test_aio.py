@@ -105,11 +105,16 @@ def test_lock_of_an_ended_task_is_released() -> None:
     async def main() -> None:
         lock = AsyncLock(AsyncClient(Store()), "l")
 
+        lost = asyncio.Event()
+
         async def forget_to_release() -> int:
-            return await lock.acquire()
+            token = await lock.acquire()
+            lock.on_lost(lost.set)
+            return token
 
         token = await asyncio.create_task(forget_to_release())
         assert await lock.acquire(GIVE_UP_S) > token
+        assert lost.is_set()
 
     asyncio.run(main())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import gc
 import itertools
 import threading
@@ -305,6 +306,14 @@ def test_lock_of_an_ended_pool_task_is_released(store: Store, monkeypatch: pytes
     assert not lock.held
     with lock as next_token:
         assert next_token > token
+
+
+def test_copy_of_a_held_lock_holds_nothing(store: Store) -> None:
+    lock = Lock(Client(store), "l")
+    with lock as token:
+        for_task = copy.copy(lock)
+        assert not for_task.held
+        assert for_task.transaction_for(token).commit()
 
 
 # -- waiting ----------------------------------------------------------------------------------------------------------
