@@ -227,7 +227,9 @@ class Zygote:
                 os.close(other.pidfd)
         template.ours.close()
         restore_open_files()  # the worker and the zygote need many: several for each program
-        Template(template.theirs, _read_all(template.program), template.left_out if template.imports else None).run()
+        program = _read_all(template.program)
+        os.close(template.program)
+        Template(template.theirs, program, template.left_out if template.imports else None).run()
 
     def _ended(self, key: bytes, template: _TemplateOf) -> None:
         self._watch.remove(template.pidfd)
