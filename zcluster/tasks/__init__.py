@@ -14,16 +14,19 @@ Read in this order:
                                   people see
                  program          preparing submits: what a call needs is pickled once, then only what has changed
                  variables        the program's globals; watch: whether they have changed
-                 link             its side of the protocol, and callbacks
+                 link             its side of the protocol, and callbacks; retirement: waiting for its homes to end
+                 forked           a fork of the program, as the parent of its homes
     both ends    protocol         the messages
                  byvalue          functions, classes and data of a program as definitions; sharing: its locks and queues
-                 surroundings     working directory, environment, logging
+                 surroundings     working directory, environment; logs, log_channel: logging
                  payload          arguments, results, exceptions; running one call
-    the middle   router           the loop and its two sockets; dispatcher: what becomes of a task
+    the middle   router           the loop and its two sockets; dispatcher: what becomes of a task; failures: as text
                  policy           which worker; worker_death, router_recovery: after a crash
     a worker     worker           the place where tasks run, and its homes as it sees them; running: the record
                  home, zygote     the process that runs them, and where it is forked from
+                 startup          its start as a child of `multiprocessing`; interrupt: timeouts and cancelling
                  namespace        the program's modules there
+                 nested           a task that its waiter runs; coroutines: `async def` tasks
 
 The path of one submit, from `Client.submit` to the socket:
 

@@ -86,6 +86,9 @@ class _Registered(NamedTuple):
 
 
 _registered: Final[weakref.WeakKeyDictionary[Any, _Registered]] = weakref.WeakKeyDictionary()
+_root_cache: Final[dict[object, bool]] = vars(logging.root)["_cache"]
+"""`logging` clears it whenever the level of any logger is set."""
+_all_handlers: Final[list[object]] = vars(logging)["_handlerList"]
 _numbers: Final = itertools.count(1)
 _inherited: Final[dict[Token, Any]] = {}
 """In a forked child: the handlers and loggers of its ancestors."""
@@ -135,6 +138,51 @@ def describe() -> Description:
         getattr(logging, "_warnings_showwarning", None) is not None,
         _NO_TOKEN if hooks == _NO_HOOKS else _token(logging.root.manager, hooks),
     )
+
+
+class Snapshot:
+    """The set-up at one moment, and a check for changes that is quick enough for each submit."""
+
+    __slots__ = ("_handlers", "_loggers", "_mark", "_newest", "description")
+
+    def __init__(self) -> None:
+        self._mark = object()
+        self._note()
+        self.description = describe()
+
+    def _note(self) -> None:
+        _root_cache[self._mark] = True
+        self._newest = _all_handlers[-1:]
+        self._loggers = [
+            (logger, list(logger.handlers))
+            for name, logger in _loggers()
+            if not name or any(type(one) is not logging.NullHandler for one in logger.handlers)
+        ]
+        self._handlers = [
+            (one, one.level, one.formatter)
+            for _, handlers in self._loggers
+            for one in handlers
+            if hasattr(one, "formatter")
+        ]
+
+    def same(self) -> bool:
+        """Return whether no level was set, and no handler was created, removed or given a level or a formatter."""
+        if self._mark not in _root_cache or _all_handlers[-1:] != self._newest:
+            return False
+        for logger, handlers in self._loggers:
+            if logger.handlers != handlers:
+                return False
+        return not self._handlers or all(
+            handler.level == level and handler.formatter is formatter for handler, level, formatter in self._handlers
+        )
+
+    def all_same(self) -> bool:
+        """Return whether the whole set-up is still as described. If so, `same` holds again."""
+        self._note()  # first, so that no change after the comparison goes unnoticed
+        same = self.description == describe()
+        if not same:
+            _root_cache.pop(self._mark, None)
+        return same
 
 
 def _describe_logger(logger: logging.Logger) -> LoggerSettings:

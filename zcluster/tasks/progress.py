@@ -105,8 +105,15 @@ def show_output_on_stderr(worker: str, stream: int, lines: bytes) -> None:
     _write(sys.stderr, lines)
 
 
-def _write(target: object, lines: bytes) -> None:
+def _write(target: Any, lines: bytes) -> None:
     if target is None:  # as under pythonw, or closed by a daemon
         return
-    target.write(lines.decode(errors="replace"))  # type: ignore[attr-defined]
-    target.flush()  # type: ignore[attr-defined]
+    try:
+        target.write(lines.decode())
+    except UnicodeDecodeError:  # a task has written binary data, or text in another encoding
+        if hasattr(target, "buffer"):
+            target.flush()
+            target.buffer.write(lines)
+        else:
+            target.write(lines.decode(errors="replace"))
+    target.flush()
