@@ -4,7 +4,7 @@ ZeroMQ ends the whole process when a listener finds no descriptor for a new conn
 none, or no thread, for itself. So nobody gets that far:
 
     supervisor, replicas, router   raise the soft limit to the hard one, and refuse clients in time (`Admission`)
-    workers                        give the user's code, and what it starts, the user's own limit back
+    workers                        keep that limit, and give the user's code the user's own limit back
     users' programs                keep their limit; what we open there is asked for first, and accepts no connections
 
 Threads: functions are safe from any; an `Admission` belongs to one.
