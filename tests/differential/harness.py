@@ -96,7 +96,7 @@ class Lane:
         if modules not in self._launchers:
             self._launchers[modules] = self._stack.enter_context(closing(Launcher(self._script, modules)))
         code = self._launchers[modules].run(directory, variables, outputs)
-        outcome = Outcome(code, *(output.read_text(errors="replace") for output in outputs))
+        outcome = Outcome(code, *(output.read_bytes().decode(errors="backslashreplace") for output in outputs))
         for output in outputs:
             output.unlink()
         directory.rename(self._scratch / f"done-{time.monotonic_ns()}")  # its processes may still be ending
