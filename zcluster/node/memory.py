@@ -10,11 +10,11 @@ from typing import Final
 
 from zcluster.cgroups import cgroup_directories
 
-REPLICA_BYTES: Final = 96 << 20
-"""Memory that a replica needs whatever it stores: the interpreter, buffers, the history, a short log."""
-COPIES: Final = 4
-"""Besides its keys a replica holds a log of up to the same size, and the values that are overwritten while a checkpoint
-is written. The fourth part is left to workers and other programs."""
+REPLICA_BYTES: Final = 160 << 20
+"""Memory that a busy replica needs whatever it stores: the interpreter, buffers, the history, a short log."""
+COPIES: Final = 6
+"""A replica whose large values are overwritten at full speed takes four times its data: the log since the last
+checkpoint, and both log and new values while the next one is written. The rest is a reserve, and for workers."""
 QUOTA_BYTES_MIN: Final = 8 << 20
 _LIMIT_FILES: Final = ("memory.max", "memory.high", "memory.limit_in_bytes")  # the last one in version 1
 
@@ -32,7 +32,7 @@ def quota_for(memory_bytes: int) -> int:
     """The quota of a replica that may use this much memory, in whole MiB.
 
     >>> quota_for(8 << 30) >> 20, quota_for(0) >> 20
-    (2024, 8)
+    (1338, 8)
     """
     return max(QUOTA_BYTES_MIN, (memory_bytes - REPLICA_BYTES) // COPIES >> 20 << 20)
 

@@ -46,4 +46,4 @@ def test_limits_of_cgroups(tmp_path: Path, group: str, mount: str, files: dict[s
 
 def test_replicas_share_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "cgroup_limits", lambda process: [GIB])
-    assert [memory.default_quota(replicas) >> 20 for replicas in (1, 3, 9)] == [232, 61, 8]
+    assert [memory.default_quota(replicas) >> 20 for replicas in (1, 3, 9)] == [144, 30, 8]
