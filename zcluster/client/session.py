@@ -95,8 +95,8 @@ REPLACED: Final = (
     "applied to the old one"
 )
 LARGE_ANSWER: Final = (
-    "the transaction's answer would be larger than 8 MiB; nothing was changed. Read fewer values in it, or read them "
-    "before it and compare their revisions"
+    "the transaction reads more than 8 MiB, or counts and deletes more than 100,000 keys; nothing was changed. Split "
+    "it, or read the values before it and compare their revisions"
 )
 
 _encode = wire.encode
