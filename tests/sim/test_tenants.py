@@ -14,11 +14,11 @@ from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
 from zcluster.coordination.queue import Queue, Ticket
 from zcluster.coordination.steps import Steps
-from zcluster.machines.history import History
 from zcluster.machines.leases import Leases
 from zcluster.machines.quota import Quota
 from zcluster.machines.scans import Scan
 from zcluster.node import leases
+from zcluster.node.feeds import Feed
 from zcluster.node.leases import LeaseClock
 from zcluster.node.ttl_clock import TtlClock
 from zcluster.sim.applied import KeyValueModel
@@ -124,14 +124,19 @@ def told_twice(patch: Patch) -> None:
 
 def missed(patch: Patch) -> None:
     """What is asked for after a revision begins one later."""
-    recent = History.recent
-    patch.setattr(History, "recent", lambda self, revision: recent(self, min(revision + 1, self.last)))
+    position = Feed.position
+    patch.setattr(Feed, "position", lambda self, revision: position(self, revision + 1))
 
 
 def silent_gap(patch: Patch) -> None:
     """Who is behind the history is told what there is, as if nothing were missing."""
-    after = History.after
-    patch.setattr(History, "after", lambda self, revision, *rest: after(self, max(revision, self.last - 3), *rest))
+    add = Feed.add
+
+    def keeps_few(self: Feed, record: Any) -> None:
+        add(self, record)
+        del self.records[:-3]
+
+    patch.setattr(Feed, "add", keeps_few)
 
 
 def unguarded_put(patch: Patch) -> None:

@@ -413,6 +413,11 @@ class KeyValueModel(FrameModel):
         self.first_revision, self.changes, self._versions = self.revision, [], 0
         self.since = dict.fromkeys(self.since, 0)
 
+    def begin_at(self, revision: int) -> None:
+        """After `begin_anew`: the new life's first revision."""
+        self.first_revision = revision
+        self._moments[-1] = self._moments[-1]._replace(revision=revision)
+
     def understand(self, version: int, index: Index) -> None:
         for begun in range(self.version + 1, version + 1):
             self.since[begun] = index

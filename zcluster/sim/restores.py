@@ -36,6 +36,7 @@ from zcluster.config import ENGINES, ClusterSpec, NodeSpec, Settings, with_fitti
 from zcluster.errors import StorageError
 from zcluster.machines.state_machine import ClusterMachine, limits_of
 from zcluster.node.backup import BARRIER, Rebuilt, SeedState, from_backup, manifest_of, open_covering, rebuild
+from zcluster.node.first_revision import EPOCH_MS, first_revision
 from zcluster.sim.applied import Applied, KeyValueModel
 from zcluster.sim.disk import Crashed, SimulatedDisk
 from zcluster.sim.faults import BACKUP, RECOVER, Fault
@@ -336,6 +337,11 @@ class Restores:
         lives = [life.model for life in self._promises.lives]
         model.begin_anew(model.sessions.union(*(life.sessions for life in lives)))
         model.elsewhere = set().union(*(life.executed for life in lives)) - model.executed.keys()
+        first = first_revision(origin.machine.kv.revision, EPOCH_MS + self._world.now // MS)
+        if first <= max(life.revision for life in lives):
+            raise Violation("restore", f"it begins at revision {first}, which an earlier life has reached")
+        origin.machine.kv.revision = first
+        model.begin_at(first)
         self._succeed(Successor(spec, origin, model, lineage))
 
 
