@@ -21,6 +21,7 @@ from zcluster.tasks.pool import change_options
 from zcluster.tasks.program import Program, Ready
 from zcluster.tasks.progress import show_output
 from zcluster.tasks.protocol import DEFAULT, KEYWORDS, NO_RERUN
+from zcluster.tasks.retirement import retire
 from zcluster.transport import liveness
 
 P = ParamSpec("P")
@@ -250,10 +251,13 @@ class AsyncTasks:
         return cast(T, self._program.scatter(value))
 
     def close(self) -> None:
-        """End the connection now. Idempotent; silent."""
+        """As `TaskPool.close`."""
         self._closed = True
         if self._link is not None:
-            self._link.close()
+            try:
+                retire(self._link, unlimited=False)
+            finally:
+                self._link.close()
 
 
 def _as_future(awaitable: Awaitable[T] | Future[T]) -> asyncio.Future[T]:
