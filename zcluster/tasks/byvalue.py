@@ -18,10 +18,7 @@ about each global that is made and each that is read, so that it can bring them 
 
 from __future__ import annotations
 
-import _thread
 import builtins
-import contextvars
-import dataclasses
 import functools
 import importlib
 import io
@@ -32,32 +29,27 @@ import os
 import pickle
 import struct
 import sys
-import threading
 import types
-import typing
 import weakref
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from zcluster.tasks import reducers
+from zcluster.tasks import by_type, classes, cloud, reducers
+from zcluster.tasks.aliases import Aliases, has_identity
 from zcluster.tasks.protocol import Definition
-from zcluster.tasks.watch import is_being_changed, is_frozen
+from zcluster.tasks.unavailable import REMEDY, Unavailable, UnavailableClass, reason_of, unavailable_class
+from zcluster.tasks.watch import PLAIN, Bounded, TooBig, is_being_changed, is_frozen
 
+if TYPE_CHECKING:
+    from zcluster.tasks.exports import Exports
+    from zcluster.tasks.inherited import Inheritance
 
-class _CloudPickle:
-    """The module of that name, loaded when it is first needed: most of what is submitted can be imported."""
-
-    def __getattr__(self, name: str) -> Any:
-        from cloudpickle import cloudpickle
-
-        value = getattr(cloudpickle, name)
-        setattr(self, name, value)
-        return value
-
-
-cloud: Final[Any] = _CloudPickle()
+# Older clients know these under this module's name.
+Unavailable.__module__ = __name__
+make_cached: Final = by_type.make_cached
+_make_context_variable: Final = by_type.make_context_variable
 
 Name = tuple[str, str]
 """(module, name) of a global. A module that goes by value has "=" before its name."""
@@ -73,6 +65,24 @@ class Home(Protocol):
 
     def need(self, names: Iterable[Name]) -> None:
         """They are about to be read."""
+
+    def need_soon(self, names: Iterable[Name]) -> None:
+        """They will be read once the class that is being built, if any, is complete."""
+
+    def begin_class(self) -> None:
+        """A class is being built."""
+
+    def end_class(self) -> None:
+        """The class that was begun last is complete."""
+
+    def shared(self, token: int, copy: Any) -> Any:
+        """Return the one object that several globals contain; see `aliases`."""
+
+    def is_filled(self, cell: types.CellType) -> bool:
+        """Return whether the cell is shared with a function that has arrived before."""
+
+    def merged(self, ours: Any, base: Any, theirs: Any) -> Any:
+        """Return the value for an attribute that the program has sent again; see `merging`."""
 
     def known_function(self, name: Name, serial: int) -> types.FunctionType | None:
         """The function that an earlier definition of the same function made."""
@@ -106,9 +116,7 @@ def goes_by_value(name: str) -> bool:
     module = sys.modules.get(name)
     if module is None or getattr(module, "__spec__", None) is None:
         return True
-    if "cloudpickle" not in sys.modules or not isinstance(module, types.ModuleType):
-        return False
-    return bool(cloud._is_registered_pickle_by_value(module))
+    return isinstance(module, types.ModuleType) and cloud.is_registered(module)
 
 
 def module_name(namespace: dict[str, Any]) -> str:
@@ -173,8 +181,7 @@ def forget_all() -> None:
     for name in [name for name, module in sys.modules.items() if vars(module).get(_MADE_HERE)]:
         del sys.modules[name]
     _made_modules.clear()
-    cloud._DYNAMIC_CLASS_TRACKER_BY_ID.clear()
-    cloud._DYNAMIC_CLASS_TRACKER_BY_CLASS.clear()
+    cloud.forget_numbers()
 
 
 def refer(module: str, name: str) -> Any:
@@ -196,9 +203,7 @@ class Reference:
 
 def registered_modules() -> Iterator[str]:
     """Loaded modules that were registered to go by value."""
-    if "cloudpickle" not in sys.modules:
-        return
-    for registered in cloud.list_registry_pickle_by_value():
+    for registered in cloud.registered_names():
         for name in list(sys.modules):
             if (name == registered or name.startswith(f"{registered}.")) and name not in _MAIN_MODULES:
                 yield f"={name}"
@@ -225,31 +230,28 @@ def find_scattered(key: bytes) -> Any:
     return home.scattered(key)
 
 
-# -- what cannot travel -----------------------------------------------------------------------------------------------
-class Unavailable:
-    """Stands for a value that could not be brought here, and says why when it is used."""
-
-    def __init__(self, reason: str) -> None:
-        object.__setattr__(self, "_reason", reason)
-
-    def __reduce__(self) -> tuple[type[Unavailable], tuple[str]]:
-        return Unavailable, (object.__getattribute__(self, "_reason"),)
-
-    def __repr__(self) -> str:
-        return f"<not available here: {object.__getattribute__(self, '_reason')}>"
+# -- functions and classes that the program has replaced in their modules ----------------------------------------------
+replaced: Final[set[Name]] = set()
+"""In the program: (module, qualified name) of the attributes that the script assigns."""
+originals: Final[dict[Name, Any]] = {}
+"""In a home: their values after the import."""
 
 
-def _refuse(self: Unavailable, *args: object, **kwargs: object) -> Any:
-    from zcluster.errors import Unpicklable
+def original_name(value: Any) -> Name | None:
+    """Return the name under which an import defines this function or class, even if it has been replaced there."""
+    kind = type(value)
+    if kind is types.FunctionType:
+        if value.__code__.co_qualname != value.__qualname__:
+            return None  # a wrapper, which has only copied the name
+    elif kind is not types.BuiltinFunctionType and not issubclass(kind, type):
+        return None
+    name = (value.__module__, value.__qualname__)
+    return name if is_importable(value) or (name in replaced and not goes_by_value(name[0])) else None
 
-    raise Unpicklable(object.__getattribute__(self, "_reason"))
 
-
-_OPERATIONS: Final = """getattr setattr delattr call getitem setitem delitem contains iter next len bool enter exit
-    int float index str add radd sub rsub mul rmul truediv rtruediv floordiv mod matmul pow neg lt le gt ge eq ne hash
-    await aenter aiter"""
-for _operation in _OPERATIONS.split():
-    setattr(Unavailable, f"__{_operation}__", _refuse)
+def original(module: str, path: str) -> Any:
+    imported = importlib.import_module(module)
+    return originals[module, path] if (module, path) in originals else attribute(imported, path)
 
 
 # -- functions --------------------------------------------------------------------------------------------------------
@@ -276,13 +278,13 @@ def make_function(
     if home is not None:
         if name[1]:
             home.made(name, serial, function)
-        home.need([(name[0], read) for read in reads])
+        home.need_soon([(name[0], read) for read in reads])
     return function
 
 
 def set_function(function: types.FunctionType, state: dict[str, Any]) -> None:
     for cell, content in zip(function.__closure__ or (), state.pop("cells"), strict=True):
-        if content:
+        if content and not (home is not None and home.is_filled(cell)):
             cell.cell_contents = content[0]
     for name in state.pop("imports"):
         with suppress(ImportError):  # then it is missing where it is used
@@ -327,13 +329,20 @@ def _source(function: types.FunctionType) -> tuple[tuple[str, int, list[str]], .
 
 
 class Code:
-    """What a code object, with those inside it, mentions."""
+    """What a code object, with those inside it, mentions.
+
+    Attributes:
+        reads: the globals that it loads or stores.
+        names: the names of globals and attributes.
+    """
 
     def __init__(self, code: types.CodeType) -> None:
         self.code = code
         self.bytes = marshal.dumps(code)
         self.reads: dict[str, None] = {}
+        self.loads: set[str] = set()
         self.stores: set[str] = set()
+        self.strings: list[str] = []
         self.imports: set[str] = set()
         self.names: set[str] = set()
         self._look_into(code)
@@ -344,8 +353,9 @@ class Code:
         self.names.update(code.co_names)
         for instruction in dis.get_instructions(code):
             operation, name = instruction.opname, instruction.argval
-            if operation in ("LOAD_GLOBAL", "LOAD_NAME", "DELETE_GLOBAL"):
+            if operation in ("LOAD_GLOBAL", "LOAD_NAME", "DELETE_GLOBAL", "LOAD_FROM_DICT_OR_GLOBALS"):
                 self.reads[name] = None
+                self.loads.add(name)
             elif operation == "STORE_GLOBAL":
                 self.reads[name] = None
                 self.stores.add(name)
@@ -354,6 +364,10 @@ class Code:
         for constant in code.co_consts:
             if isinstance(constant, types.CodeType):
                 self._look_into(constant)
+            elif isinstance(constant, str | tuple):
+                self.strings += [
+                    one for one in (constant if type(constant) is tuple else [constant]) if type(one) is str
+                ]
 
 
 _codes: dict[int, Code] = {}
@@ -381,87 +395,86 @@ def _submodules(module: types.ModuleType, names: set[str]) -> Iterator[str]:
 
 
 # -- classes ----------------------------------------------------------------------------------------------------------
-_attributes: weakref.WeakKeyDictionary[type, set[str]] = weakref.WeakKeyDictionary()
-"""Of classes that came by value: what their last definition has set."""
-
-
-def class_number(cls: type) -> str:
-    """The same in all processes that got the class from one another."""
-    return str(cloud._get_or_create_tracker_id(cls))
+BASELINE_BYTES_MAX: Final = 1 << 20
+own_classes: Final[weakref.WeakSet[type]] = weakref.WeakSet()
+"""The classes that this process has defined, and sent by value."""
 
 
 def make_class(name: Name, make: Callable[..., type], args: tuple[Any, ...]) -> type:
-    """The class that came before under the same number, or a new one, without attributes: see `set_class`."""
-    cls = cloud._DYNAMIC_CLASS_TRACKER_BY_ID.get(args[-2])
-    if cls is None:
-        cls = _new_class(make, args)
-    if name[1] and home is not None:
-        home.made(name, 0, cls)
-    return typing.cast(type, cls)
+    """Return the class that came before under the same number, or a new one without attributes: see `set_class`.
+
+    The last of `args` is None, or the globals that the annotations of the class name.
+    """
+    cls = classes.build(make, args)
+    if home is not None:
+        if name[1]:
+            home.made(name, 0, cls)
+        home.begin_class()
+        home.need_soon(args[-1] or ())
+    return cls
 
 
-def _new_class(make: Callable[..., type], args: tuple[Any, ...]) -> type:
-    """Without running again what the script did when it defined its class: that has had its effect."""
-    bases = args[2] if make is cloud._make_skeleton_class else args[0]
-    quiet: list[tuple[type, Any]] = []
-    for base in {base for one in bases for base in one.__mro__}:
-        if base in _attributes and "__init_subclass__" in vars(base):
-            quiet.append((base, vars(base)["__init_subclass__"]))
-            type.__setattr__(base, "__init_subclass__", classmethod(lambda cls, **_: None))
-    try:
-        if make is cloud._make_skeleton_class and (args[0] in _attributes or args[0].__name__ == "_TypedDictMeta"):
-            metaclass, name, _, namespace = args[:4]  # one of the script, or one that wants to see the source's bases
-            plain = next(one for one in metaclass.__mro__[1:] if one not in _attributes)
-            cls = plain.__new__(metaclass, name, bases, namespace)
-            return typing.cast(type, cloud._lookup_class_or_track(args[-2], cls))
-        return make(*args)
-    finally:
-        for base, method in quiet:
-            type.__setattr__(base, "__init_subclass__", method)
+def set_class(cls: Any, state: tuple[tuple[dict[str, Any], Any], dict[str, dict[str, Any]]]) -> None:
+    """Give a class its attributes, and delete those that only an earlier definition had."""
+    (attributes, _), members = state
+    if cls not in own_classes:  # otherwise it has come back, and may be newer here
+        before = classes.received.get(cls, {})
+        _update_class(cls, attributes, before.keys() - attributes.keys())
+        for name, own in members.items():
+            vars(cls.__members__[name]).update(own)
+    if home is not None:
+        home.end_class()
 
 
-def set_class(cls: type, state: tuple[tuple[dict[str, Any], Any], dict[str, dict[str, Any]]]) -> None:
-    """Give a class its attributes, and take those away that it had from an earlier definition."""
-    if cls in _own_classes:
-        return  # it has come back, and may be newer here
-    parts, members = state
-    for name in _attributes.get(cls, set()) - parts[0].keys():
-        with suppress(AttributeError, TypeError):
-            delattr(cls, name)
-    _attributes[cls] = set(parts[0])
-    cloud._class_setstate(cls, parts)
-    for name, attributes in members.items():
-        vars(cls.__members__[name]).update(attributes)  # type: ignore[attr-defined]
+def patch_class(cls: type, changes: tuple[dict[str, Any], list[str]]) -> None:
+    """Apply the changes that the program has made to an inherited class."""
+    if home is not None:
+        _update_class(cls, *changes)
 
 
-_own_classes: weakref.WeakSet[type] = weakref.WeakSet()
-"""Classes that this process has sent by value."""
+def _update_class(cls: type, attributes: dict[str, Any], removed: Iterable[str]) -> None:
+    """Keep the data that tasks and the initializer have put into the attributes."""
+    before, removed = classes.received.get(cls, {}), set(removed)
+    classes.received[cls] = {name: before[name] for name in before.keys() - removed} | baselines(attributes)
+    merged = dict(attributes)
+    for name in attributes.keys() & before.keys() & vars(cls).keys():
+        if before[name] is not None and home is not None:
+            with suppress(Exception):
+                merged[name] = home.merged(vars(cls)[name], pickle.loads(before[name]), attributes[name])
+    classes.fill(cls, merged, removed)
+
+
+def baselines(attributes: Mapping[str, Any]) -> dict[str, bytes | None]:
+    """Return the pickle of each attribute that is plain data, and None for the others."""
+    pickles: dict[str, bytes | None] = dict.fromkeys(attributes)
+    for name, value in attributes.items():
+        if home is not None and name[:2] != "__" and (type(value) in PLAIN or type(value) in CONTAINERS):
+            with suppress(Exception):
+                pickle.dump(value, file := Bounded(BASELINE_BYTES_MAX), 5)
+                pickles[name] = file.getvalue()
+    return pickles
 
 
 def own_class(number: str, name: str) -> type:
-    """The class that this process has sent under that number."""
-    cls = cloud._DYNAMIC_CLASS_TRACKER_BY_ID.get(number)
+    """Return the class that this process knows under that number."""
+    cls = cloud.numbered_classes().get(number)
     if cls is None:
         raise LookupError(f"the class {name} does not exist here any more")
-    return typing.cast(type, cls)
+    return cls
 
 
-def came_by_value(cls: type) -> bool:
-    """Did another process define the class?"""
-    return cls in _attributes
+def by_number(cls: type) -> tuple[Any, ...]:
+    """Return the reduction of a class that the receiver has."""
+    return own_class, (cloud.class_number(cls), cls.__qualname__)
 
 
 # -- other values -----------------------------------------------------------------------------------------------------
 def make_global(name: Name, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     """The value of a global that others may refer to before it is complete."""
     value = make(*args)
-    if home is not None:
+    if home is not None and name[1]:
         home.made(name, 0, value)
     return value
-
-
-def make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
-    return functools.lru_cache(**parameters)(function)
 
 
 def make_exception(cls: type[BaseException], args: tuple[Any, ...]) -> BaseException:
@@ -486,30 +499,6 @@ def reduce_exception(error: BaseException) -> Any:
     return (make_exception, (cls, reduced[1]), *reduced[2:])
 
 
-def _reduce_cached(function: Any) -> Any:
-    return make_cached, (function.__wrapped__, function.cache_parameters()), dict(vars(function))
-
-
-def _reduce_weak(mapping: Any) -> Any:
-    return type(mapping), (dict(mapping),)
-
-
-def _make_context_variable(name: str, default: tuple[Any, ...]) -> contextvars.ContextVar[Any]:
-    return contextvars.ContextVar(name, default=default[0]) if default else contextvars.ContextVar(name)
-
-
-def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Any:
-    try:
-        default: tuple[Any, ...] = (contextvars.Context().run(variable.get),)
-    except LookupError:
-        default = ()
-    return _make_context_variable, (variable.name, default)
-
-
-def _reduce_new_type(kind: Any) -> Any:
-    return typing.NewType, (kind.__name__, kind.__supertype__), {"__module__": kind.__module__}
-
-
 def _reduce_method(method: types.MethodType) -> Any:
     name = getattr(method.__func__, "__name__", "")
     if getattr(method.__self__, name, None) == method:
@@ -520,20 +509,8 @@ def _reduce_method(method: types.MethodType) -> Any:
 REDUCERS: Final[Mapping[type, Callable[[Any], Any]]] = {
     types.CellType: lambda _: (new_cell, ()),
     types.MethodType: _reduce_method,
-    functools._lru_cache_wrapper: _reduce_cached,
-    weakref.WeakKeyDictionary: _reduce_weak,
-    weakref.WeakValueDictionary: _reduce_weak,
-    contextvars.ContextVar: _reduce_context_variable,
-    typing.NewType: _reduce_new_type,
-    type(dataclasses.MISSING): lambda _: "MISSING",
-    type(dataclasses.KW_ONLY): lambda _: "KW_ONLY",
+    **by_type.REDUCERS,
 }
-GLOBAL_REDUCERS: Final[Mapping[type, Callable[[Any], Any]]] = {
-    _thread.LockType: lambda _: (threading.Lock, ()),
-    _thread.RLock: lambda _: (threading.RLock, ()),
-    threading.local: lambda _: (threading.local, ()),
-}
-"""A home has locks of its own where the program has them as globals. As an argument one would lock nothing."""
 
 
 # -- writing ----------------------------------------------------------------------------------------------------------
@@ -548,6 +525,8 @@ def is_importable(value: Any) -> bool:
     module, path = getattr(value, "__module__", None), getattr(value, "__qualname__", "<locals>")
     if not isinstance(module, str) or "<locals>" in path or goes_by_value(module):
         return False
+    if type(value) is types.FunctionType and value.__globals__ is vars(sys.modules["__main__"]):
+        return False  # a wrapper that the script has put in the place of a module's function
     try:
         return attribute(sys.modules[module], path) is value
     except AttributeError:
@@ -572,8 +551,8 @@ def _sharing() -> Any:
 @functools.cache
 def _reducers(of_globals: bool, shared: int) -> ChainMap[type, Callable[[Any], Any]]:
     """`shared`: changes when there are more of `sharing`."""
-    own = {**REDUCERS, **GLOBAL_REDUCERS} if of_globals else dict(REDUCERS)
-    return ChainMap(own, _sharing().reducers() if shared else {}, cloud.Pickler.dispatch_table)
+    own = {**REDUCERS, **by_type.GLOBAL_REDUCERS} if of_globals else dict(REDUCERS)
+    return ChainMap(own, _sharing().reducers() if shared else {}, cloud.reducers())
 
 
 class Pickler(pickle.Pickler):
@@ -586,11 +565,16 @@ class Pickler(pickle.Pickler):
     Attributes:
         reads: globals that the receiver will need.
         functions, classes: what was written by value.
+        referred: the value of each global that was written as a reference.
+        exports: finds the objects that are written as a reference to an imported module.
+        inheritance: the objects that the receiver has from a fork.
     """
 
     _shares_data = False
     """Data is copied, as arguments are, though it may be the value of a global as well."""
     _use: reducers.Use = "result"
+    exports: Exports | None = None
+    inheritance: Inheritance | None = None
     dispatch_table: Any
 
     def __init__(
@@ -610,6 +594,7 @@ class Pickler(pickle.Pickler):
         self.reads: dict[Name, None] = {}
         self.functions: list[types.FunctionType] = []
         self.classes: list[type] = []
+        self.referred: dict[Name, Any] = {}
         self._names = names
         self._root = root
         self._lenient = lenient
@@ -624,47 +609,67 @@ class Pickler(pickle.Pickler):
         name = self._name_of(value)
         if name is not None:
             return self._refer(name)
+        if self.inheritance is not None and (inherited := self.inheritance.reduction(value)) is not None:
+            return inherited
+        if replaced and not is_importable(value) and (name := original_name(value)) is not None:
+            return original, name
         if kind is types.FunctionType:
             return self._function(value, ("", ""), 0)
-        if isinstance(value, type):
+        if issubclass(kind, type):
             return self._class(value, ("", ""))
-        if isinstance(value, BaseException) and kind not in self._registered:
+        if issubclass(kind, BaseException) and kind not in self._registered:
             return reduce_exception(value)
         if kind is types.ModuleType and goes_by_value(value.__name__):
             return self._module(value)
+        if kind is types.MethodType and id(value.__self__) in self._inside:  # its class has no attributes yet
+            return types.MethodType, (value.__func__, value.__self__)
         if self._lenient:
             try:
                 self._reduce(value)
             except Exception as error:
-                if is_being_changed(error):
+                if is_being_changed(error) or isinstance(error, TooBig):
                     raise
-                return Unavailable, (f"a {kind.__name__} of the program is not available here: {error}",)
-        return NotImplemented
+                reason = f"a {kind.__name__} of the program is not available here: {error}. {REMEDY}"
+                return Unavailable, (reason,)
+        return by_type.reduce_by_base(value) if self._shares_data else NotImplemented
 
     def _name_of(self, value: Any) -> Name | None:
         name = self._names.get(id(value))
         if name is None or globals_of(name[0]).get(name[1]) is not value:
-            return None
+            return None if self.exports is None else self.exports.name_of(value)
         return name if self._shares_data or is_frozen(value) else None
 
     def _refer(self, name: Name) -> Any:
-        self.reads[name] = None
+        if name[0][0] == "=":
+            self.reads[name] = None
+            self.referred[name] = globals_of(name[0]).get(name[1])
         return refer, name
 
     def _reduce(self, value: Any) -> Any:
+        if self._shares_data and (reduced := by_type.reduce_by_base(value)) is not NotImplemented:
+            return reduced
         reducer = self.dispatch_table.get(type(value))
         return reducer(value) if reducer is not None else value.__reduce_ex__(5)
 
     def _global(self, name: Name, serial: int, value: Any) -> Any:
         if type(value) is types.FunctionType:
-            return self._function(value, name, serial)
-        if isinstance(value, type):
-            return self._class(value, name)
+            if name[1] and is_importable(value):
+                return NotImplemented
+            if not name[1] or original_name(value) is None:
+                return self._function(value, name, serial)
+        if self.inheritance is not None and (inherited := self.inheritance.reduction(value)) is not None:
+            return inherited
+        if name[1] and replaced and (known := original_name(value)) is not None:
+            return original, known
+        if issubclass(type(value), type):
+            return self._class(value, name) if name[1] else self._class_by_value(value, name)
         if type(value) is types.ModuleType and goes_by_value(value.__name__):
             return self._module(value)
         reduced = self._reduce(value)
-        if not isinstance(reduced, tuple):
-            return reduced
+        if isinstance(reduced, str):  # a singleton, which names the very global that is being defined
+            if not goes_by_value(type(value).__module__):
+                return reduced
+            reduced = object.__new__, (type(value),), getattr(value, "__dict__", None)
         return (make_global, (name, *reduced[:2]), *reduced[2:])
 
     def _module(self, module: types.ModuleType) -> Any:
@@ -686,24 +691,29 @@ class Pickler(pickle.Pickler):
         code = look_into(function.__code__)
         namespace = function.__globals__
         module = module_name(namespace)
-        reads = tuple(code.reads) if module.startswith("=") else ()
+        annotations = by_type.annotations_of(function)
+        named = [one for one in classes.names_in_annotations(annotations.values()) if one in namespace]
+        reads = (*code.reads, *named) if module.startswith("=") else ()
         self.reads.update(((module, read), None) for read in reads)
         self.functions.append(function)
         cells = function.__closure__ or ()
-        contents = tuple(_content(cell) for cell in cells)
+        contents = tuple(cell_content(cell) for cell in cells)
         reachable = [*(namespace.get(read) for read in code.reads), *(content[0] for content in contents if content)]
         state = {
-            "cells": contents,
+            "cells": tuple(tuple(map(_by_name_if_exported, content)) for content in contents),
             "imports": tuple(s for m in reachable if type(m) is types.ModuleType for s in _submodules(m, code.names)),
             "source": _source(function),
-            "attributes": dict(function.__dict__),
+            "attributes": by_type.attributes_of(function),
             "__defaults__": function.__defaults__,
             "__kwdefaults__": function.__kwdefaults__,
-            "__annotations__": function.__annotations__,
+            "__annotations__": annotations,
+            "__doc__": function.__doc__,
             "__name__": function.__name__,
             "__qualname__": function.__qualname__,
             "__module__": function.__module__,
         }
+        if getattr(function, "__type_params__", None):
+            state["__type_params__"] = getattr(function, "__type_params__", ())
         args = ((module, name[1]), serial, code.bytes, function.__closure__, reads)
         return make_function, args, state, None, None, set_function
 
@@ -722,38 +732,58 @@ class Pickler(pickle.Pickler):
 
     # -- classes ------------------------------------------------------------------------------------------------------
     def _class(self, cls: type, name: Name) -> Any:
-        if not name[1]:
-            if is_importable(cls):
-                return NotImplemented
-            found = self._through_class(cls)
-            if found is not None:
-                return found
-        dynamic = cls.__module__ in _MAIN_MODULES
-        reduced = cloud._dynamic_class_reduce(cls) if dynamic else cloud._class_reduce(cls)
-        if reduced is NotImplemented or reduced[0] not in (cloud._make_skeleton_class, cloud._make_skeleton_enum):
+        if type(cls) is UnavailableClass:
+            return unavailable_class, (cls.__name__, reason_of(cls))
+        if is_importable(cls):
+            return NotImplemented
+        if self.inheritance is not None and self.inheritance.has_class(cls):
+            self.classes.append(cls)
+            changes = self.inheritance.changes_of(cls)
+            return (*by_number(cls), changes, None, None, patch_class) if any(changes) else by_number(cls)
+        reduced = by_type.derived_ctype(cls) or (None if name[1] else self._through_class(cls))
+        if reduced is not None:
             return reduced
-        make, args, state = reduced[:3]
-        members: dict[str, dict[str, Any]] = {}
-        if make is cloud._make_skeleton_enum:
-            for member_name, member in cls.__members__.items():  # type: ignore[attr-defined]
-                members[member_name] = {k: v for k, v in vars(member).items() if k not in _MEMBER_ATTRIBUTES}
-        else:
-            args = (*args[:2], cls.__bases__, args[3], *args[4:])
-            args[3].update((known, vars(cls)[known]) for known in ("__orig_bases__", "__slots__") if known in vars(cls))
-            for slot in [k for k, v in state[0].items() if type(v) is types.MemberDescriptorType]:
-                del state[0][slot]
+        if not cls.__flags__ & _HEAP_TYPE:
+            return cloud.builtin_type_reduction(cls)
+        return self._class_by_value(cls, name)
+
+    def _class_by_value(self, cls: type, name: Name) -> Any:
+        parts = classes.take_apart(cls)
         self.classes.append(cls)
         self._inside.add(id(cls))
-        if cls not in _attributes:
-            _own_classes.add(cls)
-        return make_class, (name, make, args), (state, members), None, None, set_class
+        if cls not in classes.received:
+            own_classes.add(cls)
+        args = (*parts.args[:-1], self._annotation_reads(cls, parts.attributes.get("__annotations__", {})))
+        return make_class, (name, parts.make, args), ((parts.attributes, {}), parts.members), None, None, set_class
+
+    def _annotation_reads(self, cls: type, annotations: dict[str, Any]) -> tuple[Name, ...] | None:
+        if cls.__module__ not in _MAIN_MODULES:
+            return None
+        names = classes.names_in_annotations(annotations.values())
+        reads = tuple((MAIN, name) for name in names if name in globals_of(MAIN))
+        self.reads.update(dict.fromkeys(reads))
+        return reads or None
 
 
+_HEAP_TYPE: Final = 1 << 9
 _MADE_BY_IMPORT: Final = frozenset(("__builtins__", "__loader__", "__spec__", "__cached__"))
-_MEMBER_ATTRIBUTES: Final = frozenset(("_name_", "_value_", "__objclass__", "_sort_order_"))
+_METHODS: Final = (types.MethodType, types.BuiltinMethodType)
 
 
-def _content(cell: types.CellType) -> tuple[Any, ...]:
+def exported_method(method: Any) -> Name | None:
+    """Return the name under which the module of an instance's class offers this bound method, as `random.random`."""
+    if type(method) not in _METHODS or isinstance(method.__self__, type | types.ModuleType):
+        return None
+    module, name = str(type(method.__self__).__module__), getattr(method, "__name__", "")
+    return None if goes_by_value(module) or vars(sys.modules[module]).get(name) is not method else (module, name)
+
+
+def _by_name_if_exported(value: Any) -> Any:
+    name = exported_method(value)
+    return value if name is None else Reference(name)
+
+
+def cell_content(cell: types.CellType) -> tuple[Any, ...]:
     """(what the cell holds,), or nothing."""
     try:
         return (cell.cell_contents,)
@@ -773,20 +803,43 @@ class TaskPickler(Pickler):
 
 
 class GlobalPickler(TaskPickler):
-    """For the value of a global: lists and dictionaries that other globals hold as well stay the same object."""
+    """For the value of a global: objects that other globals hold as well stay the same object.
+
+    Attributes:
+        aliases: set by a caller that wants `contents`, and tokens for shared objects.
+        contents: by id, the objects with an identity that were written.
+    """
 
     _shares_data = True
     _use = "global"
 
-    def persistent_id(self, value: Any) -> Name | None:
-        if type(value) in CONTAINERS:
-            root = self._root
-            if root is None or value is not root[2]:
-                name = self._name_of(value)
-                if name is not None:
-                    self.reads[name] = None
-                return name
-        return None
+    aliases: Aliases | None = None
+    contents: dict[int, Any]
+    _tagged: Any = None
+
+    def dump(self, value: Any) -> None:
+        self.contents = {id(value): value}
+        super().dump(value)
+        del self.contents[id(value)]
+
+    def persistent_id(self, value: Any) -> Any:
+        kind = type(value)
+        if kind in PLAIN or kind is tuple or (self._root is not None and value is self._root[2]):
+            return None
+        if value is self._tagged:
+            self._tagged = None
+            return None
+        name = self._name_of(value)
+        if name is not None:
+            return self._refer(name)[1] if kind in CONTAINERS else None
+        if self.aliases is None or not has_identity(value):
+            return None
+        self.contents[id(value)] = value
+        token = self.aliases.tokens.get(id(value))
+        if token is None:
+            return None
+        self._tagged = value  # the next object to be written, as a part of this id
+        return token, value
 
 
 CONTAINERS: Final = frozenset((dict, list, set, bytearray))
@@ -810,34 +863,17 @@ class Contents:
 class Unpickler(pickle.Unpickler):
     """Reads what `GlobalPickler` wrote."""
 
-    def persistent_load(self, name: Name) -> Any:
-        return refer(*name)
-
-
-def dump_global(
-    name: Name, serial: int, value: Any, names: Mapping[int, Name], lenient: bool = False
-) -> tuple[bytes, GlobalPickler]:
-    """The value of a global as bytes, and what was met. What cannot be pickled in it is replaced.
-
-    Raises: whatever pickling raises, if it is the value itself.
-    """
-    file = io.BytesIO()
-    root: Any = Contents(value) if type(value) in CONTAINERS else value
-    pickler = GlobalPickler(file, names, root=(name, serial, root), lenient=lenient)
-    try:
-        pickler.dump(root)
-    except Exception as error:
-        if lenient or is_being_changed(error):
-            raise
-        return dump_global(name, serial, value, names, lenient=True)
-    return file.getvalue(), pickler
+    def persistent_load(self, key: tuple[Any, Any]) -> Any:
+        if type(key[0]) is str:
+            return refer(*key)
+        return key[1] if home is None else home.shared(*key)
 
 
 class LocalPickler(Pickler):
     """For a receiver that has the classes: the program to which a home answers, or this process itself."""
 
     def _class(self, cls: type, name: Name) -> Any:
-        return super()._class(cls, name) if is_importable(cls) else (own_class, (class_number(cls), cls.__qualname__))
+        return by_number(cls) if cls.__flags__ & _HEAP_TYPE and not is_importable(cls) else super()._class(cls, name)
 
 
 def dump_for_here(value: Any, keep: Callable[[pickle.PickleBuffer], Any] | None, lenient: bool) -> bytes:
@@ -861,6 +897,13 @@ FRESH: Final = 4  # the same, unpickled for each call: it carries data as argume
 SCATTERED: Final = 5  # a value that was sent ahead
 SURROUNDINGS: Final = 6  # what has changed since the program was introduced
 INITIALIZER: Final = 7  # (function, arguments) to be called before the first task
+DATA: Final = 8  # as GLOBAL, then 8 bytes that stay the same while the program changes one object in place
+IMPORTED: Final = 9  # a global that is an object of an imported module: its name there, and perhaps its content
+INHERITED: Final = 10  # a global that has not changed since the fork
+SET_UP: Final = 11  # a part of the program's set-up; see `preparation`
+EAGER: Final = 12  # the globals that tasks may find without naming them, in the order of their definition
+OF_GLOBALS: Final = frozenset((GLOBAL, ABSENT, LEFT_OUT, DATA, IMPORTED, INHERITED))
+SERIAL_BYTES: Final = 8
 LOG_CODE: Final = 32  # the filters and formatters of `logging`; see `logs`
 
 _HEAD: Final = struct.Struct("<BHH")

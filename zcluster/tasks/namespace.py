@@ -12,8 +12,10 @@ it is at hand --> `payload.run_call`.
 
 Invariants: a context names definitions that were learned before it; one definition a global holds at a time.
 
-What a task sets in a global stays, until the program binds that name anew. Globals are bound when a function that reads
-them is made, others when somebody asks the module for them (`pickle` does).
+A task's change to a global stays until the program assigns that name again; if the program changes the object in place,
+both changes are merged. A global that the initializer has assigned stays the home's own. Globals are bound when a
+function that reads them is made, when the module is asked for them (`pickle` does that), or before a task that uses
+reflection. A home that is a fork of the program starts with the program's globals, and binds only those that changed.
 """
 
 from __future__ import annotations
@@ -34,9 +36,9 @@ from contextlib import suppress
 from functools import partial
 from importlib.machinery import ModuleSpec
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from zcluster.tasks import byvalue, logs, surroundings
+from zcluster.tasks import byvalue, classes, coroutines, logs, merging, own_modules, settings, surroundings, watch
 from zcluster.tasks import payload as values
 from zcluster.tasks.byvalue import (
     ABSENT,
@@ -46,15 +48,21 @@ from zcluster.tasks.byvalue import (
     MAIN,
     SURROUNDINGS,
     Name,
-    Unavailable,
     Unpacked,
     load,
 )
 from zcluster.tasks.payload import Segments
+from zcluster.tasks.preparation import Preparation
 from zcluster.tasks.protocol import UNPREPARED, Context, Definition
 from zcluster.tasks.shared_files import HomeFiles
+from zcluster.tasks.unavailable import REMEDY, Unavailable, is_unavailable, unavailable_class
+
+if TYPE_CHECKING:
+    from zcluster.tasks.inherited import Inheritance
 
 CHECK_MODULES_S: Final = 1.0
+MERGED_BYTES_MAX: Final = 1 << 20
+"""A larger global is merged only if there is an initializer: merging needs a second copy."""
 _now: Final = time.monotonic
 
 
@@ -88,17 +96,45 @@ class Namespace:
         self._prepared = False
         self._failure = b""
         self._left: int | None = self._program["tasks_max"]
+        self._loaded: dict[Name, Unpacked] = {}  # the definitions that later ones are merged with
+        self._own: set[Name] = set()  # globals that the initializer has assigned
+        self._deferred: list[list[Name]] = []  # for each class that is being built: the globals that its methods read
+        self._tokens: dict[Name, dict[int, Any]] = {}  # the shared objects in each global
+        self._loading: list[dict[int, Any] | None] = []  # those of the globals being loaded; None: a mere copy
+        self._filled: set[int] = set()
+        self._has_initializer = False
+        self._set_up_parts: list[Unpacked] = []
+        self._inheritance: Inheritance | None = None
         self._enter_program()
+        self._preparation = self._new_preparation()
         self._modules = ModuleWatch()
         self._modules_checked = _now()
+        self._watches_files = not self._program.get("sends_code")
 
     def _enter_program(self) -> None:
-        self._make_main()
+        byvalue.home = self
+        if self._program.get("inherited"):
+            self._inherit(self._program["inherited"])
+        else:
+            self._make_main()
+            settings.reseed()
+            multiprocessing.spawn.get_preparation_data = self._prepare_child
         self._enter_surroundings(b"", self._program["surroundings"])
         if self._program["authkey"]:
             multiprocessing.process.current_process().authkey = self._program["authkey"]
-        byvalue.home = self
-        multiprocessing.spawn.get_preparation_data = self._prepare_child
+
+    def _inherit(self, address: str) -> None:
+        from zcluster.tasks import inherited
+
+        self._inheritance = inheritance = inherited.at(address)
+        inheritance.enter()
+        for name, value in inheritance.values.items():
+            if type(value) is types.FunctionType and not byvalue.is_importable(value):
+                self._serials[name] = inheritance.serials[name], value
+
+    def _new_preparation(self) -> Preparation:
+        set_up = None if self._inheritance is None else self._inheritance.set_up
+        return Preparation(self.need, lambda: bool(self._binding), set_up)
 
     def _make_main(self) -> None:
         main = byvalue.new_module("__main__")
@@ -141,28 +177,47 @@ class Namespace:
         self._calls.clear()
         self._context = b""
         holding: dict[Name, Unpacked] = {}
-        around = log_code = None
+        others: dict[int, list[Unpacked]] = {}
         for need in context.needs:
             known = self._definitions[need]
-            if known.kind <= LEFT_OUT:
+            if known.kind in byvalue.OF_GLOBALS:
                 holding[known.name] = known
-            elif known.kind == SURROUNDINGS:
-                around = known
-            elif known.kind == byvalue.LOG_CODE:
-                log_code = known
+            else:
+                others.setdefault(known.kind, []).append(known)
         self._holding = holding
+        self._has_initializer = self._preparation.applier.keep_ours = INITIALIZER in others
+        around = others[SURROUNDINGS][0] if SURROUNDINGS in others else None
         if (around.key if around else b"") != self._surroundings_key:
             new = pickle.loads(around.data) if around else self._program["surroundings"]
             self._enter_surroundings(around.key if around else b"", new)
-        bound = self._bound
-        self.need([name for name, known in holding.items() if bound.get(name, known.key) != known.key])
-        if log_code is not None:
-            logs.use_code(pickle.loads(log_code.data))
+        self._set_up(others.get(byvalue.SET_UP, []))
+        bound, forked = self._bound, self._inheritance is not None
+        self.need([name for name, known in holding.items() if forked or bound.get(name, known.key) != known.key])
+        for known in others.get(byvalue.EAGER, ()):
+            names = pickle.loads(known.data)
+            self.need(names)
+            defined = [byvalue.globals_of(module).get(name) for module, name in names]
+            classes.order_subclasses([one for one in defined if isinstance(one, type) and one in classes.received])
+        for known in others.get(byvalue.LOG_CODE, ()):
+            logs.use_code(pickle.loads(known.data))
         self._context = key
         if not self._prepared:
             self._prepared = True
             logs.undo_imports()  # after the program's modules have been imported, before the initializer
-            self._initialize(context)
+            for known in others.get(INITIALIZER, ()):
+                self._initialize(known)
+
+    def _set_up(self, definitions: list[Unpacked]) -> None:
+        pools, self._set_up_parts = self._preparation.pools, definitions
+        if not definitions or not self._preparation.read(definitions):
+            return
+        changed = self._modules.changed()
+        unsent = [file for file in changed if not self._preparation.has_code_of(file)]
+        if unsent and pools != self._preparation.pools and self._inheritance is None:
+            self._renew()  # only tasks have imported these; the processes of a new pool would read them again
+            self._preparation.read(definitions)
+            self._preparation.applier.keep_ours = self._has_initializer
+        self._preparation.carry_out(changed)
 
     def need(self, names: Iterable[Name]) -> None:
         """Bind those that are not bound as the present context wants them."""
@@ -174,27 +229,123 @@ class Namespace:
                     self._bind(known)
                 finally:
                     self._binding.discard(name)
+                self._preparation.settle()
+
+    def need_soon(self, names: Iterable[Name]) -> None:
+        """See `byvalue.Home`."""
+        if self._deferred:
+            self._deferred[-1] += names
+        else:
+            self.need(names)
+
+    def begin_class(self) -> None:
+        self._deferred.append([])
+
+    def end_class(self) -> None:
+        names = self._deferred.pop() if self._deferred else []
+        outer, self._deferred = self._deferred, []
+        try:
+            self.need(names)
+        finally:
+            self._deferred = outer
 
     def _bind(self, known: Unpacked) -> None:
-        namespace = byvalue.globals_of(known.name[0])
-        variable = known.name[1]
-        if known.kind == LEFT_OUT:
-            if variable in namespace:
+        name, inheritance = known.name, self._inheritance
+        namespace, variable = byvalue.globals_of(name[0]), name[1]
+        if name in self._own:
+            pass
+        elif known.kind == byvalue.INHERITED:
+            if inheritance is not None and self._bound.get(name, known.key) != known.key:
+                namespace[variable] = inheritance.values[name]  # a late task of an earlier context
+        elif known.kind == LEFT_OUT:
+            if variable in namespace and not is_unavailable(namespace[variable]):
                 return  # from another context: better than nothing
             namespace[variable] = Unavailable(bytes(known.data).decode())
         elif known.kind == ABSENT:
-            if known.name in self._bound:
+            if name in self._bound or (inheritance is not None and name in inheritance.values):
                 namespace.pop(variable, None)
         else:
+            building = len(self._deferred)
             try:
-                value = load(known)
+                namespace[variable] = self._load_global(known, namespace.get(variable, watch.ABSENT))
             except Exception as error:
-                value = Unavailable(f"{variable} is not available here: {type(error).__name__}: {error}")
-            namespace[variable] = value
-        self._bound[known.name] = known.key
+                del self._deferred[building:]
+                reason = f"{variable} is not available here: {type(error).__name__}: {error}"
+                reason += "" if REMEDY in reason else f". {REMEDY}"
+                is_class = b"make_class" in bytes(known.data[:200])
+                namespace[variable] = unavailable_class(variable, reason) if is_class else Unavailable(reason)
+        self._bound[name] = known.key
+
+    def _load_global(self, known: Unpacked, ours: Any) -> Any:
+        name, previous = known.name, self._loaded.pop(known.name, None)
+        mergeable = self._has_initializer or len(known.blob) <= MERGED_BYTES_MAX
+        if known.kind in (byvalue.DATA, byvalue.IMPORTED) and mergeable:
+            self._loaded[name] = known
+        if known.kind == byvalue.IMPORTED:
+            return self._load_imported(known, previous)
+        base, in_place = watch.ABSENT, False
+        if known.kind == byvalue.DATA and ours is not watch.ABSENT:
+            serial = known.blob[-byvalue.SERIAL_BYTES :]
+            inheritance = self._inheritance
+            in_place = inheritance is not None and inheritance.serials.get(name) == int.from_bytes(serial)
+            with suppress(Exception):  # then the program's value replaces ours
+                if previous is not None and previous.kind == byvalue.DATA and previous.blob.endswith(serial):
+                    base = self._load(previous.data, None)
+                elif inheritance is not None and in_place and mergeable:
+                    base = inheritance.snapshots[name].copy()
+        tokens: dict[int, Any] = {}
+        theirs = self._load(known.data, tokens)
+        self._tokens[name] = tokens
+        if base is not watch.ABSENT and (in_place or not merging.alike(base, ours)):
+            theirs = merging.merge(ours, base, theirs, self._has_initializer)
+        return merging.refill(ours, theirs) if in_place else theirs  # inherited objects may hold a reference to it
+
+    def _load_imported(self, known: Unpacked, previous: Unpacked | None) -> Any:
+        imported, content = pickle.loads(known.data)
+        ours = getattr(importlib.import_module(imported[0]), imported[1])
+        if not content:
+            return ours
+        byvalue.globals_of(known.name[0])[known.name[1]] = base = ours
+        if previous is not None and previous.kind == byvalue.IMPORTED:
+            before = pickle.loads(previous.data)
+            if before[0] == imported and before[1]:
+                base = self._load(before[1], None)
+        keep_ours = self._has_initializer and base is not ours
+        return merging.refill(ours, merging.merge(ours, base, self._load(content, None), keep_ours))
+
+    def _load(self, data: bytes | memoryview, tokens: dict[int, Any] | None) -> Any:
+        self._loading.append(tokens)
+        try:
+            return byvalue.Unpickler(io.BytesIO(data)).load()
+        finally:
+            self._loading.pop()
+
+    def shared(self, token: int, copy: Any) -> Any:
+        """See `byvalue.Home`."""
+        own = self._loading[-1] if self._loading else None
+        if own is None:
+            return copy
+        if token not in own:
+            tables = (*self._tokens.values(), *self._loading)
+            own[token] = next((table[token] for table in tables if table and token in table), copy)
+        if own[token] is not copy and type(copy) is types.CellType and byvalue.cell_content(own[token]):
+            self._filled.add(id(own[token]))
+        return own[token]
+
+    def is_filled(self, cell: types.CellType) -> bool:
+        filled = id(cell) in self._filled
+        self._filled.discard(id(cell))
+        return filled
+
+    def merged(self, ours: Any, base: Any, theirs: Any) -> Any:
+        if type(theirs) not in watch.PLAIN and any(theirs is one for one in vars(sys.modules["__main__"]).values()):
+            return theirs  # a global, which is merged under its own name
+        return merging.merge(ours, base, theirs, self._has_initializer)
 
     def made(self, name: Name, serial: int, value: Any) -> None:
         """See `byvalue.Home`."""
+        if self._loading and self._loading[-1] is None:
+            return
         byvalue.globals_of(name[0])[name[1]] = value
         if serial:
             self._serials[name] = serial, value
@@ -226,7 +377,7 @@ class Namespace:
         data: dict[str, Any] = _get_preparation_data(name)
         data.pop("init_main_from_name", None)
         data.pop("init_main_from_path", None)
-        definitions = [Definition(known.key, known.blob) for known in self._holding.values()]
+        definitions = [Definition(known.key, known.blob) for known in (*self._holding.values(), *self._set_up_parts)]
         path = _Evaluated(getattr, _Evaluated(importlib.import_module, "sys"), "path")
         return {
             "zcluster path": _Evaluated(list.append, path, str(Path(__file__).parents[2])),
@@ -236,7 +387,9 @@ class Namespace:
 
     def hold(self, definitions: Iterable[Definition]) -> None:
         """Have these globals, in a process that runs no tasks."""
-        self._holding = {known.name: known for known in map(Unpacked, definitions)}
+        unpacked = [Unpacked(definition) for definition in definitions]
+        self._holding = {known.name: known for known in unpacked if known.kind in byvalue.OF_GLOBALS}
+        self._set_up([known for known in unpacked if known.kind == byvalue.SET_UP])
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def run(
@@ -249,8 +402,10 @@ class Namespace:
         files: HomeFiles | None = None,
     ) -> tuple[int, bytes, Segments]:
         """Run one call. Returns: (status, payload, segments), as in `protocol`. Never raises."""
-        if _now() - self._modules_checked >= CHECK_MODULES_S and self.stale():
+        if self._watches_files and self.stale():
             self._renew()
+        if self._deferred:  # a class among the arguments of the last call could not be built
+            self._deferred.clear()
         found = self._calls.get(function) if context == self._context else None
         if found is None:
             self.on_prepare()
@@ -281,16 +436,20 @@ class Namespace:
             self._calls[function] = call
         return call
 
-    def _initialize(self, context: Context) -> None:
-        for need in context.needs:
-            known = self._definitions[need]
-            if known.kind == INITIALIZER:
-                try:
-                    function, args = load(known)
-                    function(*args)
-                except BaseException as error:
-                    trace = "".join(traceback.format_exception(error))
-                    self._failure = f"the initializer raised {error!r}\n{trace}".encode(errors="replace")
+    def _initialize(self, definition: Unpacked) -> None:
+        main = vars(sys.modules["__main__"])
+        try:
+            function, args = (self._inheritance and self._inheritance.initializer) or load(definition)
+            before, bound = dict(main), set(self._bound)
+            outcome = function(*args)
+            if isinstance(outcome, types.CoroutineType):
+                coroutines.complete(outcome)
+        except BaseException as error:
+            trace = "".join(traceback.format_exception(error))
+            self._failure = f"the initializer raised {error!r}\n{trace}".encode(errors="replace")
+            return
+        assigned = {(MAIN, name) for name, value in main.copy().items() if before.get(name, watch.ABSENT) is not value}
+        self._own = assigned - (self._bound.keys() - bound)
 
     def _dump_by_value(self, value: Any, keep: values.Keep | None, lenient: bool) -> bytes:
         """A result that has functions or classes of the program in it, or of the task."""
@@ -320,8 +479,10 @@ class Namespace:
         byvalue.forget_all()
         importlib.invalidate_caches()
         linecache.checkcache()
-        for table in (self._bound, self._serials, self._calls, self._scattered):
+        for table in (self._bound, self._serials, self._calls, self._scattered, self._loaded, self._tokens, self._own):
             table.clear()
+        self._preparation.close()
+        self._preparation = self._new_preparation()
         self._context = b""
         self._prepared = False
         self._make_main()
@@ -353,9 +514,7 @@ class _ResultPickler(byvalue.Pickler):
     """Classes that came from the program go back as the program's own."""
 
     def _class(self, cls: type, name: Name) -> Any:
-        if byvalue.came_by_value(cls):
-            return byvalue.own_class, (byvalue.class_number(cls), cls.__qualname__)
-        return super()._class(cls, name)
+        return byvalue.by_number(cls) if cls in classes.received else super()._class(cls, name)
 
 
 def modules_to_preload(program: bytes) -> list[str]:
@@ -373,7 +532,7 @@ class ModuleWatch:
     """Notices that a file has changed from which a user's module was imported here.
 
     Modules of the interpreter, of installed packages and of zcluster are left out: they do not change under a running
-    cluster, and there are many.
+    cluster, and there are many. Modules whose code the program has sent (see `own_modules`) never count as changed.
     """
 
     def __init__(self) -> None:
@@ -382,7 +541,7 @@ class ModuleWatch:
     def changed(self) -> list[str]:
         """Files that are no longer what was imported. Modules are noted when they are first seen: look soon after."""
         self.note_new()
-        entries = [entry for entry in self._seen.values() if entry is not None]
+        entries = [one for name, one in self._seen.items() if one and not own_modules.is_sent(sys.modules.get(name))]
         return [path for path, modified_ns in entries if _modified_ns(path) not in (modified_ns, 0)]
 
     def forget(self) -> list[str]:

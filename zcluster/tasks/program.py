@@ -13,9 +13,10 @@ The path of a submit:
 A function that can reach nothing that changes (its code names functions, classes, constants and harmless modules) has a
 selection of its own. All others share one: every function and class of the program, since a task may come by them in
 many ways (by an object that an earlier task has left, by `pickle`), with the data that they read. Data that is big is
-only in it once something submitted reads it by name.
+only in it once something submitted reads it by name, and is compared only for the functions that read it. Functions
+that use reflection (`globals()`, `eval`) share a third kind of selection, which has all globals.
 
-Not here: looking at the program's globals (`variables`).
+Not here: looking at the program's globals (`variables`), and at its modules and settings (`preparation`).
 
 Invariants:
   * No task sees stale data: at every submit the selection is compared with the program as it is (`watch`).
@@ -35,17 +36,20 @@ import types
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.errors import Unpicklable
 from zcluster.tasks import byvalue, logs, payload, startup
-from zcluster.tasks.byvalue import Name
+from zcluster.tasks.byvalue import MAIN, Name
 from zcluster.tasks.payload import Segments
+from zcluster.tasks.preparation import Description
 from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Context, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles, Lent
 from zcluster.tasks.surroundings import Surroundings, is_installed
+from zcluster.tasks.unavailable import FORK
 from zcluster.tasks.variables import (
     LIGHT_BYTES_MAX,
     Met,
@@ -53,12 +57,15 @@ from zcluster.tasks.variables import (
     Variable,
     Variables,
     is_harmless_import,
+    is_reflective,
+    names_in_strings,
     noting,
     watch_code,
 )
 from zcluster.tasks.watch import (
     Snapshot,
     Watch,
+    all_same,
     is_frozen,
     plain_pickle,
 )
@@ -98,12 +105,18 @@ class Ready(NamedTuple):
 
 
 class Selection:
-    """Variables that belong together, and the contexts that were made of them."""
+    """Variables that belong together, and the contexts that were made of them.
 
-    def __init__(self, variables: dict[Name, Variable]) -> None:
+    Attributes:
+        reflective: it has all globals, and homes bind them before a task runs.
+        around: the definitions other than globals for which the contexts hold.
+    """
+
+    def __init__(self, variables: dict[Name, Variable], reflective: bool = False) -> None:
         self.variables = variables
+        self.reflective = reflective
         self.scopes: dict[Options, Scope] = {}
-        self.surroundings: Definition | None = None  # for which the contexts hold
+        self.around: list[Definition] = []
         self._leading: list[bytes] | None = None
         self.watch = Watch()
         modules: dict[str, tuple[list[str], list[Any]]] = {}
@@ -116,16 +129,25 @@ class Selection:
             self.watch.add_names(byvalue.globals_of(module), names, found)
 
     def lacks(self, data: bytes) -> bool:
-        """Does this pickle name functions or classes that read something which was left out?"""
+        """Return whether this pickle names functions or classes that read data which was left out or not compared."""
         if self._leading is None:
-            leading = {name for name, variable in self.variables.items() if variable.left_out}
+            leading = {
+                name
+                for name, one in self.variables.items()
+                if one.left_out or one.watch.big or (one.reflective and not self.reflective)
+            }
             grown = bool(leading)
             while grown:
                 more = {name for name, one in self.variables.items() if not leading.isdisjoint(one.reads)} - leading
                 leading |= more
                 grown = bool(more)
-            self._leading = [name.encode() for _, name in leading]
+            self._leading = [name[1].encode() for name in leading if callable(self.variables[name].value)]
         return any(name in data for name in self._leading)
+
+    def eager(self) -> list[Name]:
+        """Return the globals that tasks may find without naming them, in the order of their definition."""
+        names = [(MAIN, name) for name in byvalue.globals_of(MAIN).copy() if (MAIN, name) in self.variables]
+        return names if self.reflective else [name for name in names if _extends_a_library(self.variables[name].value)]
 
 
 class Target:
@@ -136,16 +158,17 @@ class Target:
         watch: None where it cannot be told by its parts whether it has changed.
         reads: globals that it was pickled with.
         harmless: it gives no way to anything but those.
+        reflective: it may look globals up without naming them.
     """
 
-    __slots__ = ("definition", "function", "handles", "harmless", "reads", "watch")
+    __slots__ = ("definition", "function", "handles", "harmless", "reads", "reflective", "watch")
 
     def __init__(self, function: Callable[[], Any], definition: Definition, watch: Watch | None) -> None:
         self.function = function
         self.definition = definition
         self.watch = watch
         self.reads: tuple[Name, ...] = ()
-        self.harmless = False
+        self.harmless = self.reflective = False
         self.handles: tuple[Scattered, ...] = ()
 
 
@@ -157,6 +180,7 @@ class Prepared(NamedTuple):
     ready: Ready
     selection: Selection
     watch: Watch | None  # None: all that it consists of is in the selection
+    big: list[Snapshot]  # the big data that it reads
 
 
 class Program:
@@ -195,6 +219,9 @@ class Program:
         """Know nothing yet. Also after a fork: the child is a program of its own."""
         self._variables = Variables()
         self._fork_address = ""
+        self._set_up = Description(self._variables, self._seeds)
+        self._set_up_due = True
+        self._seen_code: set[int] = set()  # of functions that were submitted since the set-up was read
         self._definition: Definition | None = None
         self._common: list[Definition] = []  # in every context: the initializer
         self._surroundings = Surroundings()
@@ -204,7 +231,7 @@ class Program:
         self._log_code_reads = False  # it refers to globals of the program
         self._first_log_number = 0
         self._opened: set[bytes] = set()  # functions that were given objects of the program
-        self._whole: Selection | None = None
+        self._whole: dict[bool, Selection] = {}  # by whether it is reflective
         self._closed: OrderedDict[tuple[Name, ...], Selection] = OrderedDict()
         self._targets: OrderedDict[int, Target] = OrderedDict()
         self._prepared: dict[int, Prepared] = {}
@@ -234,18 +261,30 @@ class Program:
         """
         self._fork_address = address
         self._first_log_number = logs.before_fork()
+        from zcluster.tasks.inherited import Inheritance
+
+        with _lock:
+            initializer = None if self._initializer is None else (self._initializer, self._initargs)
+            inheritance = Inheritance(address, initializer)
+            self._surroundings = Surroundings()
+            self._variables.inherit(inheritance)
+            with suppress(Exception):  # too big to look through: later changes of the globals that it reads are missed
+                self._variables.wanted.update(self._variables.survey(self._initializer).reads)
+                self._variables.survey(self._initargs, LIGHT_BYTES_MAX)
+            inheritance.set_up = self._set_up.inherit()
+            inheritance.surveying = False
 
     # -- what callers use ---------------------------------------------------------------------------------------------
     def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> Ready:
         """What a call of `function` needs, as it is at this moment. Raises: Unpicklable."""
         known = self._prepared.get(id(function))
         if known is not None and known[0] is function and known[1] is options:
-            _, _, ready, selection, watch = known
+            _, _, ready, selection, watch, big = known
             if (
                 selection.watch.same()
                 and self._surroundings.same()
                 and (watch is None or watch.same())
-                and (not selection.watch.big or self._same_big(selection))
+                and (not big or self._same_big(big))
             ):
                 return ready
         with _lock:
@@ -315,12 +354,12 @@ class Program:
         return payload.run_call(function, data, segments, flags, byvalue.dump_for_here, reload=reload)
 
     # -- looking at the program ---------------------------------------------------------------------------------------
-    def _same_big(self, selection: Selection) -> bool:
+    def _same_big(self, big: list[Snapshot]) -> bool:
         began = time.perf_counter()
-        same = selection.watch.same_big()
+        same = all_same(big)
         if not self._warned and time.perf_counter() - began > SLOW_S:
             self._warned = True
-            slowest = max(selection.watch.big, key=_size)
+            slowest = max(big, key=_size)
             name = self._variables.names.get(id(slowest.value), ("", f"a {type(slowest.value).__name__}"))[1]
             import logging
 
@@ -336,7 +375,7 @@ class Program:
         for key, target in list(self._targets.items()):
             if any(read[0] in gone for read in target.reads):
                 del self._targets[key]
-        self._whole = None
+        self._whole.clear()
         self._closed.clear()
         self._prepared.clear()
 
@@ -347,29 +386,46 @@ class Program:
                 program._forget_modules(forgotten)
         self._variables.look_around()
         if self._variables.forget_scattered():
-            self._whole = None
+            self._whole.clear()
             self._prepared.clear()
         if not self._surroundings.all_same():
             self._surroundings = Surroundings()
             if self._definition is not None:
                 data = plain_pickle(self._surroundings.described(self._environment))
                 self._changed_surroundings = self._variables.define(byvalue.SURROUNDINGS, ("", ""), data)
-        self.definition()
+        self._introduce()
+        self._look_at_set_up(function)
         if self._initializer is not None and not self._common:
             self._define_initializer()
         if self._log_code_of is not self._surroundings:
             self._define_log_code()
         target = self._find_target(function)
-        selection = self._select(target)
+        selection, big = self._select(target)
         scope = self._scope(selection, options, target.handles)
         ready = Ready(target.definition, scope)
         if target.watch is not None:
-            self._prepared[id(function)] = Prepared(function, options, ready, selection, target.watch or None)
+            self._prepared[id(function)] = Prepared(function, options, ready, selection, target.watch or None, big)
         self._targets[id(function)] = target
         self._targets.move_to_end(id(function))
         for key in _trim(self._targets, target.definition, lambda known: known.definition):
             self._prepared.pop(key, None)
         return ready
+
+    def _look_at_set_up(self, function: Callable[..., Any]) -> None:
+        """Read modules and settings again if a pool was opened, the function is new, or a watched part has changed."""
+        inner = getattr(function, "func", function) if type(function) is partial else function
+        inner = inner.__func__ if type(inner) is types.MethodType else inner
+        key = id(inner.__code__ if type(inner) is types.FunctionType else inner if _is_lasting(inner) else type(inner))
+        set_up = self._set_up
+        if self._shared or not (self._set_up_due or key not in self._seen_code or not set_up.same()):
+            return
+        if self._set_up_due or len(self._seen_code) > byvalue.CODES_MAX:
+            self._seen_code.clear()
+        self._seen_code.add(key)
+        self._set_up_due = False
+        set_up.look()
+        self._whole = {reflective: self._watched(whole) for reflective, whole in self._whole.items()}
+        self._prepared.clear()
 
     def _find_target(self, function: Callable[..., Any]) -> Target:
         known = self._targets.get(id(function))
@@ -388,6 +444,7 @@ class Program:
             return target
         file = io.BytesIO()
         pickler = byvalue.TaskPickler(file, self._variables.names)
+        pickler.inheritance = self._variables.inheritance
         try:
             with noting() as met:
                 pickler.dump(function)
@@ -405,7 +462,9 @@ class Program:
         definition = self._define_target(function, file.getvalue(), known, lasting and not is_reference)
         steady = lasting and all(map(is_frozen, held))
         target = Target(_weak(function, self._targets), definition, watch if steady else None)
-        target.reads, target.handles = tuple(pickler.reads), tuple(met.handles)
+        target.reflective = is_reflective(pickler)
+        target.reads = (*pickler.reads, *(names_in_strings(pickler) if target.reflective else ()))
+        target.handles = tuple(met.handles)
         target.harmless = (
             steady and harmless and (bool(pickler.reads or pickler.functions) or is_harmless_import(function))
         )
@@ -431,45 +490,62 @@ class Program:
         _trim(self._equal, definition, lambda known: known)
         return definition
 
-    def _select(self, target: Target) -> Selection:
-        """What a call of it may come by."""
+    def _select(self, target: Target) -> tuple[Selection, list[Snapshot]]:
+        """Return the variables that a call may come by, and the big data among them that it reads."""
         reached = self._variables.collect(target.reads, True)
         closed = target.harmless and not self._common and target.definition.key not in self._opened
-        if closed and not self._log_code_reads and all(variable.closed for variable in reached.values()):
-            known = self._closed.get(target.reads)
-            if known is None or known.variables != reached:
-                known = self._closed[target.reads] = Selection(reached)
-                if len(self._closed) > TARGETS_MAX:
-                    self._closed.popitem(last=False)
-            return known
-        return self._select_whole(reached)
+        closed = closed and not self._log_code_reads and all(variable.closed for variable in reached.values())
+        if self._set_up.reads:
+            reached = self._variables.collect([*target.reads, *self._set_up.reads], True)
+        if not closed:
+            return self._select_whole(reached, target.reflective)
+        known = self._closed.get(target.reads)
+        if known is None or known.variables != reached:
+            known = self._closed[target.reads] = Selection(reached)
+            if len(self._closed) > TARGETS_MAX:
+                self._closed.popitem(last=False)
+        return known, []
 
-    def _select_whole(self, reached: Iterable[Name]) -> Selection:
-        self._variables.wanted.update(dict.fromkeys(reached))
-        variables = self._variables.collect([*self._variables.functions, *self._variables.wanted], False)
-        whole = self._whole
+    def _select_whole(self, reached: dict[Name, Variable], reflective: bool) -> tuple[Selection, list[Snapshot]]:
+        known = self._variables
+        reflective = reflective or self._set_up.reflective or any(variable.reflective for variable in reached.values())
+        known.wanted.update(dict.fromkeys(reached))
+        everything = (
+            [(MAIN, name) for name in byvalue.globals_of(MAIN).copy() if name[:2] != "__"] if reflective else []
+        )
+        if reflective or not known.stored.isdisjoint(reached):  # objects that tasks have left there may read anything
+            reached = known.collect(known.wanted, True)
+        variables = known.collect([*known.functions, *known.wanted, *everything], False, reflective)
+        whole = self._whole.get(reflective)
         if whole is None or whole.variables != variables or not whole.watch.same_keys():
-            made = Selection(variables)
-            for module in self._variables.modules:
-                made.watch.add_keys(byvalue.globals_of(module))
-            if whole is not None and whole.variables == variables:
-                made.scopes, made.surroundings = whole.scopes, whole.surroundings
-            self._whole = whole = made
+            same = whole is not None and whole.variables == variables
+            self._whole[reflective] = self._watched(whole if whole and same else Selection(variables, reflective))
             self._prepared.clear()  # they hold what was before
-        return whole
+        read = [variables[name] for name in (variables if reflective else reached) if name in variables]
+        return self._whole[reflective], [big for variable in read for big in variable.watch.big]
+
+    def _watched(self, selection: Selection) -> Selection:
+        """Return a selection like this one that also notices new globals, and changes of the set-up."""
+        made = Selection(selection.variables, selection.reflective)
+        made.scopes, made.around = selection.scopes, selection.around
+        for module in self._variables.modules:
+            made.watch.add_keys(byvalue.globals_of(module))
+        made.watch.add(self._set_up.watch)
+        return made
 
     def _scope(self, selection: Selection, options: Options, handles: Iterable[Scattered]) -> Scope:
         """The context of a selection. Values that were scattered are in it for those who refer to them."""
-        if selection.surroundings is not self._changed_surroundings:
-            selection.scopes, selection.surroundings = {}, self._changed_surroundings
+        surroundings = [] if self._changed_surroundings is None else [self._changed_surroundings]
+        around = [*surroundings, *self._set_up.definitions, *self._log_code, *self._common]
+        if [one.key for one in around] != [one.key for one in selection.around]:
+            selection.scopes, selection.around = {}, around
         scope = selection.scopes.get(options)
         if scope is None:
             own = [v.definition for v in selection.variables.values() if v.definition is not None]
-            around = [] if self._changed_surroundings is None else [self._changed_surroundings]
             sent = {h.definition.key: h.definition for v in selection.variables.values() for h in v.handles}
-            scope = selection.scopes[options] = self._make_scope(
-                [*around, *self._log_code, *self._common, *own, *sent.values()], options
-            )
+            if eager := selection.eager():
+                own.append(self._variables.define(byvalue.EAGER, ("", ""), plain_pickle(eager)))
+            scope = selection.scopes[options] = self._make_scope([*around, *own, *sent.values()], options)
         return self._add_handles(scope, handles)
 
     def _make_scope(self, needs: list[Definition], options: Options) -> Scope:
@@ -494,17 +570,25 @@ class Program:
     def _widen(self, ready: Ready, data: bytes, met: Met) -> Ready:
         """The context for arguments that need something of the program."""
         reads = met.reads
-        scope, whole = ready.context, self._whole
+        scope, handles = ready.context, met.handles
         if reads or self._variables.names_something(data):
-            quick = whole is not None and scope in whole.scopes.values() and not whole.lacks(data)
-            if reads or not quick:
+            whole = next((one for one in list(self._whole.values()) if scope in one.scopes.values()), None)
+            if reads or whole is None or whole.lacks(data):
                 with _lock:
                     self._open(ready.function)
                     self._variables.look_around()
+                    own = next((t for t in list(self._targets.values()) if t.definition is ready.function), None)
+                    handles = [*handles, *(own.handles if own else ())]
                     named = [name for name in self._variables.functions if name[1].encode() in data]
-                    reached = self._variables.collect([*reads, *named], True)
-                    scope = self._scope(self._select_whole(reached), scope.wire.options, ())
-        return Ready(ready.function, self._add_handles(scope, met.handles))
+                    reached = self._variables.collect([*reads, *named, *self._set_up.reads], True)
+                    reflective = (
+                        met.reflective
+                        or (own is not None and own.reflective)
+                        or (whole is not None and whole.reflective)
+                    )
+                    self._variables.wanted.update(dict.fromkeys(own.reads if own else ()))
+                    scope = self._scope(self._select_whole(reached, reflective)[0], scope.wire.options, ())
+        return Ready(ready.function, self._add_handles(scope, handles))
 
     def _open(self, function: Definition) -> None:
         """It is called with objects of the program: from now on all of the program is looked at for it."""
@@ -516,11 +600,17 @@ class Program:
 
     # -- introducing the program --------------------------------------------------------------------------------------
     def definition(self) -> Definition:
-        """What its homes are made from. Nothing is looked at yet that tasks refer to."""
+        """Return what its homes are made from, for a pool that is being opened. The next submit reads the set-up."""
         with _lock:
-            if self._definition is None:
-                self._definition = self._describe_program()
-            return self._definition
+            self._set_up.pools += 1
+            self._set_up_due = True
+            self._prepared.clear()
+            return self._introduce()
+
+    def _introduce(self) -> Definition:
+        if self._definition is None:
+            self._definition = self._describe_program()
+        return self._definition
 
     def _describe_program(self) -> Definition:
         from multiprocessing import process
@@ -534,7 +624,9 @@ class Program:
             "surroundings": self._surroundings.described(self._environment),
             "authkey": bytes(process.current_process().authkey),
             "tasks_max": self._tasks_max,
-            "preload": modules_in_use(),
+            "preload": [] if self._fork_address else modules_in_use(),
+            "inherited": self._fork_address,
+            "sends_code": not self._shared,
         }
         if self._shared:
             described |= {"main": {"__name__": "__main__"}, "spec": None, "authkey": b"", "preload": []}
@@ -551,11 +643,17 @@ class Program:
 
     def _define_initializer(self) -> None:
         """As it is when the first task is submitted. Raises: Unpicklable."""
+        if self._fork_address:
+            self._common = [self._variables.define(byvalue.INITIALIZER, ("", ""), b"")]
+            return
         try:
             with noting() as met:
                 data = self._variables.dump_by_value((self._initializer, self._initargs), None, False)
         except Exception as error:
-            raise Unpicklable(f"the initializer or its arguments cannot be pickled: {error}") from error
+            raise Unpicklable(
+                f"the initializer or its arguments cannot be pickled: {error}. "
+                f"To let the workers inherit them, pass {FORK} to Executor"
+            ) from error
         self._variables.wanted.update(met.reads)
         self._common = [self._variables.define(byvalue.INITIALIZER, ("", ""), data)]
         self._common += [handle.definition for handle in met.handles]
@@ -599,6 +697,16 @@ def _trim(recent: OrderedDict[K, V], newest: Definition, definition_of: Callable
     return gone
 
 
+def _extends_a_library(value: Any) -> bool:
+    """Return whether the value is a class whose imported base may look for its subclasses."""
+    if not issubclass(type(value), type) or not byvalue.goes_by_value(str(value.__module__)):
+        return False
+    modules = {str(base.__module__) for base in value.__mro__}
+    return any(
+        not byvalue.goes_by_value(one) and one.partition(".")[0] not in sys.stdlib_module_names for one in modules
+    )
+
+
 def _size(found: Snapshot) -> int:
     return len(found.value) if hasattr(found.value, "__len__") else 0
 
@@ -624,7 +732,8 @@ def modules_in_use() -> list[str]:
         if module is not sys.modules["__main__"] and (not isinstance(file, str) or is_installed(file)):
             continue
         for value in list(vars(module).values()):
-            name = value.__name__ if type(value) is types.ModuleType else getattr(value, "__module__", None)
+            named = value if type(value) is types.FunctionType or issubclass(type(value), type) else type(value)
+            name = value.__name__ if type(value) is types.ModuleType else getattr(named, "__module__", None)
             used = sys.modules.get(name) if isinstance(name, str) else None
             if used is not None and "-packages" in str(getattr(used, "__file__", "")):
                 found[used.__name__] = None

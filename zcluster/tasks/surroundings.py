@@ -10,6 +10,7 @@ All of it is the program's. It may hold secrets, so nothing here has a repr that
 from __future__ import annotations
 
 import _warnings
+import functools
 import os
 import pickle
 import sys
@@ -146,7 +147,8 @@ def enter(new: dict[str, Any], old: dict[str, Any] | None) -> None:
     """Make this process's surroundings those that were `described`; only what differs from `old`, the ones before."""
     before = old or {}
     if new["path"] != before.get("path"):
-        sys.path[:] = new["path"]
+        added_here = [entry for entry in sys.path if entry not in before.get("path", sys.path) + new["path"]]
+        sys.path[:] = new["path"] + added_here
     if new["cwd"] != before.get("cwd"):
         with suppress(OSError):  # not there any more: relative paths will say so
             os.chdir(new["cwd"])
@@ -191,10 +193,33 @@ def _enter_warnings(filters: list[bytes]) -> None:
 _INSTALLED: Final = ("site-packages", "dist-packages")
 _paths = sysconfig.get_paths()
 _LEFT_OUT: Final = tuple(
-    {os.path.realpath(_paths[name]) + os.sep for name in ("stdlib", "platstdlib", "purelib", "platlib")}
+    {
+        resolve(_paths[name]) + os.sep
+        for name in ("stdlib", "platstdlib", "purelib", "platlib")
+        for resolve in (str, os.path.realpath)
+    }
 )
 
 
+_ZCLUSTER: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+
+@functools.lru_cache(maxsize=20_000)
 def is_installed(path: str) -> bool:
-    """Does the file belong to the interpreter or to an installed package?"""
-    return path.startswith(_LEFT_OUT) or any(f"{os.sep}{name}{os.sep}" in path for name in _INSTALLED)
+    """Return whether the file belongs to the interpreter, to zcluster or to an installed package."""
+    if path.startswith((*_LEFT_OUT, _ZCLUSTER)) or any(f"{os.sep}{name}{os.sep}" in path for name in _INSTALLED):
+        return True
+    entries = [entry for entry in sys.path if isinstance(entry, str) and path.startswith(entry + os.sep)]
+    return any(path[len(entry) + 1 :].partition(os.sep)[0] in _installed_into(entry) for entry in entries)
+
+
+@functools.cache
+def _installed_into(directory: str) -> set[str]:
+    """Return the files and packages that an installer has put into a directory, as `pip install --target` does."""
+    names: set[str] = set()
+    with suppress(OSError):
+        for name in os.listdir(directory):
+            if name.endswith(".dist-info"):
+                with suppress(OSError), open(os.path.join(directory, name, "RECORD"), errors="replace") as file:
+                    names.update(line.partition(",")[0].partition("/")[0] for line in file)
+    return names

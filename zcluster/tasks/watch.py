@@ -10,7 +10,10 @@ A task must never see stale data, so the program looks at each submit, and that 
     small data that can change in place          is its pickle the same?       about 1 µs
     long lists, sets, dictionaries of plain      is the same in it?            2 to 5 ms for 200,000 entries; of a
                                                                                dictionary on Python 3.11 no time at all
+    large buffers (arrays, data frames)          was a page written?           see `pages`
     other big data                               is its pickle the same?
+
+Big data is compared only for the functions that read it.
 
 Invariant: what cannot be compared counts as changed, so the worst that happens is that it is sent again.
 """
@@ -20,6 +23,7 @@ from __future__ import annotations
 import _thread
 import enum
 import functools
+import io
 import pickle
 import re
 import sys
@@ -30,9 +34,17 @@ from itertools import repeat
 from operator import attrgetter, call, is_
 from typing import Any, Final
 
+from zcluster.tasks import reducers
+
 ABSENT: Final = object()
 LONG: Final = 1000
 """Entries from which a container of plain values is compared without pickling it."""
+BIG_BYTES: Final = 8 << 10
+"""Data with a longer pickle is big."""
+TRACKED_BYTES: Final = 64 << 10
+"""A buffer of this size or more is not copied into a snapshot."""
+CLASS_CACHES: Final = frozenset(("__slotnames__", "__annotations_cache__", "__annotate_func__", "__msgspec_cache__"))
+"""Attributes that appear in a class when it is merely used."""
 
 PLAIN: Final = frozenset((int, float, complex, str, bytes, bool, type(None)))
 _FROZEN: Final = PLAIN | frozenset(
@@ -48,6 +60,8 @@ _FROZEN_BY_NAME: Final = frozenset(
     f"{module}.{name}"  # they are not imported for the sake of this
     for module, names in {
         "datetime": ("datetime", "date", "time", "timedelta", "timezone"),
+        "_struct": ("Struct",),
+        "typing": ("TypeAliasType", "ParamSpec", "TypeVarTuple"),
         "decimal": ("Decimal",),
         "fractions": ("Fraction",),
         "uuid": ("UUID",),
@@ -71,30 +85,77 @@ def is_frozen(value: Any) -> bool:
         return True
     if kind in (tuple, frozenset):
         return all(map(is_frozen, value))
-    return isinstance(value, (type, enum.Enum)) or f"{kind.__module__}.{kind.__qualname__}" in _FROZEN_BY_NAME
+    return issubclass(kind, (type, enum.Enum)) or f"{kind.__module__}.{kind.__qualname__}" in _FROZEN_BY_NAME
 
 
 # -- data that can change in place ------------------------------------------------------------------------------------
+Keep = Callable[[pickle.PickleBuffer], bool]
+Fingerprint = Callable[[Any, Keep | None], bytes]
+"""Gives the same bytes for the same content. Takes the value and a `buffer_callback` of `pickle`."""
+
+
+class TooBig(Exception):
+    """A pickle has grown beyond its limit."""
+
+
+class Bounded(io.BytesIO):
+    """A file that ends a pickler's work early, by raising TooBig."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__()
+        self._limit = limit
+
+    def write(self, data: Any) -> int:
+        if self.tell() + memoryview(data).nbytes > self._limit:
+            raise TooBig
+        return super().write(data)
+
+
 class Pickled:
-    """Remembers data by its pickle.
+    """Remembers data by its pickle, and its large buffers by their pages.
 
     Args:
-        dump: gives the same bytes for the same content.
+        checksum: see `pages.Memory`.
     """
 
-    __slots__ = ("_dump", "data", "value")
+    __slots__ = ("_memory", "data", "dump", "value")
 
-    def __init__(self, value: Any, dump: Callable[[Any], bytes]) -> None:
+    def __init__(self, value: Any, dump: Fingerprint, checksum: bool = True) -> None:
         self.value = value
-        self._dump = dump
-        self.data = dump(value)
+        self.dump = dump
+        self.data, views = self._take()
+        self._memory = []
+        if views:
+            from zcluster.tasks.pages import Memory  # needs ctypes, which is slow to import
+
+            self._memory = [Memory(view, checksum) for view in views]
+
+    def _take(self) -> tuple[bytes, list[memoryview]]:
+        views: list[memoryview] = []
+
+        def keep_inline(buffer: pickle.PickleBuffer) -> bool:
+            view = buffer.raw()
+            if view.nbytes >= TRACKED_BYTES:
+                views.append(view)
+            return view.nbytes < TRACKED_BYTES
+
+        value = self.value
+        is_buffer = type(value) is bytearray or type(value).__module__ == "array"
+        return self.dump(pickle.PickleBuffer(value) if is_buffer else value, keep_inline), views
 
     def same(self) -> bool:
-        return self._dump(self.value) == self.data
+        if self.dump is _plain_fingerprint:
+            return pickle.dumps(self.value, 5) == self.data
+        data, views = self._take()
+        return data == self.data and all(memory.same(view) for memory, view in zip(self._memory, views, strict=True))
+
+    def copy(self) -> Any:
+        """Return the value as it was. Raises: whatever unpickling raises; always if it has large buffers."""
+        return pickle.loads(self.data)
 
     @property
     def big(self) -> bool:
-        return len(self.data) > 100_000
+        return len(self.data) > BIG_BYTES or bool(self._memory)
 
 
 @functools.cache
@@ -153,6 +214,11 @@ class Entries:
         self._version = version
         return True
 
+    def copy(self) -> Any:
+        """Return the value as it was."""
+        kind = type(self.value)
+        return dict(zip(self._keys, self._entries, strict=True)) if kind is dict else kind(self._keys)
+
     def _compare(self) -> bool:
         value = self.value
         if len(value) != len(self._keys) or not self._same_keys(list(value), self._keys):
@@ -191,16 +257,33 @@ def plain_pickle(value: Any) -> bytes:
     return pickle.dumps(value, 5)
 
 
-def snapshot(value: Any, dump_by_value: Callable[[Any], bytes]) -> Snapshot:
+def _plain_fingerprint(value: Any, keep: Keep | None) -> bytes:
+    return pickle.dumps(value, 5, buffer_callback=keep)
+
+
+def _array_fingerprint(value: Any, keep: Keep | None) -> bytes:
+    """The content of a mapped file is left out: the homes map the same file."""
+    file = io.BytesIO()
+    pickler = pickle.Pickler(file, 5, buffer_callback=keep)
+    pickler.dispatch_table = reducers.tables().plain["global"] or reducers.tables().copyreg
+    pickler.dump(value)
+    return file.getvalue()
+
+
+def snapshot(value: Any, by_value: Fingerprint) -> Snapshot:
     """Raises: whatever pickling raises."""
     if is_long_and_plain(value):
         return Entries(value)
     try:
-        return Pickled(value, plain_pickle)
+        taken = Pickled(value, _array_fingerprint)
     except Exception as error:
         if is_being_changed(error):
             raise
-        return Pickled(value, dump_by_value)
+        return Pickled(value, by_value)
+    has_arrays = b"zcluster" in taken.data or b"numpy" in taken.data
+    if not taken.big and not has_arrays and taken.data == pickle.dumps(value, 5):
+        taken.dump = _plain_fingerprint  # quicker
+    return taken
 
 
 def is_being_changed(error: Exception) -> bool:
@@ -251,11 +334,11 @@ class Watch:
         """Returns: the values that it holds."""
         held: list[Any] = []
         for get in _PARTS:
-            self._add(get, function, get(function))
+            self.add_part(get, function, get(function))
         for cell in function.__closure__ or ():
             try:
                 held.append(cell.cell_contents)
-                self._add(_get_content, cell, cell.cell_contents)
+                self.add_part(_get_content, cell, cell.cell_contents)
             except ValueError:
                 pass  # empty
         if function.__dict__:
@@ -274,7 +357,7 @@ class Watch:
 
     def add_module(self, module: types.ModuleType) -> None:
         """A module that is imported elsewhere: `importlib.reload` gives it a new specification."""
-        self._add(_get_specification, module, getattr(module, "__spec__", None))
+        self.add_part(_get_specification, module, getattr(module, "__spec__", None))
 
     def add_mapping(self, mapping: Mapping[str, Any]) -> None:
         self._mappings.append((mapping, list(mapping.values())))
@@ -293,7 +376,8 @@ class Watch:
         self.small += other.small
         self.big += other.big
 
-    def _add(self, getter: Callable[[Any], Any], holder: Any, value: Any) -> None:
+    def add_part(self, getter: Callable[[Any], Any], holder: Any, value: Any) -> None:
+        """`getter(holder)` must stay `value`."""
         self._getters.append(getter)
         self._holders.append(holder)
         self._values.append(value)
@@ -319,10 +403,14 @@ class Watch:
             return False
 
     def same_big(self) -> bool:
-        try:
-            return all(found.same() for found in self.big)
-        except Exception:
-            return False
+        return all_same(self.big)
+
+
+def all_same(snapshots: list[Snapshot]) -> bool:
+    try:
+        return all(taken.same() for taken in snapshots)
+    except Exception:  # another thread changes it, or it cannot be pickled any more
+        return False
 
 
 _MADE_BY_PYTHON: Final = frozenset(("_abc_impl", "_field_defaults", "_fields", "_is_protocol", "_is_runtime_protocol"))

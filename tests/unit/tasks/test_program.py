@@ -964,16 +964,30 @@ def test_a_task_that_submits_tasks_passes_its_program_on(tmp_path: Path) -> None
     )
 
 
-def test_a_module_that_homes_cannot_import_says_so_when_it_is_used(tmp_path: Path) -> None:
+def test_a_module_whose_file_is_gone_still_works(tmp_path: Path) -> None:
     script(
         tmp_path,
         """
-        import importlib.util, pathlib
-        pathlib.Path("elsewhere").mkdir()
-        pathlib.Path("elsewhere/lonely.py").write_text("number = 1")
-        sys.path.append("elsewhere")
+        import pathlib
+        sys.dont_write_bytecode = True
+        pathlib.Path("lonely.py").write_text("number = 1\\nclass Box: size = 2\\ndef get(): return number, Box.size")
         import lonely
-        pathlib.Path("elsewhere/lonely.py").unlink()
+        pathlib.Path("lonely.py").unlink()
+        assert run(lambda: lonely.number) == 1 and run(lonely.get) == (1, 2)
+        """,
+    )
+
+
+def test_a_library_that_homes_cannot_import_says_so_when_it_is_used(tmp_path: Path) -> None:
+    script(
+        tmp_path,
+        """
+        import pathlib
+        pathlib.Path("site-packages").mkdir()
+        pathlib.Path("site-packages/lonely.py").write_text("number = 1")
+        sys.path.append("site-packages")
+        import lonely
+        pathlib.Path("site-packages/lonely.py").unlink()
         def use(really): return lonely.number if really else "not used"
         assert run(use, False) == "not used"
         try: run(use, True)
