@@ -17,12 +17,9 @@ import sys
 import sysconfig
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from zcluster.tasks import logs
-
-if TYPE_CHECKING:
-    import logging
 
 _OURS: Final = (b"ZCLUSTER_DIRECTORY", b"ZCLUSTER_NAME")
 """In a home these name the cluster that it belongs to, whatever the program has."""
@@ -30,76 +27,38 @@ _environment: Final[dict[bytes, bytes]] = getattr(os.environ, "_data", {})
 """The environment as `os` keeps it: compared at each submit, and many times quicker than through `os.environ`."""
 
 _getcwd: Final = os.getcwd
-WARNING: Final = 30  # the level of `logging` that nobody has configured
 
 
 class Surroundings:
     """Those of a program at some moment."""
 
-    __slots__ = (
-        "_filters",
-        "_formatters",
-        "_handlers",
-        "_loggers",
-        "_mark",
-        "_root",
-        "arguments",
-        "cwd",
-        "environment",
-        "level",
-        "path",
-    )
+    __slots__ = ("_filters", "_logging", "arguments", "cwd", "environment", "path")
 
     def __init__(self) -> None:
         self.path = list(sys.path)
         self.cwd = working_directory()
         self.environment = dict(_environment)
         self.arguments = list(getattr(sys, "argv", ()))
-        module = sys.modules.get("logging")  # not loaded for its own sake
-        self._root: logging.Logger | None = None if module is None else module.root
-        self.level = WARNING if self._root is None else self._root.level
-        self._handlers = [] if self._root is None else list(self._root.handlers)
-        self._formatters = [handler.formatter for handler in self._handlers]
-        self._mark = object()
-        self._set_mark()
-        self._loggers = logs.describe()
+        self._logging = logs.Snapshot()
         self._filters = list(_filters())
 
     def all_same(self) -> bool:
         """Is everything still like this?"""
-        self._set_mark()
-        return self.same() and self._loggers == logs.describe()
-
-    def _set_mark(self) -> None:
-        """`logging` clears this cache of the root whenever the level of any logger is set."""
-        if self._root is None and "logging" in sys.modules:
-            self._root = sys.modules["logging"].root
-        if self._root is not None:
-            self._root._cache[self._mark] = True  # type: ignore[attr-defined]
+        return self._logging.all_same() and self.same()
 
     def same(self) -> bool:
-        """The same, but for handlers below the root, as there may be hundreds of loggers. Asked at each submit."""
+        """The same, but for some details of logging, as there may be hundreds of loggers. Asked at each submit."""
         try:
             return (
                 self.environment == _environment
                 and self.path == sys.path
                 and self.cwd == _getcwd()
                 and self.arguments == sys.argv
-                and self._same_logging()
+                and self._logging.same()
                 and self._filters == _filters()
             )
         except FileNotFoundError:
             return self.cwd == ""
-
-    def _same_logging(self) -> bool:
-        root, handlers = self._root, self._handlers
-        if root is None:
-            return "logging" not in sys.modules
-        if self._mark not in root._cache:  # type: ignore[attr-defined]
-            return False
-        if root.level != self.level or root.handlers != handlers:
-            return False
-        return not handlers or self._formatters == [handler.formatter for handler in handlers]
 
     def _absolute(self, entry: str) -> str:
         """An entry of `sys.path` that is no file may be a marker for a path hook, as in editable installs."""
@@ -115,7 +74,7 @@ class Surroundings:
             "cwd": self.cwd,
             "environment": self.environment | overrides,
             "arguments": self.arguments,
-            "logging": logs.serve(self._loggers),
+            "logging": logs.serve(self._logging.description),
             "warnings": [found for one in self._filters if (found := _dump_filter(one))],
         }
 
