@@ -58,7 +58,7 @@ def test_an_interrupted_bench_removes_its_keys(own: zcluster.LocalCluster, numbe
 
 
 ISOLATED_TESTS = """
-import asyncio, os, subprocess, sys, pytest, zcluster
+import asyncio, os, subprocess, sys, unittest.mock, pytest, zcluster
 from zcluster.admin.cluster import Cluster
 
 pytestmark = pytest.mark.zcluster(nodes=1, workers=0)
@@ -80,6 +80,10 @@ def test_refused(zcluster_shared, use):
 
 async def put():
     await client.aio.kv.put("k", b"")
+
+def test_a_cleared_environment_changes_nothing(zcluster_shared):
+    with unittest.mock.patch.dict(os.environ, clear=True), pytest.raises(zcluster.Conflict):
+        zcluster.connect(OWN)
 
 def test_a_command_is_refused(zcluster_shared):
     assert subprocess.run([sys.executable, "-m", "zcluster", "-c", OWN, "down", "--purge"]).returncode == 6
@@ -111,7 +115,7 @@ def test_tests_with_our_fixtures_cannot_reach_it(own: zcluster.LocalCluster, tmp
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--rootdir", str(tmp_path)]
     environment = os.environ | {"ZCLUSTER_NAME": str(own.directory)}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert "11 passed" in done.stdout, done.stdout
+    assert "12 passed" in done.stdout, done.stdout
     assert "was opened while the tests were imported" in done.stdout
     with own.connect() as client:
         assert client.kv.list() == DATA

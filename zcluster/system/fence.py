@@ -15,14 +15,17 @@ from zcluster.errors import Conflict
 
 VARIABLE: Final = "ZCLUSTER_TESTS_BEGAN_NS"
 
+in_process = ""
+"""The value of VARIABLE in pytest's own process, where it holds even if a test clears `os.environ`."""
 reached: Final[set[str]] = set()
 """Directories of clusters that this process has opened outside the fence; the plugin warns of those during imports."""
 _REACHED_MAX: Final = 16
+_SECOND_NS: Final = 1_000_000_000
 
 
 def check(directory: Path | str) -> None:
     """Call this before using a cluster. Raises: Conflict, if it is behind the fence."""
-    began_ns = os.environ.get(VARIABLE, "")
+    began_ns = in_process or os.environ.get(VARIABLE, "")
     if not began_ns.isdecimal():
         if len(reached) < _REACHED_MAX:
             reached.add(str(directory))
@@ -44,6 +47,7 @@ def existed_before(directory: Path | str, time_ns: int) -> bool:
 
 def _changed_ns(entry: os.DirEntry[str]) -> int:
     try:
-        return entry.stat(follow_symlinks=False).st_ctime_ns
+        changed_ns = entry.stat(follow_symlinks=False).st_ctime_ns
     except FileNotFoundError:  # a temporary file
         return 0
+    return changed_ns if changed_ns % _SECOND_NS else changed_ns + _SECOND_NS  # some file systems round down

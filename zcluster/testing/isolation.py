@@ -45,6 +45,7 @@ def isolated(began_ns: int) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(fence.VARIABLE, str(began_ns))
+        patch.setattr(fence, "in_process", str(began_ns))
         for kind, name, spec_attribute in _GATES:
             patch.setattr(kind, name, guard(getattr(kind, name), spec_attribute))
         yield

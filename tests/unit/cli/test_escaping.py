@@ -10,6 +10,7 @@ from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status
 from zcluster import events
 from zcluster.cli.table import plain_table
 from zcluster.escaping import escape
+from zcluster.metrics.collect import _of_tasks
 from zcluster.notebook import future_form
 
 CONTROLS = "\x1b\x07\x08\x7f\x85\x9b\u061c\u200f\u2028\u202e\u2066"
@@ -74,6 +75,15 @@ def test_the_events_file_is_escaped_and_takes_any_path() -> None:
     line = events.encode(events.new_event("backup", None, {"file": TEXT, "other": "\udcff"}))
     assert_escaped(line.decode())
     assert (events.parse(line) or {})["file"] == TEXT
+
+
+def test_metric_labels_are_escaped_and_stay_distinct() -> None:
+    functions = [{"function": name, "runs": 1, "seconds": 1.0} for name in (TEXT, escape(TEXT))]
+    metrics = {"returned": 0, "failed": 0, "runs": {}}
+    answer = {"queued": 0, "running": 0, "clients": 0, "metrics": metrics, "functions": functions}
+    (runs,) = [sample for sample in _of_tasks({}, answer) if sample.metric == "zcluster_function_runs"]
+    assert_escaped(runs.labels[0])
+    assert runs.value == 2
 
 
 def test_notebook_forms_are_escaped() -> None:

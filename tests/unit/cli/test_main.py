@@ -323,7 +323,7 @@ def test_completion_scripts_exist_for_each_shell(run: Run) -> None:
         assert "_ZCLUSTER_COMPLETE" in run("completion", shell).stdout
 
 
-ARGUMENTS = {"backup": ["FILE"], "kill": ["n1"], "put": ["k", "v"], "scale": ["3"]}
+ARGUMENTS = {"backup": ["FILE"], "kill": ["n1"], "put": ["k", "v"], "scale": ["3"], "del": ["--prefix", "p"]}
 
 
 def advised_verbs() -> list[str]:
