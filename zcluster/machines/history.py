@@ -70,6 +70,7 @@ class History:
         "_block_changes",
         "_blocks",
         "_bytes",
+        "_counted",
         "_sizes",
         "bytes_max",
         "changes_max",
@@ -105,19 +106,20 @@ class History:
         A change counts with its key and the larger of its two values: the other one is mostly counted elsewhere, as
         the value of an earlier change or as part of the map.
         """
-        latest, replaced = self.latest, self.replaced
-        counted = self.last - self._blocks[-1].first
-        added = latest[2 * counted :]
-        if 2 * len(replaced) < len(latest):
-            replaced += [None] * (len(latest) // 2 - len(replaced))
-        size_bytes = sum(map(len, added))
-        replaced_bytes = sum(map(len, filter(None, replaced[counted:])))
+        replaced, counted = self.replaced, self._counted
+        added = self.latest[2 * counted :]
+        if len(added) == 2 and len(replaced) > counted:  # a single write, which is waited for: spare it the iterators
+            size_bytes, replaced_bytes = len(added[0]) + len(added[1]), len(replaced[counted] or b"")
+        else:
+            replaced += [None] * (len(self.latest) // 2 - len(replaced))
+            size_bytes, replaced_bytes = sum(map(len, added)), _size(replaced[counted:])
         if replaced_bytes > size_bytes:
             if replaced_bytes > size_bytes + BLOCK_BYTES and len(added) > 2:
                 self._settle_in_halves(counted)
                 return
             size_bytes = replaced_bytes + _size(added[::2])
-        self.last += len(added) // 2
+        self._counted = len(replaced)
+        self.last += self._counted - counted
         self._sizes[-1] += size_bytes
         self._bytes += size_bytes
         if len(replaced) >= self._block_changes or self._sizes[-1] >= BLOCK_BYTES:
@@ -139,6 +141,7 @@ class History:
         self.replaced: list[bytes | None] = []
         self._blocks.append(Block(self.last, self.latest, self.replaced))
         self._sizes.append(0)
+        self._counted = 0  # so many changes of the newest block are in its size
 
     def _evict(self) -> None:
         while len(self._blocks) > 2 and (self._bytes > self.bytes_max or self.last - self.first > self.changes_max):

@@ -28,16 +28,29 @@ KEEP: Final[Nanoseconds] = 60_000 * MS
 
 
 class PackedKeys(NamedTuple):
-    """The keys of the changes after revision `first`, up to `last`."""
+    """The keys of the changes after revision `first`, up to `last`. `deleted`: a flag for each; empty: none is set."""
 
     first: int
     last: int
     keys: bytes
+    deleted: bytes
+
+    @classmethod
+    def of(cls, block: Block) -> PackedKeys:
+        keys = bytes(memoryview(wire.encode(block.changes[::2])))  # copied: the encoder's result has spare room
+        values = block.changes[1::2]
+        return cls(block.first, block.last, keys, b"" if all(values) else bytes(value == b"" for value in values))
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.keys) + len(self.deleted) + CHANGE_BYTES
 
     def unpack(self) -> Block:
         keys = wire.decode(self.keys)
         changes: list[Any] = [None] * (2 * len(keys))
         changes[::2] = keys
+        if self.deleted:
+            changes[1::2] = [b"" if deleted else None for deleted in self.deleted]
         return Block(self.first, changes, [None] * len(keys))
 
 
@@ -79,11 +92,10 @@ class Trail:
         while self._blocks_bytes > BLOCKS_BYTES_MAX:
             block, size_bytes = self._blocks.popleft()
             self._blocks_bytes -= size_bytes
-            keys = bytes(memoryview(wire.encode(block.changes[::2])))  # copied: the encoder's result has spare room
-            self._packed.append(PackedKeys(block.first, block.last, keys))
-            self._packed_bytes += len(keys) + CHANGE_BYTES
+            self._packed.append(PackedKeys.of(block))
+            self._packed_bytes += self._packed[-1].size_bytes
         while self._packed_bytes > KEYS_BYTES_MAX:
-            self._packed_bytes -= len(self._packed.popleft().keys) + CHANGE_BYTES
+            self._packed_bytes -= self._packed.popleft().size_bytes
 
     def blocks(self, after: int) -> Iterator[Block]:
         """Return the blocks, the history's too, that reach beyond a revision. Later evictions do not affect them."""

@@ -219,9 +219,10 @@ def test_keys_alone_prove_that_nothing_was_missed(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(trail, "BLOCKS_BYTES_MAX", 0)
     leader = Leader()
     history = small_history(leader).changes
-    leader.apply(put("k", b"lost"), put("k"))
+    leader.apply(put("k", b"lost"), [wire.OP_DELETE, "k"])
     flood(leader)
     assert heard(leader, "k", 0) == [[history.first, None]], "the first value is gone"
+    assert heard(leader, "k", 1) == [[history.last, [2, "k", None]]]
     assert heard(leader, "k", 2) == []
     leader.now += trail.KEEP
     leader.turn()
