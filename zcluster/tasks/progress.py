@@ -10,6 +10,8 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from zcluster.escaping import escape
+
 if TYPE_CHECKING:
     from rich.progress import Progress
 
@@ -54,14 +56,14 @@ def _make(done: Callable[[], int], total: int | None, description: str, **settin
             return super().get_renderables()
 
     columns = (
-        rich.TextColumn("{task.description}"),
+        rich.TextColumn("{task.description}", markup=False),
         rich.BarColumn(),
         rich.MofNCompleteColumn(),
         rich.TimeElapsedColumn(),
         rich.TimeRemainingColumn(),
     )
     found = Bar(*columns, refresh_per_second=1 / REFRESH_S, **settings)
-    found.add_task(description, total=total)
+    found.add_task(escape(description), total=total)
     return found
 
 
