@@ -104,7 +104,7 @@ QUERY_KEYS: Final = 20_000
 """When a query has passed so many keys, its further scans find E_FULL."""
 PASSED_KEY_BYTES: Final = 84
 """A key that is counted or deleted by its prefix takes so much of REPLY_BYTES_MAX: a frame passes about 100,000."""
-DELETE_SLICE: Final = 5_000
+DELETE_SLICE: Final = 2_000
 """Keys that one turn deletes of a large prefix."""
 CACHED_KEYS: Final = 250
 """So many keys and their values stay in the processor's cache from one pass over them to the next."""
@@ -868,7 +868,7 @@ class KvStore:
         slice_keys = self._limits.delete_slice
         self._index_new_keys()
         if self._index.missing > DELETE_SLICE:
-            self._index.work(4 * DELETE_SLICE)
+            self._index.work(2 * DELETE_SLICE)
         else:
             self._index.complete()
             ranges = self._index.ranges(prefix, after, min(RANGE_KEYS, slice_keys))
