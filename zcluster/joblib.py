@@ -44,12 +44,23 @@ Callback = Callable[[Future[Any]], object]
 
 
 # -- in a worker ------------------------------------------------------------------------------------------------------
-def _call(nested: dict[str, Any], function: Any, call: tuple[Any, tuple[Any, ...], dict[str, Any]]) -> Any:
+_thread_state: Final = threading.local()
+
+
+def _call(batch: Callable[[], Any]) -> Any:
+    """Run a whole batch. Clients of earlier releases name this function in their tasks."""
+    return batch()
+
+
+def _call_one(nested: dict[str, Any], function: Any, call: tuple[Any, tuple[Any, ...], dict[str, Any]]) -> Any:
     """One call of a batch. A plain function is pickled once for the batch, any other callable with its call."""
-    arrays.policy.set(_reduce_result)  # stays set: the result is pickled after this returns
+    if getattr(_thread_state, "nested", None) is not nested:  # the first call of a batch
+        # Both stay in force: the process runs only joblib's calls, and the result is pickled after this returns.
+        _thread_state.nested = nested
+        parallel_config(**nested)
+        arrays.policy.set(_reduce_result)
     own, args, kwargs = call
-    with parallel_config(**nested):
-        return (own if function is None else function)(*args, **kwargs)
+    return (own if function is None else function)(*args, **kwargs)
 
 
 def _reduce_result(array: Any) -> Any:
@@ -188,15 +199,11 @@ class _Batches:
     def _send(self, batch: Any) -> Future[Any]:
         if self.workers.is_engine:
             return self.workers.submit(batch)
-        nested = {"backend": batch._backend, "n_jobs": batch._n_jobs}
-        plain = [call[0] if type(call[0]) in (FunctionType, BuiltinFunctionType) else None for call in batch.items]
-        calls = [(call[0] if one is None else None, *call[1:]) for one, call in zip(plain, batch.items, strict=True)]
-        separate = payload.Separate(calls, math.inf, beside=([nested] * len(calls), plain))
-        arguments = (separate, payload.ALONE) if len(calls) == 1 else (separate,)
+        arguments = _chunk_arguments(batch)
         token = arrays.policy.set(partial(self._reduce_argument, next(self._numbers)))
         try:
             self.workers._check_open()
-            return self.workers._pool.submit_call(_call, arguments, {}, CHUNK)
+            return self.workers._pool.submit_call(_call_one, arguments, {}, CHUNK)
         finally:
             arrays.policy.reset(token)
 
@@ -226,6 +233,18 @@ class _Batches:
             self.workers.cancel(running=True)
         elif tasks:
             cancel_calls(tasks[0]._link, tasks, running=True)
+
+
+def _chunk_arguments(batch: Any) -> tuple[Any, ...]:
+    """A batch as the arguments of a chunk of `_call_one`; see `payload.run_call`."""
+    nested = [{"backend": batch._backend, "n_jobs": batch._n_jobs}] * len(batch)
+    plain = [call[0] if type(call[0]) in (FunctionType, BuiltinFunctionType) else None for call in batch.items]
+    calls = [(call[0] if one is None else None, *call[1:]) for one, call in zip(plain, batch.items, strict=True)]
+    values = (value for own, args, kwargs in calls for value in (own, *args, *kwargs.values()))
+    if len(calls) > 1 and not payload.ATOMS.issuperset(map(type, values)):
+        return (payload.Separate(calls, math.inf, beside=(nested, plain)),)
+    together = list(zip(nested, plain, calls, strict=True))
+    return (together, payload.ALONE) if len(calls) == 1 else (together,)
 
 
 def _results_of_chunk(nanoseconds: int, results: list[Any], failures: dict[int, bytes]) -> list[Any]:

@@ -118,7 +118,8 @@ class Executor(concurrent.futures.Executor):
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> TaskFuture[T]:
         """As in concurrent.futures: every keyword is the function's, `rerun` too; what cannot be pickled is said by
         the future, so that a loop of submits goes on."""
-        self._check_open()
+        if self._shut or self._origin is not None or _program_ends:
+            self._check_open()
         try:
             return self._pool.submit_call(fn, args, kwargs)
         except Unpicklable as error:

@@ -640,20 +640,23 @@ class Link:
                     self.on_output(worker, stream, lines)
 
     def _result(self, result: tuple[int, int, bytes, int], segments: Segments) -> None:
-        call = self.calls.pop(result[0], None)
-        if call is not None:  # else it came before, from the worker
-            if self._asked:
-                self._answered(result[0])
-            if self._loaned and (loan := self._loaned.pop(result[0], None)) is not None:
-                loan.task = None
-            if result[1] == p.RETURNED and result[2].startswith(p.REFERENCE):
-                self._settle_from_file(call, result[2])
+        number, status, data, _ = result
+        call = self.calls.pop(number, None)
+        if call is None:  # it came before, from the worker
+            return
+        if self._asked:
+            self._answered(number)
+        if self._loaned and (loan := self._loaned.pop(number, None)) is not None:
+            loan.task = None
+        if status == p.RETURNED:
+            if data[:1] == p.REFERENCE:
+                self._settle_from_file(call, data)
                 return
-            if result[1] == p.RETURNED and (segments is not None or HANDED_OVER in result[2]):
-                segments = load_if_urgent(result[2], segments)
-            call.settle(result[1], result[2], segments)
-            if result[1] == p.UNPREPARED:
-                self._break(result[2])
+            if segments is not None or len(data) > len(HANDED_OVER):
+                segments = load_if_urgent(data, segments)
+        call.settle(status, data, segments)
+        if status == p.UNPREPARED:
+            self._break(data)
 
     def _settle_from_file(self, call: Call, reference: bytes) -> None:
         try:

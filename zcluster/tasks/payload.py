@@ -56,6 +56,8 @@ Segments = list[bytes] | None
 ATOMS: Final = frozenset((type(None), bool, int, float, str, bytes))
 """Immutable types that refer to nothing else."""
 NO_ARGUMENTS: Final = _dumps((), 5)
+_SIZED: Final = (str, bytes)
+SHORT_MAX: Final = 4096
 _RETURNED_NONE: Final = (RETURNED, _dumps(None, 5), None)
 ALONE: Final = "alone"
 """Follows the items of a chunk that has one call."""
@@ -114,7 +116,7 @@ def dump_parts(
 
     try:
         data = _dump_plain(value, keep_inline, "argument" if names else "result")
-        whole = (names or BY_NAME not in data) and _CONNECTION not in data
+        whole = (names or data.find(BY_NAME) < 0) and data.find(_CONNECTION) < 0  # quicker than `in`
     except Exception:
         whole = False
     if not whole:  # what the receiver cannot import goes by value; a mere mention of the name does no harm
@@ -123,6 +125,15 @@ def dump_parts(
     if not buffers and len(data) < INLINE_BYTES_MAX:
         return data, None
     return data, [buffer.raw() for buffer in buffers]
+
+
+def dump_atoms(args: tuple[Any, ...]) -> bytes | None:
+    """The pickle of arguments that are numbers or short texts, which need nothing of the program; else None."""
+    for one in args:
+        if type(one) not in ATOMS or (type(one) in _SIZED and len(one) > SHORT_MAX):
+            return None
+    data = _dumps(args, 5)
+    return data if len(data) < INLINE_BYTES_MAX else None
 
 
 def _dump_plain(value: Any, keep: Keep, use: reducers.Use) -> bytes:
@@ -492,7 +503,7 @@ class Loaded(list[bytes]):
 def load_if_urgent(data: bytes, segments: Segments) -> Segments:
     """The segments of a result that has just arrived, or `Loaded`. Other results are unpickled when they are read."""
     pickled = bytes(segments[0][:SEARCHED_BYTES_MAX]) if segments else data
-    return Loaded(data, segments) if HANDED_OVER in pickled else segments
+    return Loaded(data, segments) if pickled.find(HANDED_OVER) >= 0 else segments
 
 
 def outcome(status: int, data: bytes, segments: Segments) -> tuple[Any, BaseException | None]:

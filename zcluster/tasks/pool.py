@@ -19,7 +19,7 @@ from zcluster.tasks import protocol as p
 from zcluster.tasks.chunks import Chunk, Map, check_arguments
 from zcluster.tasks.futures import TaskFuture, cancel_calls, wait_for_memory
 from zcluster.tasks.link import NOT_READY, ROUTER_S, Link
-from zcluster.tasks.payload import NO_ARGUMENTS
+from zcluster.tasks.payload import NO_ARGUMENTS, dump_atoms
 from zcluster.tasks.program import Program
 from zcluster.tasks.protocol import DEFAULT, KEYWORDS, NAME_MAX, NO_RERUN
 from zcluster.tasks.retirement import retire
@@ -91,13 +91,14 @@ class TaskPool:
             flags |= KEYWORDS
         if link.files.lent:
             wait_for_memory(link)
-        ready, data, segments = self._program.prepare(function, self.chosen), NO_ARGUMENTS, None
-        if args or kwargs:
+        ready, segments = self._program.prepare(function, self.chosen), None
+        kept: object = function
+        data = None if kwargs else dump_atoms(args) if args else NO_ARGUMENTS
+        if data is None:
             ready, data, segments = self._program.add_arguments(ready, args, kwargs, link.files)
+            kept = (function, args, kwargs) if segments is None else None  # large data are not kept twice
         future: TaskFuture[T] = TaskFuture(link, ready, data, segments, flags)
-        future.pool = self
-        if segments is None:  # large data are not kept twice
-            future.arguments = (function, args, kwargs) if args or kwargs else function
+        future.pool, future.arguments = self, kept
         if link.room <= 0:
             link.wait_for_room()
         link.put(future)
