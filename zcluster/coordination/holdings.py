@@ -56,6 +56,7 @@ class Holding:
         self.claim = claim
         self.owner = owner
         self.handle = weakref.ref(handle)
+        self.began_at = time.monotonic()
         self.ended = False
         self._lost = False
         self._callbacks: list[Callable[[], object]] = []
@@ -209,7 +210,11 @@ class Holdings:
                 if not self._by_owner:
                     self._guard = None
                     return
-                next_round = time.monotonic() + ROUND_S + ROUND_S_PER_LOCK * len(self.all())
+                starts = [holding.began_at for holding in self.all()]
+            next_round = min(starts) + ROUND_S
+            if next_round > time.monotonic():  # only short turns so far
+                continue
+            next_round = time.monotonic() + ROUND_S + ROUND_S_PER_LOCK * len(starts)
             try:
                 yield from self._release_abandoned(report=True)
                 yield from self._check_keys()

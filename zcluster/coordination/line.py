@@ -157,8 +157,9 @@ class Line:
             waiter = self._outside.pop(0)
             self._joining.add(waiter)
             waiter.wakeup.set()
-        for waiter in self._active() or self._queued[:1]:
-            waiter.wakeup.set()
+        if self._queued:
+            for waiter in self._active() or self._queued[:1]:
+                waiter.wakeup.set()
 
     # -- waiters whose time is up -------------------------------------------------------------------------------------
     def block(self, waiter: Waiter) -> None:
