@@ -44,4 +44,14 @@ def start(engine: str, directory: Path, stack: ExitStack) -> zcluster.Client:
         return stack.enter_context(zcluster.LocalCluster(nodes=1, workers=2)).connect()
     if engine == "etcd":
         return zcluster.connect(stack.enter_context(EtcdNodes(directory, 1)).address)
+    if engine == "dask":
+        stack.enter_context(forked_dask_workers())
     return zcluster.connect(f"{engine}://")
+
+
+def forked_dask_workers() -> Any:
+    """A spawned worker imports for seconds, each time a test has killed one; a fork server does that once."""
+    import dask
+    import distributed  # noqa: F401  (it brings the defaults that this setting overrides)
+
+    return dask.config.set({"distributed.worker.multiprocessing-method": "forkserver"})

@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 import zcluster
-from zcluster.coordination import AsyncLock, Dict, Election, Lock, Semaphore
+from zcluster.coordination import AsyncLock, Dict, Election, Lock, ReadWriteLock, Semaphore
 
 Check = Callable[[Any], None]
 STORES = ("zcluster", "etcd")
@@ -388,7 +388,7 @@ async def main_again(client: zcluster.Client, prefix: str) -> None:
 
 
 # -- coordination -----------------------------------------------------------------------------------------------------
-@promise("`Lock`, `Semaphore`, `Election`", STORES)
+@promise("`Lock`, `ReadWriteLock`, `Semaphore`, `Election`", STORES)
 def locks(client: zcluster.Client) -> None:
     name = fresh()
     lock, places, inside, most = Lock(client, name), Semaphore(client, name, 2), [0], [0]
@@ -414,11 +414,35 @@ def locks(client: zcluster.Client) -> None:
     assert client.kv.get(name + "last") == b"%d" % tokens[-1]
     assert most[0] <= 2
 
+    shared = ReadWriteLock(client, name)
+
+    def read_beside_a_reader() -> None:
+        assert not shared.write.acquire(blocking=False)
+        with shared.read:
+            pass
+
+    with shared.read:
+        together(read_beside_a_reader, 1)
+    with shared.write, pytest.raises(zcluster.Timeout):
+        together(lambda: shared.read.acquire(timeout=0.3), 1)
+
     election = Election(client, name)
     election.campaign("me", timeout=10)
     assert election.leader() == "me"
     election.resign()
     assert election.leader() is None
+
+
+@promise("… a holder whose key is deleted learns of it", STORES)
+def lost_lock(client: zcluster.Client) -> None:
+    name, lost = uuid.uuid4().hex, threading.Event()
+    lock = Lock(client, name)
+    with pytest.raises(zcluster.LeaseExpired), lock:
+        lock.on_lost(lost.set)
+        (key,) = [key for key in client.kv.list("zcluster/lock/") if name in key]
+        client.kv.delete(key)
+        assert lost.wait(60)
+        assert not lock.held
 
 
 @promise("`AsyncLock`", STORES)
@@ -461,7 +485,7 @@ def services(client: zcluster.Client) -> None:
     assert client.services(service) == {}
 
 
-def together(work: Callable[[], None], count: int) -> None:
+def together(work: Callable[[], object], count: int) -> None:
     """In so many threads. Raises: the first error."""
     errors: list[BaseException] = []
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.engines.conftest import missing
+from tests.engines.conftest import forked_dask_workers, missing
 from tests.engines.etcd_nodes import free_ports
 from tests.engines.promises import PROMISES
 
@@ -30,7 +30,7 @@ def dask_server(port: int) -> Iterator[None]:
 
     from zcluster.engines.dask import LOOPBACK_CLUSTER
 
-    with LocalCluster(n_workers=2, scheduler_port=port, **LOOPBACK_CLUSTER):
+    with forked_dask_workers(), LocalCluster(n_workers=2, scheduler_port=port, **LOOPBACK_CLUSTER):
         yield
 
 

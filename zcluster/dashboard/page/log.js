@@ -122,7 +122,7 @@ function drawLog() {
     context.fillText(node.name, 0, y + cell / 2, layout.names - 2 * unit);
     write(context, 12 * unit);
     context.fillStyle = colours.soft;
-    const notes = !node.log ? node.older ? ["runs an older zcluster,", "which does not report its log"] : ["no answer"]
+    const notes = !node.log ? node.older ? ["runs an older zcluster,", "so its log is unknown"] : ["no answer"]
       : range === shared ? [] : [range.last ? `◀ ends at ${count(range.last)},` : "empty,", `${count(newest - range.last)} behind`];
     const room = width - shared.left, lines = context.measureText(notes.join(" ")).width > room ? notes : [notes.join(" ")];
     lines.forEach((line, k) => context.fillText(line, shared.left, y + cell / 2 + 14 * unit * k, room));
