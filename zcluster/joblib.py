@@ -239,7 +239,7 @@ def _chunk_arguments(batch: Any) -> tuple[Any, ...]:
     """A batch as the arguments of a chunk of `_call_one`; see `payload.run_call`."""
     nested = [{"backend": batch._backend, "n_jobs": batch._n_jobs}] * len(batch)
     plain = [call[0] if type(call[0]) in (FunctionType, BuiltinFunctionType) else None for call in batch.items]
-    calls = [(call[0] if one is None else None, *call[1:]) for one, call in zip(plain, batch.items, strict=True)]
+    calls = [(call[0] if one is None else None, call[1], call[2]) for one, call in zip(plain, batch.items, strict=True)]
     values = (value for own, args, kwargs in calls for value in (own, *args, *kwargs.values()))
     if len(calls) > 1 and not payload.ATOMS.issuperset(map(type, values)):
         return (payload.Separate(calls, math.inf, beside=(nested, plain)),)
