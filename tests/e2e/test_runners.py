@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import psutil
@@ -202,6 +202,27 @@ def test_records_are_handled_before_the_result(cluster: LocalCluster, caplog: py
     assert failure.exc_info is not None
     assert failure.exc_info[0] is KeyError
     assert 'raise KeyError("missing")' in caplog.text
+
+
+def log_text(text: str) -> None:
+    logging.getLogger("job").warning(text)
+
+
+def test_handler_of_a_job_gets_only_the_records_of_that_job(cluster: LocalCluster, tmp_path: Path) -> None:
+    with cluster.connect() as client:
+        for name in ("first", "second"):
+            client.submit(log_text, "between").result()
+            with closing(logging.FileHandler(tmp_path / name)) as handler:
+                logging.getLogger("job").addHandler(handler)
+                client.submit(log_text, name).result()
+                logging.getLogger("job").removeHandler(handler)
+    assert [(tmp_path / name).read_text() for name in ("first", "second")] == ["first\n", "second\n"]
+
+
+def test_binary_output_arrives_unchanged(cluster: LocalCluster, capsysbinary: pytest.CaptureFixture[bytes]) -> None:
+    with cluster.connect() as client:
+        client.submit(os.write, 1, b"\xff\xfe\n").result()
+    assert capsysbinary.readouterr().out == b"\xff\xfe\n"
 
 
 def test_filter_that_cannot_be_pickled_runs_in_the_program(cluster: LocalCluster, tmp_path: Path) -> None:
