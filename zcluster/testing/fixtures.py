@@ -98,8 +98,8 @@ def restored(cluster: ClusterUnderTest) -> bool:
     with suppress(Error, OSError):
         if cluster.status()["state"] != "healthy":
             cluster.resume("all")
+            cluster.heal()  # first: a node that is still starting cannot be reached, and starts without faults
             cluster.start("all")
-            cluster.heal()
             cluster.wait_healthy(CLEAN_S)
         with ClusterUnderTest.connect(cluster) as client:
             while delete_all(client.kv, "", timeout=CLEAN_S):
