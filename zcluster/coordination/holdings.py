@@ -106,7 +106,7 @@ class Holdings:
         with self._mutex:
             line = self._lines.get((queue.prefix, queue.capacity))
             if line is None:
-                line = self._lines[queue.prefix, queue.capacity] = Line(queue.capacity)
+                line = self._lines[queue.prefix, queue.capacity] = Line(queue.capacity, self.kv)
             return line
 
     def of(self, owner: Owner, prefix: str) -> list[Holding]:

@@ -21,7 +21,8 @@ from zcluster.coordination.queue import Entry, Ticket
 JOINING_MAX: Final = 32
 """Puts in flight. More would only wait in the client, while their timeouts and leases run out."""
 QUEUED_MAX: Final = 1_000
-"""Keys in the queue, each with a lease to renew. Further waiters join as these leave."""
+"""Keys in the queue, each with a lease to renew. Further waiters join as these leave. A `kv` whose renewals
+cost more names a lower number in `queued_waiters_max`."""
 ACTIVE_MAX: Final = 16
 """Waiters that ask the store at the same time, where several may hold."""
 _by_number = attrgetter("number")
@@ -55,7 +56,8 @@ class Line:
         obstacles, obstacles_at: the holders that were last named in an error, and when they were asked for.
     """
 
-    def __init__(self, capacity: float) -> None:
+    def __init__(self, capacity: float, kv: object) -> None:
+        self._queued_max: int = getattr(kv, "queued_waiters_max", QUEUED_MAX)
         self._capacity = capacity
         self._holders: WeakSet[Any] = WeakSet()  # their leases; one that is dropped ends its turn
         self.closed = False
@@ -153,7 +155,7 @@ class Line:
         waiter.token, waiter.key = 0, ""
 
     def _advance(self) -> None:
-        while self._outside and len(self._joining) < min(JOINING_MAX, QUEUED_MAX - len(self._queued)):
+        while self._outside and len(self._joining) < min(JOINING_MAX, self._queued_max - len(self._queued)):
             waiter = self._outside.pop(0)
             self._joining.add(waiter)
             waiter.wakeup.set()
