@@ -98,6 +98,7 @@ class History:
         self._blocks: deque[Block] = deque()
         self._sizes: deque[int] = deque()  # of the blocks, in bytes
         self._bytes = 0
+        self._counted = 0  # so many changes of the newest block are in its size
         self._begin_block()
 
     def settle(self) -> None:
@@ -141,7 +142,7 @@ class History:
         self.replaced: list[bytes | None] = []
         self._blocks.append(Block(self.last, self.latest, self.replaced))
         self._sizes.append(0)
-        self._counted = 0  # so many changes of the newest block are in its size
+        self._counted = 0
 
     def _evict(self) -> None:
         while len(self._blocks) > 2 and (self._bytes > self.bytes_max or self.last - self.first > self.changes_max):
