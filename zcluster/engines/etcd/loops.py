@@ -280,6 +280,8 @@ class LoopConnection:
 class AsyncEtcdKV:
     """The keys of an etcd cluster, in any event loop."""
 
+    queued_waiters_max = 16
+
     def __init__(self, address: EtcdAddress) -> None:
         self._address = address
         self._closed = False

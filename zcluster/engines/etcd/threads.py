@@ -297,6 +297,9 @@ class EtcdKV:
     """The keys of an etcd cluster. The calls and their promises are those of `zcluster.client.kv.KV`; docs/engines.md
     has what differs."""
 
+    queued_waiters_max = 16
+    """Waiters of one lock that get a lease at a time: etcd takes a request for each renewal."""
+
     def __init__(self, address: EtcdAddress) -> None:
         self._connection = Connection(address)
         self._keeper = LeaseKeeper(self._connection)
