@@ -13,11 +13,15 @@ Read in this order:
     a program    pool, aio        for threads and coroutines; futures, chunks: single calls, `map`; progress: what
                                   people see
                  program          preparing submits: what a call needs is pickled once, then only what has changed
-                 variables        the program's globals; watch: whether they have changed
+                 variables        the program's globals; watch, pages: whether they have changed; exports, aliases: which
+                                  are imported or shared; inherited: which a fork has; script: its source
                  link             its side of the protocol, and callbacks; retirement: waiting for its homes to end
                  forked           a fork of the program, as the parent of its homes
     both ends    protocol         the messages
                  byvalue          functions, classes and data of a program as definitions; sharing: its locks and queues
+                 classes, by_type classes, and objects that pickle cannot write; cloud: cloudpickle's private names;
+                                  unavailable: what cannot travel
+                 preparation      the program's set-up: own_modules, module_state, replay, settings
                  surroundings     working directory, environment; logs, log_channel: logging
                  payload          arguments, results, exceptions; running one call
     the middle   router           the loop and its two sockets; dispatcher: what becomes of a task; failures: as text
@@ -25,7 +29,7 @@ Read in this order:
     a worker     worker           the place where tasks run, and its homes as it sees them; running: the record
                  home, zygote     the process that runs them, and where it is forked from
                  startup          its start as a child of `multiprocessing`; interrupt: timeouts and cancelling
-                 namespace        the program's modules there
+                 namespace        the program's modules there; merging: their changes with the program's
                  nested           a task that its waiter runs; coroutines: `async def` tasks
 
 The path of one submit, from `Client.submit` to the socket:
