@@ -16,12 +16,15 @@ from zcluster.bench.workload import KvWork, run_kv, run_tasks
 from zcluster.errors import InvalidInput, Unknown
 
 
-async def with_a_stall(load: Load, seconds: float) -> Result:
-    """Of a client whose first request is answered only after so long."""
+async def with_a_stall(load: Load, seconds: float, request: int = 1) -> Result:
+    """Of a client that answers the request with this number, and those sent meanwhile, only after so long."""
     kv = FakeClient().aio.kv
-    kv.hang_on = 1
+    kv.hang_on = request
     task = asyncio.create_task(drive("kv", load, lambda: kv.put("k", b"v"), {}))
-    while not kv.outstanding:
+    while len(kv.puts) < request:
+        if task.done():  # on a busy machine a short run can end before that request
+            await task
+            return await with_a_stall(load, seconds, request)
         await asyncio.sleep(0)
     asyncio.get_running_loop().call_later(seconds, kv.release.set)
     return await task
@@ -124,16 +127,8 @@ def test_unsent_requests_count_with_their_wait() -> None:
 
 def test_gaps_are_reported() -> None:
     async def run() -> None:
-        client = FakeClient()
-        kv = client.aio.kv
-        kv.hang_on = 3
-        load = Load(callers=2, duration_s=0.02, warmup_s=0, gap_ms=20)
         before = time.perf_counter_ns()
-        task = asyncio.create_task(drive("kv", load, lambda: kv.put("k", b"v"), {}))
-        while len(kv.puts) < 3:
-            await asyncio.sleep(0)
-        asyncio.get_running_loop().call_later(0.06, kv.release.set)
-        result = await task
+        result = await with_a_stall(Load(callers=2, duration_s=0.02, warmup_s=0, gap_ms=20), 0.06, request=3)
         begin, end = max(result.gaps, key=lambda gap: gap[1] - gap[0])
         assert before < begin < end < time.perf_counter_ns()
         assert end - begin >= 50_000_000
