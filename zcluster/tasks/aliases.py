@@ -30,6 +30,8 @@ def has_identity(value: Any) -> bool:
         return False
     if kind in _MUTABLE or kind.__module__ == "_thread":
         return True
+    if kind is types.FunctionType:
+        return "<" in value.__qualname__  # the others have a name
     module = str(kind.__module__)
     if module.startswith("numpy") and kind.__name__.endswith("DType"):
         return False

@@ -19,6 +19,8 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.tasks import cloud
+
 Reducer = Callable[[Any], Any]
 
 
@@ -174,6 +176,29 @@ def set_signatures(library: Any, signatures: dict[str, dict[str, Any]]) -> None:
         set_attributes(getattr(library, name), signature)
 
 
+def make_property(kind: type[property], *accessors: Any) -> property:
+    made = property.__new__(kind)
+    property.__init__(made, *accessors)
+    return made
+
+
+def set_dictionary(target: Any, attributes: dict[str, Any]) -> None:
+    object.__getattribute__(target, "__dict__").update(attributes)
+
+
+def reduce_to_dictionary(value: Any) -> Any:
+    """Reduce an instance without calling `__new__`, `__getstate__`, `__setstate__` or `__getattr__` of its class."""
+    return object.__new__, (type(value),), dict(vars(value)), None, None, set_dictionary
+
+
+def _reduce_type_variable(variable: Any) -> Any:
+    """cloudpickle does not know the variables of `class Box[T]`."""
+    if not getattr(variable, "__infer_variance__", False):
+        return cloud.reducers()[typing.TypeVar](variable)
+    make = functools.partial(variable.__class__, bound=variable.__bound__, infer_variance=True)
+    return make, (variable.__name__, *variable.__constraints__)
+
+
 def reduce_by_base(value: Any) -> Any:
     """Reduce the objects whose exact type is not known in advance. Returns: NotImplemented for all others."""
     kind = type(value)
@@ -181,6 +206,8 @@ def reduce_by_base(value: Any) -> Any:
         code = getattr(kind.__init__, "__code__", None)
         if code is None or code.co_argcount == 1:
             return _reduce_thread_local(value)
+    if issubclass(kind, property) and kind is not property and kind.__reduce__ is object.__reduce__:
+        return make_property, (kind, value.fget, value.fset, value.fdel), getattr(value, "__dict__", None)
     if kind.__module__ != "ctypes":
         return NotImplemented
     ctypes = sys.modules["ctypes"]
@@ -205,6 +232,14 @@ def _reduce_codec(codec: Any) -> Any:
     return functools.partial(codec.__class__, **options), ()
 
 
+UNNAMED_TYPES: Final[dict[type, Callable[[], Any]]] = {_thread.LockType: threading.Lock}
+"""Types that have no importable name on some versions of Python, each with a maker of an instance."""
+
+
+def type_made_by(make: Callable[[], Any]) -> type:
+    return type(make())
+
+
 REDUCERS: Final[dict[type, Reducer]] = {
     **dict.fromkeys((msgspec.json.Encoder, msgspec.json.Decoder), _reduce_codec),
     **dict.fromkeys((msgspec.msgpack.Encoder, msgspec.msgpack.Decoder), _reduce_codec),
@@ -214,6 +249,8 @@ REDUCERS: Final[dict[type, Reducer]] = {
     contextvars.ContextVar: _reduce_context_variable,
     struct.Struct: lambda layout: (struct.Struct, (layout.format,)),
     types.DynamicClassAttribute: lambda one: (types.DynamicClassAttribute, (one.fget, one.fset, one.fdel)),
+    functools.partialmethod: reduce_to_dictionary,
+    typing.TypeVar: _reduce_type_variable,
     typing.NewType: _reduce_new_type,
     typing.ParamSpec: _reduce_parameter,
     typing.TypeVarTuple: _reduce_parameter,

@@ -36,7 +36,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from zcluster.tasks import by_type, classes, cloud, reducers
+from zcluster.tasks import by_type, classes, cloud, merging, reducers
 from zcluster.tasks.aliases import Aliases, has_identity
 from zcluster.tasks.protocol import Definition
 from zcluster.tasks.unavailable import REMEDY, Unavailable, UnavailableClass, reason_of, unavailable_class
@@ -60,8 +60,14 @@ _MAIN_MODULES: Final = ("__main__", "__mp_main__")
 class Home(Protocol):
     """What runs the tasks of another program in this process; see `namespace`."""
 
-    def made(self, name: Name, serial: int, value: Any) -> None:
-        """The global `name` exists, though it may not be complete: from now on others may refer to it."""
+    def made(self, name: Name, serial: int, value: Any) -> Any:
+        """The global `name` exists, though it may not be complete: from now on others may refer to it.
+
+        Returns: the value, or the one that was made while its own arguments were loaded.
+        """
+
+    def need_now(self, name: Name) -> None:
+        """The object is needed, even if the global is being bound."""
 
     def need(self, names: Iterable[Name]) -> None:
         """They are about to be read."""
@@ -187,7 +193,7 @@ def forget_all() -> None:
 def refer(module: str, name: str) -> Any:
     """What the module has under that name."""
     if home is not None:
-        home.need(((module, name),))
+        home.need_now((module, name))
     return globals_of(module)[name]
 
 
@@ -472,9 +478,7 @@ def by_number(cls: type) -> tuple[Any, ...]:
 def make_global(name: Name, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     """The value of a global that others may refer to before it is complete."""
     value = make(*args)
-    if home is not None and name[1]:
-        home.made(name, 0, value)
-    return value
+    return value if home is None or not name[1] else home.made(name, 0, value)
 
 
 def make_exception(cls: type[BaseException], args: tuple[Any, ...]) -> BaseException:
@@ -599,6 +603,7 @@ class Pickler(pickle.Pickler):
         self._root = root
         self._lenient = lenient
         self._inside: set[int] = set()
+        self._hooked: dict[type, bool] = {}
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
@@ -611,7 +616,7 @@ class Pickler(pickle.Pickler):
             return self._refer(name)
         if self.inheritance is not None and (inherited := self.inheritance.reduction(value)) is not None:
             return inherited
-        if replaced and not is_importable(value) and (name := original_name(value)) is not None:
+        if replaced and (name := original_name(value)) is not None and not is_importable(value):
             return original, name
         if kind is types.FunctionType:
             return self._function(value, ("", ""), 0)
@@ -631,7 +636,7 @@ class Pickler(pickle.Pickler):
                     raise
                 reason = f"a {kind.__name__} of the program is not available here: {error}. {REMEDY}"
                 return Unavailable, (reason,)
-        return by_type.reduce_by_base(value) if self._shares_data else NotImplemented
+        return self._reduce_in_global(value) if self._shares_data else NotImplemented
 
     def _name_of(self, value: Any) -> Name | None:
         name = self._names.get(id(value))
@@ -645,8 +650,26 @@ class Pickler(pickle.Pickler):
             self.referred[name] = globals_of(name[0]).get(name[1])
         return refer, name
 
+    def _reduce_in_global(self, value: Any) -> Any:
+        """A child process does not pickle its globals, so the pickling hooks of their classes must not alter them."""
+        kind = type(value)
+        if kind in self._registered:
+            return NotImplemented
+        if issubclass(kind, BaseException):
+            return reduce_exception(value)
+        if kind not in self._hooked:
+            self._hooked[kind] = _has_pickling_hooks(value)
+        if not self._hooked[kind]:
+            return by_type.reduce_by_base(value)
+        if any("__getstate__" in vars(cls) for cls in kind.__mro__[:-1]):
+            try:
+                pickle.dump(vars(value), Bounded(BASELINE_BYTES_MAX), 5)
+            except Exception:  # the hook is there to leave out what is large, or cannot be pickled
+                return NotImplemented
+        return by_type.reduce_to_dictionary(value)
+
     def _reduce(self, value: Any) -> Any:
-        if self._shares_data and (reduced := by_type.reduce_by_base(value)) is not NotImplemented:
+        if self._shares_data and (reduced := self._reduce_in_global(value)) is not NotImplemented:
             return reduced
         reducer = self.dispatch_table.get(type(value))
         return reducer(value) if reducer is not None else value.__reduce_ex__(5)
@@ -743,6 +766,8 @@ class Pickler(pickle.Pickler):
         reduced = by_type.derived_ctype(cls) or (None if name[1] else self._through_class(cls))
         if reduced is not None:
             return reduced
+        if cls in by_type.UNNAMED_TYPES:
+            return by_type.type_made_by, (by_type.UNNAMED_TYPES[cls],)
         if not cls.__flags__ & _HEAP_TYPE:
             return cloud.builtin_type_reduction(cls)
         return self._class_by_value(cls, name)
@@ -768,6 +793,17 @@ class Pickler(pickle.Pickler):
 _HEAP_TYPE: Final = 1 << 9
 _MADE_BY_IMPORT: Final = frozenset(("__builtins__", "__loader__", "__spec__", "__cached__"))
 _METHODS: Final = (types.MethodType, types.BuiltinMethodType)
+
+
+def _has_pickling_hooks(value: Any) -> bool:
+    """Return whether it is a plain instance of one of the program's classes that interferes with pickling."""
+    kind = type(value)
+    own = {name for cls in kind.__mro__[:-1] for name in vars(cls)}
+    if own & {"__reduce__", "__reduce_ex__"} or not own & {"__getstate__", "__getattr__", "__new__"}:
+        return False
+    if "__setstate__" in own and "__getstate__" not in own:
+        return False
+    return all(map(classes.is_programs, kind.__mro__[:-1])) and merging.is_plain_instance(value)
 
 
 def exported_method(method: Any) -> Name | None:

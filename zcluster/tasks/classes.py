@@ -20,8 +20,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster.tasks import by_type, cloud
+from zcluster.tasks import by_type, cloud, script
 from zcluster.tasks.surroundings import is_installed
+from zcluster.tasks.unavailable import warn
 from zcluster.tasks.watch import CLASS_CACHES, PLAIN
 
 _MEMBER_ATTRIBUTES: Final = frozenset(("_name_", "__objclass__", "_sort_order_", "_inverted_"))
@@ -44,7 +45,8 @@ class Parts(NamedTuple):
 
 # -- taking apart ------------------------------------------------------------------------------------------------------
 def take_apart(cls: type) -> Parts:
-    attributes = {**cloud.class_attributes(cls), **_overrides(cls)}
+    needed = {**cloud.class_attributes(cls), **_overrides(cls)}
+    attributes = {name: needed[name] for name in vars(cls).copy() if name in needed} | needed  # in their order
     for name, value in list(attributes.items()):
         if name in CLASS_CACHES or type(value) is types.MemberDescriptorType or type(value).__name__ == "CField":
             del attributes[name]
@@ -62,12 +64,14 @@ def take_apart(cls: type) -> Parts:
     if _has_library_hooks(cls):  # they often register a class under a name from its body
         namespace |= {name: value for name, value in attributes.items() if type(value) in PLAIN and name[:2] != "__"}
     args = (type(cls), cls.__name__, cls.__bases__, namespace, cloud.class_number(cls), None)
+    if _has_library_hooks(cls) and (keywords := script.current().keywords_of(cls)):
+        return Parts(make_with_keywords, (*args[:4], keywords, *args[4:]), attributes, {})
     return Parts(cloud.class_maker(), args, attributes, {})
 
 
 def _overrides(cls: type) -> dict[str, Any]:
     """Return the attributes that repeat a base's value. cloudpickle omits them, but the base's may change later."""
-    return {name: value for name, value in vars(cls).items() if name[:1] != "_"}
+    return {name: value for name, value in vars(cls).items() if name[-1:] != "_" and name != "_abc_impl"}
 
 
 def _enum_parts(cls: Any, attributes: dict[str, Any]) -> Parts:
@@ -127,7 +131,7 @@ def names_in_annotations(annotations: Iterable[Any]) -> list[str]:
 
 
 # -- building ----------------------------------------------------------------------------------------------------------
-def _is_programs(cls: type) -> bool:
+def is_programs(cls: type) -> bool:
     """Return whether the program defines the class, in its script or in one of its own modules."""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None)
     return cls in received or cls.__module__ == "__main__" or (isinstance(file, str) and not is_installed(file))
@@ -135,7 +139,7 @@ def _is_programs(cls: type) -> bool:
 
 def _has_library_hooks(cls: type) -> bool:
     owners = [base for base in cls.__mro__[1:-1] if "__init_subclass__" in vars(base)] + list(type(cls).__mro__[:-2])
-    return any(not _is_programs(one) and one.__module__ not in ("abc", "typing", "_ctypes", "ctypes") for one in owners)
+    return any(not is_programs(one) and one.__module__ not in ("abc", "typing", "_ctypes", "ctypes") for one in owners)
 
 
 @contextmanager
@@ -165,28 +169,42 @@ def build(make: Callable[..., type], args: tuple[Any, ...]) -> type:
     known = cloud.numbered_classes().get(args[-2])
     if known is not None:
         return known
-    if make is not cloud.class_maker():
-        with _without_hooks(args[1] if make is make_struct else args[0], _is_programs):
+    if make not in (cloud.class_maker(), make_with_keywords):
+        with _without_hooks(args[1] if make is make_struct else args[0], is_programs):
             return make(*args)
     metaclass, _, bases = args[:3]
     try:
-        with _without_hooks(bases, _is_programs):
+        with _without_hooks(bases, is_programs):
             return _bypass(_needs_body, args) if _needs_body(metaclass) else make(*args)
-    except Exception:  # a library's hook wants the body of the class, or its keywords
+    except Exception as error:  # a library's hook wants more of the class's body
+        warn(f"the effect of defining {args[1]} on its library", f"{type(error).__name__}: {error}")
         with _without_hooks(bases, lambda _: True):
             return _bypass(lambda one: isinstance(vars(one).get("__new__"), staticmethod), args)
 
 
 def _needs_body(metaclass: type) -> bool:
-    return _is_programs(metaclass) or metaclass.__name__ in ("_TypedDictMeta", "ModelMetaclass")
+    return is_programs(metaclass) or metaclass.__name__ in ("_TypedDictMeta", "ModelMetaclass")
 
 
 def _bypass(skipped: Callable[[type], bool], args: tuple[Any, ...]) -> type:
     """Make a class with the first ancestor of its metaclass that is not skipped."""
-    metaclass, name, bases, namespace, number, _ = args
+    metaclass, name, bases, namespace, *_, number, _ = args
     maker = next(one for one in metaclass.__mro__ if one is abc.ABCMeta or not skipped(one))
     cls = maker.__new__(metaclass, name, bases, dict(namespace))
     maker.__init__(cls, name, bases, dict(namespace))
+    return cloud.give_number(cls, number)
+
+
+def make_with_keywords(
+    metaclass: type,
+    name: str,
+    bases: tuple[type, ...],
+    namespace: dict[str, Any],
+    keywords: dict[str, Any],
+    number: str,
+    _: None,
+) -> type:
+    cls = types.new_class(name, bases, {**keywords, "metaclass": metaclass}, lambda body: body.update(namespace))
     return cloud.give_number(cls, number)
 
 
@@ -241,7 +259,7 @@ def make_struct(
 
 def _setter(cls: type, method: str = "__setattr__") -> Callable[..., None]:
     """Return the class's `__setattr__` or `__delattr__`, passing over the program's own metaclasses."""
-    owner = next(one for one in type(cls).__mro__ if method in vars(one) and not _is_programs(one))
+    owner = next(one for one in type(cls).__mro__ if method in vars(one) and not is_programs(one))
     return functools.partial(vars(owner)[method], cls)
 
 

@@ -154,7 +154,7 @@ def is_plain_instance(value: Any) -> bool:
     """Return whether all of its state is in its `__dict__`."""
     if type(value) is types.SimpleNamespace:
         return True
-    return hasattr(value, "__dict__") and all(
+    return bool(type(value).__dictoffset__) and all(
         cls.__flags__ & (_HEAP_TYPE | _IMMUTABLE_TYPE) == _HEAP_TYPE and not vars(cls).get("__slots__")
         for cls in type(value).__mro__[:-1]
     )

@@ -139,8 +139,11 @@ class Described:
         self.reads: dict[Name, None] = {}
         self._name, self._module, self._variables = name, sys.modules[name], variables
         self._mentioned = script.current().mentioned
+        rebound = {path[-1] for path in script.current().assigned}
         for path in sorted(assigned, key=str):
-            self._add(path, How.REBIND, CHANGED_BYTES_MAX, assigned=True)
+            is_container = type(value_at(self._module, path)) in byvalue.CONTAINERS
+            in_place = own is None and is_container and path[-1] not in rebound
+            self._add(path, How.REFILL if in_place else How.REBIND, CHANGED_BYTES_MAX, assigned=True)
         if own is not None:
             self.watch.add_mapping(vars(self._module))
             for attribute, value in vars(self._module).copy().items():
@@ -248,7 +251,7 @@ class Described:
         name = self._variables.exports.name_of(value)
         if name is None and (assigned or is_the_scripts(value)):
             name = self._variables.name_of(value)
-        if name is not None and name != (self._name, path[0]):
+        if name is not None and name != (self._name, path[0]) and not (how is How.REFILL and assigned):
             self._read(name)
             return Slot(How.REPLACE, plain_pickle(byvalue.Reference(name)), assigned)
         by_value = lost or (type(value) is types.FunctionType and byvalue.original_name(value) is None)

@@ -89,6 +89,8 @@ class Namespace:
         self._holding: dict[Name, Unpacked] = {}  # what the present context says of each global
         self._bound: dict[Name, bytes] = {}  # the definition that was bound last
         self._binding: set[Name] = set()
+        self._made: dict[Name, Any] = {}  # those of them whose objects exist
+        self._loaded_twice: set[Name] = set()
         self._serials: dict[Name, tuple[int, types.FunctionType]] = {}
         self._scattered: dict[bytes, Any] = {}
         self._surroundings: dict[str, Any] | None = None
@@ -229,7 +231,18 @@ class Namespace:
                     self._bind(known)
                 finally:
                     self._binding.discard(name)
+                    self._made.pop(name, None)
+                    self._loaded_twice.discard(name)
                 self._preparation.settle()
+
+    def need_now(self, name: Name) -> None:
+        """A class may be in the registry of its own base. The base exists by then, so a second load gets further."""
+        if name in self._binding and name not in self._made and name not in self._loaded_twice:
+            self._loaded_twice.add(name)
+            known = self._holding[name]
+            if known.kind in (byvalue.GLOBAL, byvalue.DATA) and b"make_" in bytes(known.data[:200]):
+                self._load(known.data, {})
+        self.need((name,))
 
     def need_soon(self, names: Iterable[Name]) -> None:
         """See `byvalue.Home`."""
@@ -342,13 +355,16 @@ class Namespace:
             return theirs  # a global, which is merged under its own name
         return merging.merge(ours, base, theirs, self._has_initializer)
 
-    def made(self, name: Name, serial: int, value: Any) -> None:
+    def made(self, name: Name, serial: int, value: Any) -> Any:
         """See `byvalue.Home`."""
         if self._loading and self._loading[-1] is None:
-            return
+            return value
+        if name in self._binding:
+            value = self._made.setdefault(name, value)
         byvalue.globals_of(name[0])[name[1]] = value
         if serial:
             self._serials[name] = serial, value
+        return value
 
     def known_function(self, name: Name, serial: int) -> types.FunctionType | None:
         found = self._serials.get(name)

@@ -108,12 +108,7 @@ class OwnModule:
 
     def initial_values(self) -> dict[str, ast.expr]:
         """Return the expression that the top level assigns to each name."""
-        values = {}
-        for node in script.unguarded(self.tree.body):
-            if isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
-                targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-                values.update({target.id: node.value for target in targets if isinstance(target, ast.Name)})
-        return values
+        return dict(script.assignments(script.unguarded(self.tree.body)))
 
     @functools.cached_property
     def per_process(self) -> set[str]:

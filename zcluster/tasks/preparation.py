@@ -16,7 +16,6 @@ import os
 import pickle
 import sys
 import types
-import warnings
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from operator import attrgetter
@@ -27,11 +26,10 @@ from zcluster.tasks.byvalue import Name, Unpacked
 from zcluster.tasks.module_state import Described, Path, State
 from zcluster.tasks.protocol import Definition
 from zcluster.tasks.replay import Plan, Step
-from zcluster.tasks.unavailable import FORK
+from zcluster.tasks.unavailable import warn
 from zcluster.tasks.variables import Variables
 from zcluster.tasks.watch import Watch, plain_pickle
 
-_REMEDY: Final = f"Do it in an initializer, or pass {FORK} to Executor"
 _THREAD_LIMITERS: Final = frozenset(("threadpool_limits", "ThreadpoolController"))
 
 
@@ -132,7 +130,7 @@ class Description:
         moment = (sum((s.lineno < line) + ((s.end_lineno or 0) < line) for s in source.body), list(own.values()))
         if moment != self._planned_for:
             if source.edited and self._plan is None:
-                _warn(f"{source.file} was edited while it ran, so the set-up of libraries at its top")
+                warn(f"{source.file} was edited while it ran, so the set-up of libraries at its top")
             self._plan, self._planned_for = Plan(own, self._seeds), moment
             self._steps = self._plan.steps
             if not source.body:  # a notebook, whose imports are known only by their results
@@ -182,11 +180,6 @@ class Description:
 
 def _main_values() -> list[Any]:
     return list(vars(sys.modules["__main__"]).copy().values())
-
-
-def _warn(subject: str, reason: str = "", line: int = 0) -> None:
-    text = f"zcluster: {subject} does not reach the program's tasks{f' ({reason})' if reason else ''}. {_REMEDY}"
-    warnings.warn_explicit(text, RuntimeWarning, vars(sys.modules["__main__"]).get("__file__", "__main__"), line)
 
 
 # -- in a home ---------------------------------------------------------------------------------------------------------
@@ -274,7 +267,7 @@ class Preparation:
                 importlib.import_module(step.text)
         except (Exception, SystemExit) as error:
             subject = f"`{step.text}`" if step.code else f"the import of {step.text}"
-            _warn(subject, f"{type(error).__name__}: {error}", step.line)
+            warn(subject, f"{type(error).__name__}: {error}", step.line)
 
     def _write_settings(self, early: bool) -> None:
         for name, data in self._gather("settings").items():
@@ -283,7 +276,7 @@ class Preparation:
                 try:
                     settings.write(name, data)
                 except Exception as error:
-                    _warn(f"the change of the {name}", f"{type(error).__name__}: {error}")
+                    warn(f"the change of the {name}", f"{type(error).__name__}: {error}")
 
     def _imported(self, name: str) -> None:
         self.applier.applied.pop(name, None)
@@ -305,6 +298,6 @@ class Preparation:
                 with suppress(ImportError):  # then a task that uses the module fails with this error
                     failures = self.applier.apply(name, state)
                 if failures and state.set_up:
-                    _warn(f"the script's change of {', '.join(failures)}")
+                    warn(f"the script's change of {', '.join(failures)}")
         finally:
             self._busy = False

@@ -687,8 +687,8 @@ def _weak(value: Any, table: dict[int, Target]) -> Callable[[], Any]:
 def _trim(recent: OrderedDict[K, V], newest: Definition, definition_of: Callable[[V], Definition]) -> list[K]:
     """Keep a table of functions within its bounds. Returns: the keys of what was used the longest ago, and is gone."""
     gone: list[K] = []
-    if len(recent) <= TARGETS_MAX and len(newest.blob) <= LIGHT_BYTES_MAX:
-        return gone
+    if len(newest.blob) <= LIGHT_BYTES_MAX:
+        return [recent.popitem(last=False)[0] for _ in range(len(recent) - TARGETS_MAX)]
     total = sum(len(definition_of(known).blob) for known in list(recent.values()))
     while len(recent) > 1 and (len(recent) > TARGETS_MAX or total > TARGETS_BYTES_MAX):
         key, known = recent.popitem(last=False)

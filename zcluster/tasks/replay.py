@@ -17,6 +17,7 @@ import ast
 import contextvars
 import copy
 import marshal
+import opcode
 import os
 import re
 import sys
@@ -27,9 +28,11 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.tasks import byvalue, script
 from zcluster.tasks.byvalue import MAIN, Name
-from zcluster.tasks.module_state import Path, value_at
+from zcluster.tasks.merging import is_plain_instance
+from zcluster.tasks.module_state import Path, is_the_scripts, value_at
 from zcluster.tasks.own_modules import OwnModule
-from zcluster.tasks.watch import ABSENT, PLAIN
+from zcluster.tasks.variables import LIGHT_ITEMS_MAX, is_light
+from zcluster.tasks.watch import ABSENT, is_frozen
 
 DEPTH_MAX: Final = 3
 _HELPERS: Final = "_zcluster_helpers"
@@ -46,7 +49,8 @@ _NEVER: Final = re.compile(
     r"|sys\.(set\w+|path|argv|std\w+|__std\w+|\w+hook))(\.|$)"
 )
 """The concern of the program's process only, or passed on in another way (`surroundings`, `settings`)."""
-_TASK_SIGNALS: Final = re.compile(r"SIG(ALRM|VTALRM|PROF|PIPE|XCPU|FPE)")
+_STORES: Final = frozenset(opcode.opmap[name] for name in ("STORE_SUBSCR", "STORE_ATTR"))
+_TASK_SIGNALS: Final = re.compile(r"SIG(ALRM|VTALRM|PROF|PIPE|XCPU|FPE|HUP|QUIT|USR1|USR2)")
 _PROGRESS_FLAG: Final = re.compile(r"init|start|load|done|ready|setup|install|register", re.IGNORECASE)
 
 
@@ -228,6 +232,8 @@ class Plan:
                 elif not depth:
                     call = ast.Call(decorator, [ast.Name(statement.name, ast.Load())], [])
                     kept.append(ast.copy_location(ast.Expr(call), statement))
+            else:
+                self._note_library_changes(target)
         return kept
 
     def _cut_call(self, call: ast.Call, scope: Scope, depth: int) -> ast.Call | None:
@@ -254,6 +260,9 @@ class Plan:
         if "seed" in name:
             self.seeds_numpy |= self._seeds and target.module.startswith("numpy.random")
             return self._seeds and not _NEVER.match(target.dotted) and bool(_CONFIGURES.fullmatch(name))
+        if target.module == "warnings" and name in ("simplefilter", "filterwarnings"):  # others: see `surroundings`
+            names = [node.id for node in ast.walk(call) if isinstance(node, ast.Name)]
+            return any(is_the_scripts(byvalue.globals_of(MAIN).get(one)) for one in names)
         if _NEVER.match(target.dotted) or (name == "signal" and not _TASK_SIGNALS.search(ast.unparse(call))):
             return False
         if target.module in self._own:
@@ -265,22 +274,49 @@ class Plan:
         changes_container = isinstance(owner, Mapping | list | set | contextvars.ContextVar) or "config" in target.path
         if name in _CHANGES_CONTAINER and changes_container:
             return True
-        self._note_written_globals(target.value)
+        self._note_library_changes(target)
         return False
 
-    def _note_written_globals(self, function: Any) -> None:
-        """A library function of any name may assign one of its module's globals, or add to a registry there."""
+    def _note_library_changes(self, target: Target) -> None:
+        """Note what a call that is not repeated may have changed in its library."""
+        function = target.value
+        self._note_written_globals(function)
+        is_library = target.module not in self._own and is_worth_importing(target.module)
+        if is_library and type(function) in (types.MethodType, classmethod) and _changes_objects(function.__func__):
+            self._note_content(Target(target.module, target.path[:-1]))
+
+    def _note_written_globals(self, function: Any, depth: int = 0) -> None:
+        """A library function of any name may assign a global of its module, or change a registry or an object there."""
+        function = function.__func__ if type(function) in (types.MethodType, classmethod, staticmethod) else function
         if type(function) is not types.FunctionType:
             return
         module, code = byvalue.module_name(function.__globals__), byvalue.look_into(function.__code__)
         if module in self._own or module.startswith("=") or module.partition(".")[0] in sys.stdlib_module_names:
             return
+        changes = _changes_objects(function)
         for name in code.reads:
             value = function.__globals__.get(name, ABSENT)
-            if type(value) in byvalue.CONTAINERS or (
-                name in code.stores and type(value) in PLAIN and not _PROGRESS_FLAG.search(name)
-            ):
+            if name in code.stores and not _PROGRESS_FLAG.search(name) and is_light(value, plain=True):
                 self._note_assignment(Target(module, (name,)), set_up=False)
+            elif changes:
+                self._note_content(Target(module, (name,)))
+            if depth < 1:
+                self._note_written_globals(value, depth + 1)
+
+    def _note_content(self, target: Target) -> None:
+        """Note a small registry or a plain object of a library, or the registries in one of its classes."""
+        value = target.value
+        if type(value) in byvalue.CONTAINERS:
+            if len(value) <= LIGHT_ITEMS_MAX and "cache" not in target.dotted.lower():
+                self._note_assignment(target, set_up=False)
+        elif type(value) is type:
+            for name, attribute in vars(value).items():
+                if name[:2] != "__" and type(attribute) in byvalue.CONTAINERS:
+                    self._note_content(Target(target.module, (*target.path, name)))
+        elif not is_frozen(value) and is_plain_instance(value):
+            parts = [part for one in vars(value).values() for part in _entries(one)]
+            if len(parts) <= LIGHT_ITEMS_MAX and all(is_frozen(part) or is_light(part, plain=True) for part in parts):
+                self._note_assignment(Target(target.module, (*target.path, "__dict__")), set_up=False)
 
     def _sets_library_item(self, node: ast.expr, scope: Scope) -> bool:
         while isinstance(node, ast.Subscript | ast.Attribute) and not script.path_of(node.value):
@@ -349,6 +385,18 @@ _NOT_COPIED: Final = re.compile(
 def is_copied(*path: str) -> bool:
     """Return whether an assignment to this attribute of a module is for the homes, too."""
     return not _NOT_COPIED.match(".".join(path))
+
+
+def _changes_objects(function: Any) -> bool:
+    """Return whether the function's own code stores an item or an attribute, or calls a method like `append`."""
+    if type(function) is not types.FunctionType:
+        return False
+    code = function.__code__
+    return not _STORES.isdisjoint(code.co_code[::2]) or not {"setattr", *_CHANGES_CONTAINER}.isdisjoint(code.co_names)
+
+
+def _entries(value: Any) -> list[Any]:
+    return list(value.values() if type(value) is dict else value if type(value) in (list, set) else [value])
 
 
 def _span(statement: Any) -> range:

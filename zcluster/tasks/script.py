@@ -91,8 +91,17 @@ class Script:
         self.assigned = set(assigned_paths(nodes))
         self.imports: list[ast.AST] = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
         self.changed = set(_changed_names(nodes))
+        self._classes = {node.name: node.keywords for node in nodes if isinstance(node, ast.ClassDef)}
         self.guarded = any(map(is_guard, self.body))
         self.unseeded = _unseeded(nodes)
+
+    def keywords_of(self, cls: type) -> dict[str, Any]:
+        """Return the keywords in the head of a class statement, as far as they are literals."""
+        keywords = {}
+        for node in self._classes.get(cls.__name__, ()) if cls.__module__ == "__main__" else ():
+            with suppress(ValueError, TypeError):
+                keywords[str(node.arg)] = ast.literal_eval(node.value)
+        return keywords
 
     def current_line(self) -> int:
         """Return the line of the top-level statement that is running; beyond the last line if none is."""
@@ -110,15 +119,24 @@ def _changed_names(nodes: list[ast.AST]) -> Iterator[str]:
             yield from (part.id for part in ast.walk(node) if isinstance(part, ast.Name))
 
 
+def assignments(nodes: Iterable[ast.AST]) -> Iterator[tuple[str, ast.expr]]:
+    """Yield each name that these nodes assign, with the expression for its value."""
+    for node in nodes:
+        if isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
+            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+                pairs = [(target, node.value)]
+                if isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple):
+                    pairs = list(zip(target.elts, node.value.elts, strict=False))
+                yield from ((name.id, value) for name, value in pairs if isinstance(name, ast.Name))
+
+
 def _unseeded(nodes: list[ast.AST]) -> set[str]:
     unseeded: set[str] = set()
     seeded: set[str] = set()
+    for name, value in assignments(nodes):
+        (unseeded if _makes_unseeded(value) else seeded).add(name)
     for node in nodes:
-        if isinstance(node, ast.Assign | ast.AnnAssign) and node.value is not None:
-            targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-            names = {target.id for target in targets if isinstance(target, ast.Name)}
-            (unseeded if _makes_unseeded(node.value) else seeded).update(names)
-        elif isinstance(node, ast.Call) and (path := path_of(node.func))[1:] in (("seed",), ("setstate",)):
+        if isinstance(node, ast.Call) and (path := path_of(node.func))[1:] in (("seed",), ("setstate",)):
             seeded.add(path[0])
     return unseeded - seeded
 

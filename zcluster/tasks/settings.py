@@ -10,6 +10,7 @@ import gc
 import importlib
 import os
 import pickle
+import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -34,6 +35,19 @@ def _read_umask(_: Any) -> int:
 def _write_collector(_: Any, value: tuple[bool, tuple[int, ...]]) -> None:
     (gc.enable if value[0] else gc.disable)()
     gc.set_threshold(*value[1])
+
+
+_PASSED_SIGNALS: Final = (signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
+
+
+def _read_ignored_signals(_: Any) -> list[int]:
+    return [int(number) for number in _PASSED_SIGNALS if signal.getsignal(number) == signal.SIG_IGN]
+
+
+def _write_ignored_signals(_: Any, numbers: list[int]) -> None:
+    for number in numbers:
+        if signal.getsignal(number) == signal.SIG_DFL:
+            signal.signal(number, signal.SIG_IGN)
 
 
 def _read_decimal(decimal: Any) -> list[Any]:
@@ -91,6 +105,7 @@ SETTINGS: Final = {
     "switch interval": Setting("sys", lambda m: m.getswitchinterval(), lambda m, v: m.setswitchinterval(v)),
     "umask": Setting("os", _read_umask, lambda _, v: os.umask(v)),
     "garbage collector": Setting("sys", lambda _: (gc.isenabled(), gc.get_threshold()), _write_collector),
+    "ignored signals": Setting("signal", _read_ignored_signals, _write_ignored_signals),
     "locale": Setting("_locale", lambda m: m.setlocale(m.LC_ALL), lambda m, v: m.setlocale(m.LC_ALL, v)),
     "socket timeout": Setting("socket", lambda m: m.getdefaulttimeout(), lambda m, v: m.setdefaulttimeout(v)),
     "CSV field size": Setting("_csv", lambda m: m.field_size_limit(), lambda m, v: m.field_size_limit(v)),
@@ -146,7 +161,7 @@ _PRINT_DEFAULTS: Final = {
 
 
 def _is_default_context(context: Any) -> bool:
-    traps = {signal.__name__ for signal, enabled in context.traps.items() if enabled}
+    traps = {trap.__name__ for trap, enabled in context.traps.items() if enabled}
     return repr(context).startswith(_DECIMAL_DEFAULT) and traps == {"InvalidOperation", "DivisionByZero", "Overflow"}
 
 

@@ -17,6 +17,7 @@ import sys
 import sysconfig
 import time
 from contextlib import suppress
+from itertools import islice
 from typing import Any, Final
 
 from zcluster.tasks import logs
@@ -32,12 +33,14 @@ _getcwd: Final = os.getcwd
 class Surroundings:
     """Those of a program at some moment."""
 
-    __slots__ = ("_filters", "_logging", "arguments", "cwd", "environment", "path")
+    __slots__ = ("_filters", "_logging", "_variables", "arguments", "cwd", "environment", "path")
 
     def __init__(self) -> None:
         self.path = list(sys.path)
         self.cwd = working_directory()
         self.environment = dict(_environment)
+        # Quicker to compare than the dictionary. A new variable is the last one.
+        self._variables = [*self.environment.values(), *islice(reversed(self.environment), 1)]
         self.arguments = list(getattr(sys, "argv", ()))
         self._logging = logs.Snapshot()
         self._filters = list(_filters())
@@ -50,7 +53,7 @@ class Surroundings:
         """The same, but for some details of logging, as there may be hundreds of loggers. Asked at each submit."""
         try:
             return (
-                self.environment == _environment
+                self._variables == [*_environment.values(), *islice(reversed(_environment), 1)]
                 and self.path == sys.path
                 and self.cwd == _getcwd()
                 and self.arguments == sys.argv
@@ -140,7 +143,7 @@ def _enter_environment(new: dict[bytes, bytes], old: dict[bytes, bytes]) -> None
 def _enter_warnings(filters: list[bytes]) -> None:
     import warnings
 
-    found = []
+    found = [one for one in _filters() if one[2].__module__ == "__main__"]  # these have come by `replay`
     for data in filters:
         with suppress(Exception):  # its category is in a module that is not here
             found.append(pickle.loads(data))

@@ -1,7 +1,9 @@
-"""Placeholders for values that could not be sent to a home. Each raises an error with the reason when it is used."""
+"""Say what could not be sent to a home: by a placeholder that raises an error when it is used, or by a warning."""
 
 from __future__ import annotations
 
+import sys
+import warnings
 from typing import Any, Final
 
 FORK: Final = 'mp_context=multiprocessing.get_context("fork")'
@@ -9,6 +11,15 @@ REMEDY: Final = (
     "Create it in the task, in an initializer or in an importable module, or create it before the executor and pass "
     f"{FORK} to Executor"
 )
+
+
+def warn(subject: str, reason: str = "", line: int = 0) -> None:
+    """Warn of set-up that tasks lack. `line`: of the script."""
+    text = (
+        f"zcluster: {subject} does not reach the program's tasks{f' ({reason})' if reason else ''}. "
+        f"Do it in an initializer, or pass {FORK} to Executor"
+    )
+    warnings.warn_explicit(text, RuntimeWarning, vars(sys.modules["__main__"]).get("__file__", "__main__"), line)
 
 
 class Unavailable:
