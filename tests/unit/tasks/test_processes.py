@@ -377,8 +377,7 @@ def test_a_script_without_a_main_guard(tmp_path: Path, shared: Processes) -> Non
         assert pool.submit(scale, Point(2)).result().x == 8
         assert pool.submit(lambda: pathlib.Path("data.txt").read_text()).result() == "here"
         assert list(pool.map(beside.double, range(3))) == [0, 2, 4]
-        pool.options(output="log").submit(print, "to the log")
-        pool.submit(beside.double, 1)
+        pool.options(output="log").submit(print, "to the log").result()
         """,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
@@ -389,7 +388,7 @@ def test_a_script_without_a_main_guard(tmp_path: Path, shared: Processes) -> Non
 
 
 @pytest.mark.shows(mistake="exit hangs")
-def test_a_script_ends_in_silence_though_its_task_never_does(tmp_path: Path, short_directory: str) -> None:
+def test_a_script_ends_though_its_task_never_does(tmp_path: Path, short_directory: str) -> None:
     """Neither a worker that hangs nor a router that is gone holds up the end of a program."""
     with Processes(tmp_path / "cluster", f"{short_directory}/e", workers=1) as processes:
         assert processes.router is not None
@@ -406,7 +405,8 @@ def test_a_script_ends_in_silence_though_its_task_never_does(tmp_path: Path, sho
             print("end")
             """,
         )
-    assert (done.returncode, done.stdout, done.stderr) == (0, "end\n", "")
+    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (0, "end\n", 1)
+    assert done.stderr.startswith("zcluster: 2 unfinished tasks were dropped because the program ended.")
 
 
 @pytest.mark.shows(mistake="a context in a forked child")

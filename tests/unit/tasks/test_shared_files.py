@@ -349,9 +349,10 @@ def test_coroutines_wait_while_much_is_on_the_way(shared: Processes, monkeypatch
     assert most < 1_300_000
 
 
-def test_a_program_ends_in_silence_with_data_on_the_way(shared: Processes) -> None:
+def test_a_program_that_ends_with_data_on_the_way_leaves_no_file(shared: Processes) -> None:
     script = CLIENT_THAT_STAYS.replace("futures[0].result()", "sys.modules['__main__'].kept = futures")
     command = [sys.executable, "-c", script, shared.spec.directory]
     ended = subprocess.run(command, capture_output=True, timeout=TIMEOUT_S, check=True)
-    assert ended.stderr == b""
+    assert ended.stderr.count(b"\n") == 1
+    assert b"unfinished tasks were dropped" in ended.stderr
     wait_until_empty(shared_directory(shared))
