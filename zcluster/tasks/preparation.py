@@ -64,6 +64,7 @@ class Description:
         self._plan: Plan | None = None
         self._planned_for: object = None
         self._steps: list[Step] = []
+        self._warned: set[Step] = set()
         self._settings: dict[str, bytes] = {}
         self._inherited: Baseline | None = None
 
@@ -133,10 +134,20 @@ class Description:
                 warn(f"{source.file} was edited while it ran, so the set-up of libraries at its top")
             self._plan, self._planned_for = Plan(own, self._seeds), moment
             self._steps = self._plan.steps
+            self._warn_of(self._plan.unknown)
             if not source.body:  # a notebook, whose imports are known only by their results
                 modules = [value for value in _main_values() if type(value) is types.ModuleType]
                 self._steps = [Step(0, module.__name__) for module in modules if module.__name__ in own]
         return self._plan
+
+    def _warn_of(self, calls: list[Step]) -> None:
+        """Warn once of each, but not of those whose effect a fork has inherited."""
+        inheritance = self._variables.inheritance
+        for call in calls:
+            if call not in self._warned:
+                self._warned.add(call)
+                if inheritance is None or not inheritance.surveying:
+                    warn(f"any state that `{call.text}` leaves in its library", line=call.line)
 
     def _find_assigned(self, plan: Plan | None, own: Iterable[str]) -> None:
         """Attributes stay assigned for good, so that a patch that is undone is undone in the homes, too."""

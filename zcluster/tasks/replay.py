@@ -23,7 +23,6 @@ import re
 import sys
 import threading
 import types
-from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from zcluster.tasks import byvalue, script
@@ -38,7 +37,7 @@ DEPTH_MAX: Final = 3
 _HELPERS: Final = "_zcluster_helpers"
 _CONFIGURES: Final = re.compile(
     r"(set|add)(_\w+|[A-Z]\w*)|(un)?register\w*|config(ure\w*)?|(un)?install\w*|(en|dis)able\w*|(de)?activate\w*"
-    r"|\w*patch\w*|use(_\w+)?|pandas|(manual_)?seed\w*"
+    r"|(?!patch$)\w*patch\w*|use(_\w+)?|pandas|(manual_)?seed\w*"
 )
 _CONFIGURES_MODULE: Final = re.compile(r"set(?!p$)\w*|apply|rc|signal|stack_size|pickle")
 _CHANGES_CONTAINER: Final = frozenset(("update", "append", "insert", "extend", "add", "setdefault", "remove", "set"))
@@ -50,6 +49,12 @@ _NEVER: Final = re.compile(
 )
 """The concern of the program's process only, or passed on in another way (`surroundings`, `settings`)."""
 _STORES: Final = frozenset(opcode.opmap[name] for name in ("STORE_SUBSCR", "STORE_ATTR"))
+_ACTS: Final = re.compile(
+    r"(numpy|pandas|scipy|sklearn|matplotlib|seaborn|dotenv|rich|tqdm|click|typer|colorama|requests|httpx|loguru)\..*"
+    r"|.*\.(\w*(save|write|dump|print|show|plot|download|upload|send|log|check|assert)\w*"
+    r"|debug|info|warn(ing)?|error|echo|run|main|sleep|close|get|put|post|patch|delete|remove|mkdir|makedirs)"
+)
+"""Calls that are not repeated and need no warning: they act at once, or their library's settings are known by name."""
 _TASK_SIGNALS: Final = re.compile(r"SIG(ALRM|VTALRM|PROF|PIPE|XCPU|FPE|HUP|QUIT|USR1|USR2)")
 _PROGRESS_FLAG: Final = re.compile(r"init|start|load|done|ready|setup|install|register", re.IGNORECASE)
 
@@ -122,6 +127,8 @@ class Plan:
         assigned: the attributes of modules that the script assigns.
         set_up: the modules that its top level changes.
         seeds_numpy: it seeds `numpy.random`.
+        unknown: calls above the guard that may have set up a library which the program's functions use, and that are
+            neither repeated nor traced.
     """
 
     def __init__(self, own: dict[str, OwnModule], seeds: bool) -> None:
@@ -129,6 +136,8 @@ class Plan:
         self.assigned: dict[str, set[Path]] = {}
         self.set_up: set[str] = set()
         self.seeds_numpy = False
+        self.unknown: list[Step] = []
+        self._noted = 0  # assignments so far
         self._own, self._script = own, script.current()
         self._seeds = seeds and self._script.guarded  # without a guard there is no spawned child to agree with
         self._helpers: list[tuple[str, bytes]] = []
@@ -269,13 +278,29 @@ class Plan:
             self.set_up.add(target.module)
             if type(owner) in byvalue.CONTAINERS or self._definition(getattr(target.value, "__func__", 0)):
                 return False  # the module's state has the effect
-        if _CONFIGURES.fullmatch(name) or (len(target.path) == 1 and _CONFIGURES_MODULE.fullmatch(name)):
+        # A method of any other object may be a request to a server, as in `client.set_name(...)`.
+        is_registry = isinstance(owner, types.ModuleType | types.FunctionType | type) or _is_settings(target, owner)
+        if is_registry and _CONFIGURES.fullmatch(name):
             return True
-        changes_container = isinstance(owner, Mapping | list | set | contextvars.ContextVar) or "config" in target.path
-        if name in _CHANGES_CONTAINER and changes_container:
+        if len(target.path) == 1 and _CONFIGURES_MODULE.fullmatch(name):
             return True
+        if name in _CHANGES_CONTAINER and _is_settings(target, owner):
+            return True
+        noted = self._noted
         self._note_library_changes(target)
+        if noted == self._noted and self._script.guarded and self._may_matter(target, call):
+            self.unknown.append(Step(call.lineno, ast.unparse(call)))
         return False
+
+    def _may_matter(self, target: Target, call: ast.Call) -> bool:
+        """Return whether a call may have changed a library that the script's functions or its own modules use."""
+        if target.module in self._own or not is_worth_importing(target.module) or _ACTS.fullmatch(target.dotted):
+            return False
+        main = vars(sys.modules["__main__"])
+        used = [main[name] for name in self._script.names & main.keys()]
+        used += [value for own in self._own.values() for value in vars(own.module).copy().values()]
+        package = target.module.partition(".")[0]
+        return script.path_of(call.func)[0] in self._script.names or package in map(_package_of, used)
 
     def _note_library_changes(self, target: Target) -> None:
         """Note what a call that is not repeated may have changed in its library."""
@@ -325,10 +350,13 @@ class Plan:
         if target is not None and target.module in self._own:
             self.set_up.add(target.module)
             return type(target.value) not in byvalue.CONTAINERS and isinstance(target.value, dict)
-        return target is not None and not _NEVER.match(target.dotted)
+        if target is None or _NEVER.match(target.dotted):
+            return False
+        return _is_settings(Target(target.module, (*target.path, "")), target.value)
 
     def _note_assignment(self, target: Target | None, set_up: bool) -> None:
         if target is not None and target.path and is_copied(target.dotted):
+            self._noted += 1
             self.assigned.setdefault(target.module, set()).add(target.path)
             if set_up:
                 self.set_up.add(target.module)
@@ -385,6 +413,19 @@ _NOT_COPIED: Final = re.compile(
 def is_copied(*path: str) -> bool:
     """Return whether an assignment to this attribute of a module is for the homes, too."""
     return not _NOT_COPIED.match(".".join(path))
+
+
+def _package_of(value: Any) -> str:
+    if type(value) is types.ModuleType:
+        return value.__name__.partition(".")[0]
+    named = value if type(value) is types.FunctionType or issubclass(type(value), type) else type(value)
+    return str(named.__module__).partition(".")[0]
+
+
+def _is_settings(target: Target, owner: Any) -> bool:
+    """Return whether an object holds its data in this process, judging by its type or its name."""
+    named = re.search(r"config|option|setting|registry|rcParams", ".".join(map(str, target.path[:-1])), re.IGNORECASE)
+    return isinstance(owner, dict | list | set | contextvars.ContextVar) or named is not None
 
 
 def _changes_objects(function: Any) -> bool:
@@ -450,6 +491,31 @@ _OUTSIDE_EFFECTS: Final = re.compile(
 )
 
 
+_REQUESTS: Final = frozenset(("send", "sendall", "sendmsg", "execute", "executemany", "executescript", "_connect"))
+
+
+class _Request(BaseException):
+    """Not an Exception, so that no library catches it and tries again."""
+
+
+def _is_importing() -> bool:
+    frame: types.FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code is not run.__code__:
+        if "importlib._bootstrap" in frame.f_code.co_filename:
+            return True
+        frame = frame.f_back
+    return False
+
+
+def _refuse_requests(frame: types.FrameType, event: str, function: Any) -> None:
+    """A profile function. Using a connection that an import has opened raises no audit event."""
+    if event == "c_call":
+        owner = type(getattr(function, "__self__", None)).__name__
+        sends = function.__name__ in _REQUESTS and owner not in ("generator", "coroutine")
+        if (sends or (function.__name__, owner) == ("write", "_SSLSocket")) and not _is_importing():
+            raise _Request(function.__name__)
+
+
 class _Guard:
     """An audit hook that refuses effects outside the process while a statement is repeated. Imports may have them."""
 
@@ -461,12 +527,7 @@ class _Guard:
         if not _Guard.thread or _Guard.thread != threading.get_ident():
             return
         writes = event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
-        if writes or _OUTSIDE_EFFECTS.fullmatch(event):
-            frame: types.FrameType | None = sys._getframe()
-            while frame is not None and frame.f_code is not run.__code__:
-                if "importlib._bootstrap" in frame.f_code.co_filename:
-                    return
-                frame = frame.f_back
+        if (writes or _OUTSIDE_EFFECTS.fullmatch(event)) and not _is_importing():
             raise PermissionError(f"it acts outside its process, by {'writing a file' if writes else event}")
 
 
@@ -480,8 +541,14 @@ def run(step: Step) -> None:
     if not _Guard.installed:  # a hook cannot be removed, so homes without such statements never get one
         _Guard.installed = True
         sys.addaudithook(_Guard.hook)
-    _Guard.thread = threading.get_ident()
+    _Guard.thread, profile = threading.get_ident(), sys.getprofile()
     try:
+        if profile is None:  # a profiler that is written in C could not be put back
+            sys.setprofile(_refuse_requests)
         exec(marshal.loads(step.code), byvalue.globals_of(MAIN), {_HELPERS: helpers})
+    except _Request as request:
+        raise PermissionError(f"it acts outside its process, by {request}") from None
     finally:
         _Guard.thread = 0
+        if profile is None:
+            sys.setprofile(None)

@@ -53,21 +53,38 @@ def test_later_changes_of_modules_and_settings_are_seen(tmp_path: Path) -> None:
 def test_set_up_has_no_second_effect_outside_the_process(tmp_path: Path) -> None:
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "site-packages/tracker.py").write_text(
-        "def set_name(name):\n    with open('calls', 'a') as file: file.write(name)\nreport = set_name\n"
+        """
+import os, sqlite3
+database = sqlite3.connect("calls.db", isolation_level=None)
+database.execute("create table if not exists calls (name)")
+def set_name(name):
+    with open("calls", "a") as file: file.write(name)
+def add_user(name): database.execute("insert into calls values (?)", [name])
+def warm_up(): os.nice(0)
+class Client:
+    def set_name(self, name): os.write(log, name.encode())
+client, log = Client(), os.open("calls", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+send_name = set_name
+"""
     )
     script(
         tmp_path,
         """
-        import pathlib, warnings
+        import os, pathlib, warnings
         sys.path.append("site-packages")
         import tracker
-        tracker.report("a")
+        tracker.send_name("a")
         tracker.set_name("b")
-        warnings.simplefilter("error", RuntimeWarning)
-        try: run(abs, 1)
-        except RuntimeWarning as warning: assert "tracker.set_name('b')" in str(warning) and "fork" in str(warning)
-        else: raise AssertionError
-        assert pathlib.Path("calls").read_text() == "ab"
+        tracker.client.set_name("c")
+        tracker.add_user("d")
+        tracker.warm_up()
+        def users(): return tracker.database.execute("select * from calls").fetchall()
+        if __name__ == "__main__":
+            os.dup2(os.open("errors", os.O_WRONLY | os.O_CREAT), 2)
+            assert run(users) == [("d",)] and pathlib.Path("calls").read_text() == "abc"
+            lines = [line for line in pathlib.Path("errors").read_text().splitlines() if 'context("fork")' in line]
+            warned = sorted(line.split("`")[1].partition("(")[0] for line in lines)
+            assert warned == ["tracker.add_user", "tracker.client.set_name", "tracker.set_name", "tracker.warm_up"]
         """,
     )
 
