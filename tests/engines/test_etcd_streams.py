@@ -187,6 +187,21 @@ def test_lease_is_renewed_while_the_renewal_of_another_is_unanswered(monkeypatch
     assert not short.alive and long.alive
 
 
+def test_renewal_is_not_repeated_while_its_node_answers_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, renewals, sent = Clock(monkeypatch), leases.Renewals(), []
+    slow, other = (leases.RemoteLease(600).granted(time.monotonic_ns()) for _ in range(2))
+    renewals.add(slow)
+    slow.silent_node = 0
+    clock.suspended_s = 201
+    renewals.answered(other, 0, leases.boot_ns(), 600)
+    renewals.turn(sent.append)
+    assert sent == []
+    clock.suspended_s += 101
+    renewals.answered(other, 1, leases.boot_ns(), 600)
+    renewals.turn(sent.append)
+    assert sent == [slow]
+
+
 # -- contention and listings ------------------------------------------------------------------------------------------
 def test_contended_increments_of_several_clients_all_succeed(node: EtcdNodes) -> None:
     key = fresh()

@@ -2,7 +2,8 @@
 
 etcd runs on other machines, which go on while this one is suspended. So a lease counts with CLOCK_BOOTTIME, which
 includes that time; `time.monotonic` does not. Each lease is renewed on its own schedule, and no renewal waits for
-another. An unanswered one is repeated at the next node, and its answer still counts if it arrives in time.
+another. An unanswered one is repeated at the next node, and its answer still counts if it arrives in time. But while
+its node answers other renewals it is only slow, and a repetition would add to the load.
 """
 
 from __future__ import annotations
@@ -85,6 +86,7 @@ class RemoteLease(HeldLease):
             self.lose()
 
     def renewal_failed(self) -> None:
+        self.silent_node = None
         self.retry_at = min(self.retry_at, boot_ns() + RETRY_NS)
 
     def lose(self) -> None:
@@ -126,6 +128,7 @@ class Renewals:
     def __init__(self) -> None:
         self._leases: WeakSet[RemoteLease] = WeakSet()
         self._lock = threading.Lock()
+        self._answered_at: dict[int, Nanoseconds] = {}  # by node
 
     def __bool__(self) -> bool:
         return bool(self._leases)
@@ -133,6 +136,14 @@ class Renewals:
     def add(self, lease: RemoteLease) -> None:
         with self._lock:
             self._leases.add(lease)
+
+    def answered(self, lease: RemoteLease, node: int, asked_at: Nanoseconds, granted_s: int) -> None:
+        self._answered_at[node] = boot_ns()
+        lease.renewed(asked_at, granted_s)
+
+    def _is_only_slow(self, lease: RemoteLease, now: Nanoseconds) -> bool:
+        answered_at = None if lease.silent_node is None else self._answered_at.get(lease.silent_node)
+        return answered_at is not None and now - answered_at < lease.ttl_ns // 6
 
     def turn(self, renew: Callable[[RemoteLease], object]) -> float:
         """End the leases whose time is over, and start `renew` for those that are due. Returns: seconds to sleep."""
@@ -147,6 +158,7 @@ class Renewals:
                 continue
             if lease.due_at <= (now := boot_ns()) + SOON_NS:
                 lease.retry_at = now + lease.ttl_ns // 6
-                renew(lease)
+                if not self._is_only_slow(lease, now):
+                    renew(lease)
             wake_at = min(wake_at, lease.due_at, lease.deadline)
         return max(0, wake_at - boot_ns()) / 1e9

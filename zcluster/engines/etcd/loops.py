@@ -248,20 +248,20 @@ class LoopConnection:
     async def _renew(self, lease: RemoteLease) -> None:
         if lease.silent_node is not None:
             self.leave(lease.silent_node)
-        asked_at, message = boot_ns(), m.LeaseKeepAliveRequest(ID=lease.id)
+        node, asked_at, message = self._current, boot_ns(), m.LeaseKeepAliveRequest(ID=lease.id)
+        lease.silent_node = node
         try:
             metadata = self._metadata or await self._log_in(time.monotonic() + lease.seconds_left())
-            lease.silent_node = self._current
-            answer = await self.stub(self._current, m.KEEP_ALIVE)(
-                message, timeout=lease.seconds_left(), metadata=metadata
-            )
+            answer = await self.stub(node, m.KEEP_ALIVE)(message, timeout=lease.seconds_left(), metadata=metadata)
         except (Error, grpc.aio.AioRpcError, grpc.aio.UsageError) as error:
             if isinstance(refusal(str(error)), StaleToken):
                 self.log_in_again()
+            else:
+                self.leave(node)
             lease.renewal_failed()
             self._leases_changed.set()
         else:
-            lease.renewed(asked_at, answer.TTL)
+            self._renewals.answered(lease, node, asked_at, answer.TTL)
 
     async def close(self) -> None:
         self.closed = True

@@ -275,20 +275,23 @@ class LeaseKeeper:
             self._connection.leave(lease.silent_node)
         asked_at = boot_ns()
         try:
-            lease.silent_node, call = self._connection.start_renewal(lease)
+            node, call = self._connection.start_renewal(lease)
         except Error:
             lease.renewal_failed()
         else:
-            call.add_done_callback(partial(self._answered, lease, asked_at))
+            lease.silent_node = node
+            call.add_done_callback(partial(self._answered, lease, node, asked_at))
 
-    def _answered(self, lease: RemoteLease, asked_at: int, call: Any) -> None:
+    def _answered(self, lease: RemoteLease, node: int, asked_at: int, call: Any) -> None:
         try:
-            lease.renewed(asked_at, call.result().TTL)
+            self._renewals.answered(lease, node, asked_at, call.result().TTL)
         except grpc.FutureCancelledError:  # the client is closed
             pass
         except grpc.RpcError as error:
             if isinstance(refusal(error.details() or ""), StaleToken):
                 self._connection.log_in_again()
+            else:
+                self._connection.leave(node)
             lease.renewal_failed()
             self.changed.set()
 
