@@ -41,6 +41,8 @@ def locks(client: Any, key: str) -> None:
 
     together(*[add_one] * 10)
     assert client.kv.get(key) == b"x" * 10
+    gevent.spawn(Lock(client, key).acquire).get()
+    add_one()  # the lock has ended with its greenlet
 
 
 def tasks(client: Any, key: str) -> None:
