@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from typing import Any
 
@@ -12,7 +13,12 @@ Owner = object
 
 
 def calling_thread() -> Owner:
-    """The calling thread, or the pool's task that it is running."""
+    """The calling thread, or the pool's task that it is running; under gevent, the calling greenlet."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        greenlet = sys.modules["greenlet"].getcurrent()
+        if greenlet.parent is not None:  # `threading` has only a dummy for it, which does not know when it ends
+            return greenlet
     thread = threading.current_thread()
     if liveness.pool_task is not None and thread is threading.main_thread():
         return liveness.pool_task
@@ -31,6 +37,8 @@ def has_ended(owner: Owner) -> bool:
     """The main thread counts as running until the program ends."""
     if asyncio.isfuture(owner):
         return owner.done()
+    if (dead := getattr(owner, "dead", None)) is not None:  # a greenlet
+        return bool(dead)
     if not isinstance(owner, threading.Thread):
         return owner is not liveness.pool_task
     try:
