@@ -447,7 +447,8 @@ def _span(statement: Any) -> range:
 
 def is_worth_importing(name: str) -> bool:
     package = name.partition(".")[0]
-    return package not in sys.stdlib_module_names and package != "zcluster" and not byvalue.goes_by_value(name)
+    is_tool = package in ("zcluster", "pytest", "_pytest")
+    return package not in sys.stdlib_module_names and not is_tool and not byvalue.goes_by_value(name)
 
 
 def _is_plain_block(statement: ast.stmt) -> bool:
