@@ -620,7 +620,7 @@ def death_with_large_arguments(client: zcluster.Client) -> None:
 
 @promise("a call of `map` that kills its worker", ("zcluster", "ray"), notes={"dask": "others may fail with it"})
 def death_in_map(client: zcluster.Client) -> None:
-    results = client.map(die_in_part, range(6), chunksize=6, timeout=60)
+    results = client.map(die_in_part, range(6), chunksize=6, timeout=240)  # Ray starts eight workers for it
     assert [next(results) for _ in range(3)] == [0, 1, 2]
     with pytest.raises(zcluster.WorkerDied):
         next(results)
