@@ -13,7 +13,7 @@ Read in this order:
     a program    pool, aio        for threads and coroutines; futures, chunks: single calls, `map`; progress: what
                                   people see
                  program          preparing submits: what a call needs is pickled once, then only what has changed
-                 variables        the program's globals; watch, pages: whether they have changed; exports, aliases: which
+                 variables        the program's globals; watch, pages: their changes; exports, aliases: which
                                   are imported or shared; inherited: which a fork has; script: its source
                  link             its side of the protocol, and callbacks; retirement: waiting for its homes to end
                  forked           a fork of the program, as the parent of its homes
