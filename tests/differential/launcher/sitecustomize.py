@@ -33,4 +33,10 @@ def serve(descriptor: int, modules: list[str]) -> None:
 
 
 if order := os.environ.pop("DIFFERENTIAL_LAUNCHER", "").split():
-    serve(int(order[0]), order[1:])
+    try:
+        serve(int(order[0]), order[1:])
+    except BaseException:  # the harness was killed, for example; `site` would go on and run the script right here
+        import traceback
+
+        traceback.print_exc()
+        os._exit(1)
