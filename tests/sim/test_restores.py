@@ -160,7 +160,7 @@ def test_contents_that_differ() -> None:
     (kept,) = run.archive.taken
     machine = run.archive.open(kept.path, kept.generation).machine
     check_contents("backup", machine, kept.model)
-    machine.kv.apply([[wire.OP_PUT, "stray", b"x"]])
+    machine.kv.apply([[wire.OP_QUOTA, 0], [wire.OP_PUT, "stray", b"x"]])
     with pytest.raises(Violation, match="stray"):
         check_contents("backup", machine, kept.model)
 

@@ -17,11 +17,11 @@ from zcluster.coordination.steps import Steps
 from zcluster.machines.leases import Leases
 from zcluster.machines.quota import Quota
 from zcluster.machines.scans import Scan
-from zcluster.node import leases
 from zcluster.node.feeds import Feed
 from zcluster.node.leases import LeaseClock
 from zcluster.node.ttl_clock import TtlClock
 from zcluster.sim.applied import KeyValueModel
+from zcluster.sim.faults import GROUPS, NETWORK
 from zcluster.sim.locks import GUARDED, Contender, check_tokens
 from zcluster.sim.run import Case, Run, run_case
 from zcluster.sim.world import Violation
@@ -85,9 +85,9 @@ def half_undone(patch: Patch) -> None:
 
 
 def short_ttl(patch: Patch) -> None:
-    """A leader counts leases by half their ttl."""
-    tick = leases._tick
-    patch.setattr(leases, "_tick", lambda now, ttl_ms: tick(now, ttl_ms // 2))
+    """A leader counts leases from some time before they were granted."""
+    take_granted = LeaseClock._take_granted
+    patch.setattr(LeaseClock, "_take_granted", lambda self, granted, now: take_granted(self, granted, now - 500 * MS))
 
 
 def not_renewed(patch: Patch) -> None:
@@ -180,8 +180,8 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
     unguarded_put: 1,
     short_ttl: 1,
     not_renewed: 1,
-    believes_too_long: 65,
-    old_count: 104,
+    believes_too_long: 15,
+    old_count: 10,
     told_twice: 1,
     missed: 1,
     silent_gap: 1,
@@ -192,6 +192,8 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
 }
 """Where the search for each begins: the seeds before were seen to find nothing."""
 SEEDS_MAX = 20
+NEED_PARTITIONS = (believes_too_long, old_count)
+"""These show only when a holder or a leader is cut off, which is rare among all other faults."""
 
 
 @pytest.mark.parametrize("plant", MISTAKES, ids=lambda plant: plant.__name__)
@@ -199,7 +201,8 @@ def test_a_planted_mistake_is_found(plant: Callable[[Patch], None], monkeypatch:
     plant(monkeypatch)
     first = MISTAKES[plant]
     for seed in range(first, first + SEEDS_MAX):
-        outcome = run_case(Case(seed=seed, nodes=3, later=True))
+        groups = (NETWORK,) if plant in NEED_PARTITIONS else GROUPS
+        outcome = run_case(Case(seed=seed, nodes=3, groups=groups, later=True))
         if outcome.property:
             break
     assert outcome.property in ("results", "lease", "watch", "lock", "stale read"), outcome.detail
