@@ -7,6 +7,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 import zmq
@@ -216,7 +217,7 @@ def test_damaged_transfer_is_refused_and_removed(bench: Bench) -> None:
 def test_failed_restore_is_refused_and_next_transfer_accepted(bench: Bench) -> None:
     class Broken(ClusterMachine):
         def restore(self, chunks: Iterator[bytes]) -> None:
-            raise MemoryError
+            raise RecursionError
 
     leader = bench.leader()
     meta, data = bench.checkpoint(b"one")
@@ -227,6 +228,20 @@ def test_failed_restore_is_refused_and_next_transfer_accepted(bench: Bench) -> N
     bench.made = machine()
     bench.say(leader, meta, data, slice(0, None))
     assert value_of(bench.finish()) == b"one"
+
+
+def test_restore_without_memory_reaches_the_hook_that_ends_the_replica(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Starved(ClusterMachine):
+        def restore(self, chunks: Iterator[bytes]) -> None:
+            raise MemoryError
+
+    failures: SimpleQueue[type[BaseException]] = SimpleQueue()
+    monkeypatch.setattr(threading, "excepthook", lambda failure: failures.put(failure.exc_type))
+    bench.made = Starved(64, 1024, 16)
+    bench.say(bench.leader(), *bench.checkpoint(b"one"), slice(0, None))
+    assert failures.get(timeout=WATCHDOG_S) is MemoryError
 
 
 def test_pieces_for_somebody_else_are_dropped(bench: Bench) -> None:

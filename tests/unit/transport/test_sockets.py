@@ -57,6 +57,7 @@ def test_sockets_are_made_in_one_place() -> None:
     plain = {
         "system/ports.py",
         "tasks/home.py",
+        "tasks/peers.py",
         "tasks/sharing.py",
         "tasks/worker.py",
         "tasks/zygote.py",
@@ -66,10 +67,16 @@ def test_sockets_are_made_in_one_place() -> None:
         name for name, what in found if what in ("IDENTITY", "ROUTING_ID", "routing_id", "setsockopt_string()")
     ] == []
     assert [name for name, what in found if what.startswith("import zmq.asyncio")] == []
-    assert {name for name, what in found if what in ("fork()", "forkpty()")} == {"tasks/zygote.py"}  # without a socket
+    forks = {name for name, what in found if what in ("fork()", "forkpty()")}
+    assert forks == {
+        "cli/tied.py",
+        "tasks/forked.py",
+        "tasks/zygote.py",
+    }  # their children use no inherited ZeroMQ socket
     # One spawns, the others only carry a program's settings over.
     users = {name for name, what in found if what.startswith("import multiprocessing")}
-    assert users == {"sim/prove.py", "tasks/program.py", "tasks/namespace.py", "tasks/sharing.py"}
+    carriers = {f"tasks/{name}.py" for name in ("home", "namespace", "program", "sharing", "startup")}
+    assert users == {"sim/prove.py", *carriers}
 
 
 @pytest.mark.shows(mistake="LINGER hangs the exit")
