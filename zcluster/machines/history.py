@@ -181,9 +181,11 @@ class History:
         """Return the present changes, in lists that `load` takes; blocks only grow at their end.
 
         [first, key, stored, ...]      since cluster version 4: [first, key, stored, ..., [replaced, ...]]
+
+        A replaced value that an earlier change of the history has written is given as the revision of that change.
         """
         self.settle()
-        return _rows([(block, len(block.replaced)) for block in self._blocks], version >= PREVIOUS_SINCE)
+        return _rows([(block, len(block.replaced)) for block in self._blocks], self.first, version >= PREVIOUS_SINCE)
 
     def load(self, rows: list[Any]) -> None:
         """Take one of `capture`'s lists; the first one says where the history begins. Raises: ValueError, TypeError."""
@@ -196,15 +198,32 @@ class History:
             self._blocks[-1] = Block(first, self.latest, self.replaced)
         if first != self.last or not {str}.issuperset(map(type, changes[::2])):
             raise ValueError(f"changes after {first} where those after {self.last} should be")
-        if not {bytes}.issuperset(map(type, changes[1::2])) or not {bytes, type(None)}.issuperset(map(type, replaced)):
+        kinds = set(map(type, replaced))
+        if not {bytes}.issuperset(map(type, changes[1::2])) or not kinds <= {bytes, int, type(None)}:
             raise ValueError("a change whose value is none")
         self.latest += changes
-        self.replaced += replaced
+        self.replaced += self._resolve(replaced) if int in kinds else replaced
         self.settle()
 
+    def _resolve(self, replaced: list[Any]) -> list[bytes | None]:
+        """Put the value of its change in place of each revision; None if that change has left the history."""
+        blocks = self.blocks(min(value for value in replaced if type(value) is int) - 1)
+        written: list[bytes] = []
+        for block in blocks:
+            written += block.changes[1::2]
+        first, last = blocks[0].first, blocks[0].first + len(written)
+        return [
+            value if type(value) is not int else written[value - first - 1] if first < value <= last else None
+            for value in replaced
+        ]
 
-def _rows(blocks: list[tuple[Block, int]], with_replaced: bool) -> Iterator[list[Any]]:
+
+def _rows(blocks: list[tuple[Block, int]], first: int, with_replaced: bool) -> Iterator[list[Any]]:
+    recent = (first + 1).to_bytes(REVISION_BYTES)  # stored values from this on were written by a change in `blocks`
     for block, length in blocks:
         if length:
             row = [block.first, *block.changes[: 2 * length]]
-            yield [*row, block.replaced[:length]] if with_replaced else row
+            if with_replaced:
+                replaced = block.replaced[:length]
+                row.append([int.from_bytes(old[:REVISION_BYTES]) if old and old >= recent else old for old in replaced])
+            yield row
