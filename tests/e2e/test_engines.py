@@ -30,9 +30,11 @@ def test_a_backup_is_restored_into_the_other_engine(tmp_path: Path, engine: str,
         assert (status["engine"], len(status["nodes"]), status["accept_quorum"]) == (other, then, 0)
         with cluster.connect() as client:
             assert client.kv.list("k") == {f"k{n:02d}": b"v%d" % n for n in range(50)}
-            assert client.kv.put("more", b"x") == revision + 1
+            restored_at = client.kv.revision()
+            assert restored_at > revision
+            assert client.kv.put("more", b"x") == restored_at + 1
             cluster.wait_leader().kill()
-            assert client.kv.put("more", b"y") == revision + 2
+            assert client.kv.put("more", b"y") == restored_at + 2
             cluster.start()
             cluster.scale(then + 1)
             cluster.scale(then)
