@@ -194,6 +194,8 @@ def _main_values() -> list[Any]:
 
 
 # -- in a home ---------------------------------------------------------------------------------------------------------
+fatal_imports: Final[set[str]] = set()
+"""Modules whose import ends the process, as the template has seen. Only the tasks that use one import it."""
 _received_steps: Final[list[Step]] = []
 _received_states: Final[dict[str, State]] = {}
 
@@ -274,6 +276,8 @@ class Preparation:
             if step.code:
                 self._need(step.reads)
                 replay.run(step)
+            elif step.text in fatal_imports:
+                raise ImportError("it ends every other process that imports it")
             else:
                 importlib.import_module(step.text)
         except (Exception, SystemExit) as error:

@@ -246,7 +246,7 @@ class Zygote:
             template.close()
             return
         elif code != EXIT_IDLE:
-            template.imports = False  # perhaps one of them ends the process: that is for the homes to find out
+            template.imports = False  # perhaps one of them ends the process: the next template finds out which
         self._fork(key, template)
 
 
@@ -372,9 +372,11 @@ class Template(Forker):
 
     def _import_modules(self) -> None:
         from zcluster.tasks.namespace import modules_to_preload, use_path
+        from zcluster.tasks.preparation import fatal_imports
 
         use_path(self._program)
-        if self._left_out is None:
+        if self._left_out is None:  # an import has ended the template before this one
+            fatal_imports.update(filter(_ends_its_importer, modules_to_preload(self._program)))
             return
         for name in modules_to_preload(self._program):
             if name in sys.modules or name in self._left_out:
@@ -415,6 +417,18 @@ class Template(Forker):
         self._watch.remove(self._fork_server.fileno())
         self._fork_server.close()
         self._fork_server = None
+
+
+def _ends_its_importer(module: str) -> bool:
+    """Try an import in a child process."""
+
+    def attempt() -> None:
+        with suppress(BaseException):
+            importlib.import_module(module)
+
+    pid, pidfd = fork_child(attempt)
+    os.close(pidfd)
+    return _collect(pid) != 0
 
 
 def _complain(descriptors: list[int], text: str) -> None:
