@@ -109,6 +109,8 @@ def tasks(measured: dict[str, Any]) -> Rows:
         "trip_p50_us": "one there and back, p50, µs",
         "auto_map_per_s": "items a second by `map`; the peer's with its best `chunksize`",
         "look_up_map_per_s": "the same, looking into a global of 200,000 entries",
+        "dask_ms": "2,000 small `dask.delayed` calls with `scheduler=pool`, ms",
+        "joblib_block_ms": "a second joblib block, ms; the peer is loky",
     }
     yield ["", "zcluster", f"`{POOL}`"]
     for name, title in names.items():
