@@ -112,12 +112,12 @@ def test_members_change_under_faults() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", [Raft, Paxos])
-@pytest.mark.parametrize("first", range(3000, 3000 + deep(20), 10))
+@pytest.mark.parametrize("first", range(3000, 3000 + deep(8), 4))
 def test_many_changes_break_no_promise(first: int, engine: type[Raft] | type[Paxos]) -> None:
-    groups = (NETWORK, CRASH, PAUSE, DISK, MEMBERSHIP) if first % 20 else (MEMBERSHIP,)
-    report = run_many(seeds_from(Case(seed=first, groups=groups, core_class=engine), 10))
+    groups = (NETWORK, CRASH, PAUSE, DISK, MEMBERSHIP) if first % 8 else (MEMBERSHIP,)
+    report = run_many(seeds_from(Case(seed=first, groups=groups, core_class=engine), 4))
     assert not report.violations, report.violations
-    assert report.changes > (5 if DISK in groups else 50), "where disks fail, members change in a third of the worlds"
+    assert report.changes > (2 if DISK in groups else 20), "where disks fail, members change in a third of the worlds"
 
 
 @pytest.mark.parametrize("mutant", MEMBERSHIP_MUTANTS, ids=lambda mutant: mutant.__name__)

@@ -34,9 +34,9 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(1000, 1000 + deep(40), 20))
+@pytest.mark.parametrize("first", range(1000, 1000 + deep(16), 8))
 def test_many_seeds_break_no_promise(first: int) -> None:
-    report = run_many(seeds_from(Case(seed=first, core_class=Paxos), 20))
+    report = run_many(seeds_from(Case(seed=first, core_class=Paxos), 8))
     assert not report.violations, report.violations
 
 

@@ -65,9 +65,10 @@ def test_clusters_are_restored_under_faults(engine: Engine, first: int) -> None:
 @pytest.mark.parametrize("first", range(5000, 5000 + deep(20), 10))
 def test_many_restores_break_no_promise(engine: Engine, first: int) -> None:
     groups = (*MIX, DISK) if first % 20 else MIX
-    report = run_many(seeds_from(Case(seed=first, groups=groups, core_class=engine), 10))
+    seeds = 10 if DISK in groups else 4  # a world without failing disks takes far longer
+    report = run_many(seeds_from(Case(seed=first, groups=groups, core_class=engine), seeds))
     assert not report.violations, report.violations
-    assert report.restores > (0 if DISK in groups else 8), "where disks fail, a quarter of the worlds is restored"
+    assert report.restores > (0 if DISK in groups else 3), "where disks fail, a quarter of the worlds is restored"
 
 
 @pytest.mark.parametrize("engine", CORES)

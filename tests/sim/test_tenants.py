@@ -98,8 +98,13 @@ def not_renewed(patch: Patch) -> None:
 def old_count(patch: Patch) -> None:
     """A new leader goes on with what it counted when it led before."""
     update = LeaseClock.update
+
+    def goes_on(self: LeaseClock, granted: Leases, term: int, *rest: int) -> None:
+        self._grants = min(self._grants, granted.grants)  # a received checkpoint starts this count again
+        update(self, granted, 1, *rest)
+
     patch.setattr(LeaseClock, "stop", lambda self: None)
-    patch.setattr(LeaseClock, "update", lambda self, granted, term, *rest: update(self, granted, 1, *rest))
+    patch.setattr(LeaseClock, "update", goes_on)
 
 
 def believes_too_long(patch: Patch) -> None:

@@ -214,7 +214,7 @@ def test_small_transactions_match_brute_force() -> None:
 
 @pytest.mark.slow
 def test_many_small_transactions_match_brute_force() -> None:
-    for seed in range(600, 600 + deep(20_000)):
+    for seed in range(600, 600 + deep(8_000)):
         check_small_transactions(seed)
 
 

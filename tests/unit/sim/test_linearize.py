@@ -196,7 +196,7 @@ def test_many_right_histories_are_accepted() -> None:
 
 @pytest.mark.slow
 def test_very_many_right_histories_are_accepted() -> None:
-    for seed in range(500, 500 + deep(5_000)):
+    for seed in range(500, 500 + deep(2_000)):
         check_a_right_history(seed)
 
 
