@@ -21,10 +21,10 @@ from zcluster.node.feeds import Feed
 from zcluster.node.leases import LeaseClock
 from zcluster.node.ttl_clock import TtlClock
 from zcluster.sim.applied import KeyValueModel
-from zcluster.sim.faults import GROUPS, NETWORK
+from zcluster.sim.faults import GROUPS, NETWORK, Fault
 from zcluster.sim.locks import GUARDED, Contender, check_tokens
 from zcluster.sim.run import Case, Run, run_case
-from zcluster.sim.world import Violation
+from zcluster.sim.world import START, Violation
 from zcluster.types import MS
 
 Patch = pytest.MonkeyPatch
@@ -186,7 +186,6 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
     short_ttl: 1,
     not_renewed: 1,
     believes_too_long: 15,
-    old_count: 10,
     told_twice: 1,
     missed: 1,
     silent_gap: 1,
@@ -197,8 +196,8 @@ MISTAKES: dict[Callable[[Patch], None], int] = {
 }
 """Where the search for each begins: the seeds before were seen to find nothing."""
 SEEDS_MAX = 20
-NEED_PARTITIONS = (believes_too_long, old_count)
-"""These show only when a holder or a leader is cut off, which is rare among all other faults."""
+NEED_PARTITIONS = (believes_too_long,)
+"""These show only when a holder is cut off, which is rare among all other faults."""
 
 
 @pytest.mark.parametrize("plant", MISTAKES, ids=lambda plant: plant.__name__)
@@ -211,6 +210,20 @@ def test_a_planted_mistake_is_found(plant: Callable[[Patch], None], monkeypatch:
         if outcome.property:
             break
     assert outcome.property in ("results", "lease", "watch", "lock", "stale read"), outcome.detail
+
+
+def test_a_leader_that_returns_with_its_old_count_is_found(monkeypatch: Patch) -> None:
+    def with_many_hand_overs(seed: int) -> str:
+        run = Run(Case(seed=seed, nodes=3, groups=(), span=10_000 * MS, later=True))
+        for number in range(1, 20):
+            fault = Fault(number * 500 * MS, "transfer", 0, number)
+            run.world.at(START + fault.at, run._do, fault)
+        return run.run().property
+
+    with monkeypatch.context() as patch:
+        old_count(patch)
+        seed = next(seed for seed in range(1, 1 + SEEDS_MAX) if with_many_hand_overs(seed) == "lease")
+    assert with_many_hand_overs(seed) == ""
 
 
 def test_an_earlier_holder_that_writes_behind_a_later_one_is_found() -> None:
