@@ -82,8 +82,18 @@ def _reduce_count(counter: itertools.count[Any]) -> Any:
 
 
 # -- typing ------------------------------------------------------------------------------------------------------------
+def make_new_type(name: str, supertype: Any, module: str, number: str) -> Any:
+    """Return this process's NewType of that number, so that one that comes back from a task is the original."""
+    make: Any = typing.NewType
+    kind = make(name, supertype)
+    kind.__module__ = module
+    return cloud.give_number(kind, number)
+
+
 def _reduce_new_type(kind: Any) -> Any:
-    return typing.NewType, (kind.__name__, kind.__supertype__), {"__module__": kind.__module__}
+    if _has_importable_name(kind):
+        return kind.__name__
+    return make_new_type, (kind.__name__, kind.__supertype__, kind.__module__, cloud.class_number(kind))
 
 
 def _reduce_parameter(parameter: Any) -> Any:

@@ -162,7 +162,8 @@ class Plan:
                 names = [module, *(f"{module}.{alias.name}" for alias in node.names)]
             elif isinstance(node, ast.Call):
                 names = self._dynamic_imports(node)
-            self.steps += [Step(statement.lineno, name) for name in names if is_worth_importing(name)]
+            wanted = is_worth_importing if not isinstance(node, ast.Import) else _is_library_or_submodule
+            self.steps += [Step(statement.lineno, name) for name in names if wanted(name)]
 
     def _dynamic_imports(self, call: ast.Call) -> list[str]:
         """The modules of a loop over plug-ins are not in the source: take all of the program's own."""
@@ -449,6 +450,12 @@ def is_worth_importing(name: str) -> bool:
     package = name.partition(".")[0]
     is_tool = package in ("zcluster", "pytest", "_pytest")
     return package not in sys.stdlib_module_names and not is_tool and not byvalue.goes_by_value(name)
+
+
+def _is_library_or_submodule(name: str) -> bool:
+    """`import xml.dom.minidom` also adds an attribute to its package, which a task may reach without naming it."""
+    package, dot, _ = name.partition(".")
+    return is_worth_importing(name) or (bool(dot) and package in sys.stdlib_module_names and name in sys.modules)
 
 
 def _is_plain_block(statement: ast.stmt) -> bool:

@@ -232,6 +232,8 @@ class Variables:
                 self.stored.update((byvalue.module_name(value.__globals__), stored) for stored in stores)
         elif callable(value) and _is_wrapper(value):
             self.functions[name] = None
+        elif kind.__module__ == "typing" and getattr(value, "__name__", None) == name[1]:
+            self.functions[name] = None  # a NewType, type variable or alias: pickle writes only its name
         known = self.names.get(id(value))
         if known is None or byvalue.globals_of(known[0]).get(known[1]) is not value:
             self.names[id(value)] = name
