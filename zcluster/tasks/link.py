@@ -359,9 +359,13 @@ class Link:
     def router_lost(self) -> bool:
         """Has there been no router for ROUTER_S?"""
         with self.channel.lock:
-            if self._connected and not self.channel.send(ROUTER, [p.pack(p.CANCEL, ([], False))]):  # still there?
+            if self._connected and not self._ping():
                 self._lost_connection()
             return not self._connected and time.monotonic_ns() - self._alone_since >= ROUTER_S * 1e9
+
+    def _ping(self) -> bool:
+        """Return whether a router takes messages."""
+        return self.channel.send(ROUTER, [p.pack(p.CANCEL, ([], False))])
 
     def is_loaded(self) -> bool:
         """So much data is on the way that further tasks should wait."""
@@ -755,6 +759,8 @@ class Link:
         if now >= self._look_at:
             self.files.sweep(self.calls)
             self._look_at = now + LOOK_NS if self.calls else NEVER
+            if self.calls and not self._connected and self._hello_again_at == NEVER and self._ping():
+                self._introduce()  # a router greets once, and the answer to that may have failed
             if not self._follow() and self.calls and self.router_lost() and (reason := why_silent(self.spec)):
                 self._fail_all(Timeout(f"the task has no result: {reason}"))
         if now >= self._hello_again_at:

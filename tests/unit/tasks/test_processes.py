@@ -704,6 +704,15 @@ def test_a_thousand_tasks_survive_kills_of_workers_and_router(tmp_path: Path, sh
             assert [f.result(TIMEOUT_S) for f in futures] == [n * n for n in range(1_000)]
 
 
+def test_a_client_that_missed_the_routers_greeting_registers_by_itself(shared: Processes) -> None:
+    with TaskPool(shared.spec) as pool:
+        assert pool.submit(pow, 2, 5).result(TIMEOUT_S) == 32
+        link = pool._open()
+        with link.channel.lock:
+            link._lost_connection()  # as after a failed send; this router will not greet again
+        assert pool.submit(abs, -3).result(TIMEOUT_S) == 3
+
+
 def test_a_pool_lives_as_long_as_somebody_waits_for_its_results(shared: Processes) -> None:
     assert TaskPool(shared.spec).submit(pow, 2, 5).result(TIMEOUT_S) == 32
     assert list(TaskPool(shared.spec).map(abs, [-1, -2])) == [1, 2]
