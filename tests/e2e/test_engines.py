@@ -40,7 +40,7 @@ def test_a_backup_is_restored_into_the_other_engine(tmp_path: Path, engine: str,
             cluster.scale(then)
             assert client.kv.get("more") == b"y"
         again = cluster.backup(tmp_path / "again")
-        assert (again["engine"], again["keys"], again["revision"]) == (other, 51, revision + 2)
+        assert (again["engine"], again["keys"], again["revision"]) == (other, 51, restored_at + 2)
     with pytest.raises(zcluster.Conflict, match=f"engine is '{other}', not '{engine}'"):
         zcluster.LocalCluster(nodes=then, workers=0, engine=engine, data_dir=data)
 

@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
 
+import zcluster
 from tests.reference_page import Fields
 
 pytestmark = pytest.mark.slow
@@ -97,16 +101,30 @@ WRONG = """
 """
 
 
+@contextmanager
+def a_running_task() -> Iterator[None]:
+    """`tasks` shows the fields of a task only while one runs."""
+    with zcluster.connect() as client:
+        future = client.submit(time.sleep, 600)
+        give_up = time.monotonic() + 120
+        while not future.running():
+            assert time.monotonic() < give_up
+            time.sleep(0.01)
+        yield
+        future.cancel(running=True)
+
+
 def lacking(command: str, directory: Path) -> set[str]:
     """Run it; the fields of its answer that the page does not tell of."""
-    done = subprocess.run(
-        [sys.executable, "-m", "zcluster", "--json", "--yes", *command.split()],
-        capture_output=True,
-        text=True,
-        cwd=directory,
-        timeout=120,
-        check=False,
-    )
+    with a_running_task() if command == "tasks" else nullcontext():
+        done = subprocess.run(
+            [sys.executable, "-m", "zcluster", "--json", "--yes", *command.split()],
+            capture_output=True,
+            text=True,
+            cwd=directory,
+            timeout=120,
+            check=False,
+        )
     found = json.loads(done.stdout)
     assert "error" not in found or command.startswith("submit"), f"{command}: {found}"
     assert found.pop("version") == 1
