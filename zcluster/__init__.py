@@ -51,9 +51,9 @@ if TYPE_CHECKING:  # what `__getattr__` finds, for editors and type checkers
         WrongCluster,
         WrongType,
     )
-    from zcluster.tasks.futures import TaskFuture
-    from zcluster.tasks.progress import progress
-    from zcluster.tasks.startup import worker_number
+    from zcluster.tasks.client.futures import TaskFuture
+    from zcluster.tasks.client.progress import progress
+    from zcluster.tasks.worker.startup import worker_number
 
 __all__ = [
     "Busy",
@@ -107,12 +107,12 @@ _MODULES = {
     "Executor": "zcluster.admin.executor",
     "Lease": "zcluster.client.lease",
     "LocalCluster": "zcluster.admin.local",
-    "TaskFuture": "zcluster.tasks.futures",
+    "TaskFuture": "zcluster.tasks.client.futures",
     "Versioned": "zcluster.client.requests",
     "bounded": "zcluster.client.kv",
     "connect": "zcluster.api",
-    "progress": "zcluster.tasks.progress",
-    "worker_number": "zcluster.tasks.startup",
+    "progress": "zcluster.tasks.client.progress",
+    "worker_number": "zcluster.tasks.worker.startup",
 }
 """Where a public name is found; those that are not here are errors."""
 

@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from zcluster.client.kv import KV
     from zcluster.client.lease import AsyncLease, Lease
     from zcluster.coordination.services import Registration, Services
-    from zcluster.tasks.aio import AsyncTasks
-    from zcluster.tasks.futures import TaskFuture
-    from zcluster.tasks.pool import TaskPool
+    from zcluster.tasks.client.aio import AsyncTasks
+    from zcluster.tasks.client.futures import TaskFuture
+    from zcluster.tasks.client.pool import TaskPool
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -146,7 +146,7 @@ class Client:
         """The workers; `submit` and `map` are its methods."""
         self._check_open()
         if self._pool is None:
-            from zcluster.tasks.pool import TaskPool
+            from zcluster.tasks.client.pool import TaskPool
 
             if self._origin is not None:
                 self._pool = self._origin.pool.options(**self._options)
@@ -275,7 +275,7 @@ class Client:
 
     def gather(self, futures: Iterable[Future[T]]) -> list[T]:
         """The results of all, in order. Raises what the first one that failed has raised; Ctrl-C ends the tasks."""
-        from zcluster.tasks.futures import gather
+        from zcluster.tasks.client.futures import gather
 
         return gather(futures)
 
@@ -363,7 +363,7 @@ class AsyncClient:
     @property
     def tasks(self) -> AsyncTasks:
         if self._tasks is None:
-            from zcluster.tasks.aio import AsyncTasks
+            from zcluster.tasks.client.aio import AsyncTasks
 
             if self._origin is not None:
                 self._tasks = self._origin.tasks.options(**self._options)
@@ -452,7 +452,7 @@ class AsyncClient:
 
     async def gather(self, awaitables: Iterable[Awaitable[T] | Future[T]]) -> list[T]:
         """The results of all, in order. Raises what the first one that fails raises; the others are cancelled."""
-        from zcluster.tasks.aio import gather
+        from zcluster.tasks.client.aio import gather
 
         return await gather(awaitables)
 
@@ -460,7 +460,7 @@ class AsyncClient:
         self, awaitables: Iterable[Awaitable[T] | Future[T]], timeout: float | None = None
     ) -> AsyncGenerator[asyncio.Future[T], None]:
         """For `async for`: each as soon as it is done, as a future that has its result. Raises: TimeoutError."""
-        from zcluster.tasks.aio import as_completed
+        from zcluster.tasks.client.aio import as_completed
 
         return as_completed(awaitables, timeout)
 
@@ -471,7 +471,7 @@ class AsyncClient:
         return_when: str = "ALL_COMPLETED",
     ) -> tuple[set[asyncio.Future[T]], set[asyncio.Future[T]]]:
         """(done, not done), when all are done, or with FIRST_COMPLETED or FIRST_EXCEPTION sooner."""
-        from zcluster.tasks.aio import wait
+        from zcluster.tasks.client.aio import wait
 
         return await wait(awaitables, timeout, return_when)
 

@@ -29,11 +29,11 @@ from zcluster.admin.executor import Executor, count_workers
 from zcluster.api import connect
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput
-from zcluster.tasks import arrays, payload
-from zcluster.tasks.futures import TaskFuture, cancel_calls
-from zcluster.tasks.program import Program
+from zcluster.tasks.client.futures import TaskFuture, cancel_calls
+from zcluster.tasks.client.repeated_arrays import RepeatedArrays
 from zcluster.tasks.protocol import CHUNK
-from zcluster.tasks.repeated_arrays import RepeatedArrays
+from zcluster.tasks.shipping import arrays, payload
+from zcluster.tasks.shipping.program import Program
 
 SHARED_BYTES_MIN: Final = 1 << 20
 """The default of `max_nbytes`: larger arrays that several batches get are sent once."""

@@ -23,7 +23,7 @@ import pytest
 
 import zcluster
 from zcluster import Executor, LocalCluster, TaskTimeout, WorkerDied
-from zcluster.tasks import retirement
+from zcluster.tasks.client import retirement
 
 pytestmark = pytest.mark.slow
 

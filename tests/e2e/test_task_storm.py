@@ -30,7 +30,7 @@ KILLS: Final = deep(20)
 ROUTER_KILLS: Final = deep(2)
 STOPS: Final = deep(3)
 STOPPED_S: Final = 0.5
-ZYGOTE: Final = "zcluster.tasks.zygote"
+ZYGOTE: Final = "zcluster.tasks.worker.zygote"
 
 
 class Program:

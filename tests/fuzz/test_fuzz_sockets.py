@@ -23,7 +23,7 @@ from zcluster.node.connections import SnapshotReceiver
 from zcluster.node.snapshot_transfer import Piece
 from zcluster.storage.checkpoint import CheckpointFile, CheckpointWriter
 from zcluster.tasks import protocol as p
-from zcluster.tasks.router import Router
+from zcluster.tasks.router.loop import Router
 from zcluster.transport.links import ClientSocket, Envelope
 from zcluster.transport.liveness import start_ticks
 from zcluster.transport.sockets import make_socket

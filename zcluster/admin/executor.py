@@ -29,14 +29,14 @@ from zcluster.api import Client, MapOptions, TaskOptions, connect
 from zcluster.config import WORKERS_MAX, ClusterSpec
 from zcluster.errors import Closed, InvalidInput, NotSupported, Unpicklable, WrongType
 from zcluster.system.processors import usable_processors
-from zcluster.tasks import home
-from zcluster.tasks.chunks import check_arguments
-from zcluster.tasks.forked import ForkServer, wants_fork
-from zcluster.tasks.futures import TaskFuture
-from zcluster.tasks.pool import TaskPool
-from zcluster.tasks.program import Program
+from zcluster.tasks.client.futures import TaskFuture
+from zcluster.tasks.client.map import check_arguments
+from zcluster.tasks.client.pool import TaskPool
+from zcluster.tasks.client.submitting_map import submitting_map
 from zcluster.tasks.protocol import Options
-from zcluster.tasks.submitting_map import submitting_map
+from zcluster.tasks.shipping.program import Program
+from zcluster.tasks.worker import runner
+from zcluster.tasks.worker.fork_server import ForkServer, wants_fork
 
 if TYPE_CHECKING:
     from zcluster.engines.tasks import EnginePool
@@ -320,7 +320,7 @@ def count_workers(name: str | os.PathLike[str]) -> int:
 
 def _in_worker() -> bool:
     """Whether this process runs tasks, imports modules for one that will, or is a child of `multiprocessing`."""
-    if home.inside or "ZCLUSTER_PROCESS" in os.environ:
+    if runner.inside or "ZCLUSTER_PROCESS" in os.environ:
         return True
     process = sys.modules.get("multiprocessing.process")
     return process is not None and bool(process.parent_process() or hasattr(process.current_process(), "_inheriting"))

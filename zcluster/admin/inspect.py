@@ -175,7 +175,7 @@ def tasks(access: Access, count: int) -> Map:
 
 def work(access: Access) -> Map:
     """What the router knows, with what each worker runs, and the `functions` that take the time, which an older router
-    does not tell (see `tasks.accounts`).
+    does not tell (see `tasks.router.accounts`).
 
     Raises: Degraded (the router does not answer).
     """

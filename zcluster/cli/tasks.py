@@ -101,7 +101,7 @@ def submit(ctx: click.Context, app: App, function: str, arguments: tuple[str, ..
     values = [parse_argument(text) for text in arguments]
     from concurrent.futures import CancelledError
 
-    from zcluster.tasks import pool
+    from zcluster.tasks.client import pool
 
     with (
         app.connect(f"the result of {function}", workers=True) as client,

@@ -13,7 +13,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from zcluster.errors import NotSupported, Unpicklable
-from zcluster.tasks import payload
+from zcluster.tasks.shipping import payload
 
 Packed = tuple[bytes, list[Any]]
 """A call, and what the engine keeps for it already. Calls and their outcomes are plain bytes, which engines carry as

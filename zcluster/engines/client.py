@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from zcluster.client.aio import AsyncKV
     from zcluster.client.kv import KV
     from zcluster.engines.tasks import EnginePool
-    from zcluster.tasks.aio import AsyncTasks
-    from zcluster.tasks.pool import TaskPool
+    from zcluster.tasks.client.aio import AsyncTasks
+    from zcluster.tasks.client.pool import TaskPool
 
 Where = str | os.PathLike[str]
 

@@ -1,4 +1,4 @@
-"""The task calls of a client on an engine: `EnginePool` has those of `zcluster.tasks.pool.TaskPool`.
+"""The task calls of a client on an engine: `EnginePool` has those of `zcluster.tasks.client.pool.TaskPool`.
 
     submit --calls.pack--> Call --Engine.start--> the engine's worker: calls.run_call --Outcome--> EngineFuture
 
@@ -23,11 +23,11 @@ from weakref import WeakSet
 
 from zcluster.engines.calls import Packed, Scattered, pack, unpack
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
-from zcluster.tasks import payload
-from zcluster.tasks.chunks import check_arguments
-from zcluster.tasks.pool import change_options
-from zcluster.tasks.progress import bar
+from zcluster.tasks.client.map import check_arguments
+from zcluster.tasks.client.pool import change_options
+from zcluster.tasks.client.progress import bar
 from zcluster.tasks.protocol import DEFAULT, NO_RERUN, Options
+from zcluster.tasks.shipping import payload
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -345,7 +345,7 @@ def left(give_up: float | None) -> float | None:
 
 
 class AsyncEngineTasks:
-    """The same for coroutines; see `zcluster.tasks.aio.AsyncTasks`."""
+    """The same for coroutines; see `zcluster.tasks.client.aio.AsyncTasks`."""
 
     def __init__(self, pool: EnginePool) -> None:
         self._pool = pool

@@ -409,7 +409,7 @@ class RequestHandlers:
         self.requests.reply(client)
 
     def _set_paused(self, targets: list[str], *, paused: bool) -> None:
-        from zcluster.tasks.running import signal_home
+        from zcluster.tasks.running import signal_runner
 
         children = [c for c in self.fleet.resolve(targets) if c.process is not None]
         frozen = set()
@@ -420,7 +420,7 @@ class RequestHandlers:
             number = signal.SIGSTOP if paused else signal.SIGCONT
             child.process.signal(number)
             if child.kind == "worker":  # its tasks run in a process group of their own
-                signal_home(self.fleet.spec.path / "run", child.name, child.process.pid, number)
+                signal_runner(self.fleet.spec.path / "run", child.name, child.process.pid, number)
         nodes = [c.name for c in children if c.kind == "replica"]
         nodes += [n for n in targets if not paused and n in self.fleet.desired.paused and n not in nodes]
         if nodes:

@@ -39,10 +39,10 @@ _HEAD: Final = Struct("<4sIQQ")
 _INTENT: Final = Struct("<I")
 _TASK: Final = Struct("<QQQQ")
 _TASK_AT: Final = _HEAD.size
-_HOME: Final = Struct("<Q")
-_HOME_AT: Final = _TASK_AT + _TASK.size
+_RUNNER: Final = Struct("<Q")
+_RUNNER_AT: Final = _TASK_AT + _TASK.size
 _LOANED: Final = Struct("<QQ")
-_LOANED_AT: Final = _HOME_AT + _HOME.size
+_LOANED_AT: Final = _RUNNER_AT + _RUNNER.size
 _TOOK: Final = Struct("<Q")
 _TOOK_AT: Final = _LOANED_AT + _LOANED.size
 
@@ -90,8 +90,8 @@ class RunningTask:
         """(client, number, flags, began)."""
         return _TASK.unpack_from(self._map, _TASK_AT)
 
-    def set_home(self, pid: int) -> None:
-        _HOME.pack_into(self._map, _HOME_AT, pid)
+    def set_runner(self, pid: int) -> None:
+        _RUNNER.pack_into(self._map, _RUNNER_AT, pid)
 
     def count_loaned(self, ended: int, failed: int, took: Nanoseconds) -> None:
         """Add to all three."""
@@ -127,9 +127,9 @@ class RunningTaskReader:
         began: Nanoseconds = _TASK.unpack_from(self._map, _TASK_AT)[3]
         return began
 
-    def home(self) -> int:
+    def runner(self) -> int:
         """Pid of the process that runs the tasks; 0: there is none."""
-        pid: int = _HOME.unpack_from(self._map, _HOME_AT)[0]
+        pid: int = _RUNNER.unpack_from(self._map, _RUNNER_AT)[0]
         return pid
 
     def loaned(self) -> tuple[int, int, Nanoseconds]:
@@ -168,15 +168,15 @@ def flags_of_running(run_directory: Path, worker: str, pid: int) -> int | None:
     return flags
 
 
-def signal_home(run_directory: Path, worker: str, pid: int, number: int) -> None:
+def signal_runner(run_directory: Path, worker: str, pid: int, number: int) -> None:
     """Send a signal to the process group in which run `pid` of a worker runs its tasks, if there is one."""
     record = read_record(run_directory, worker, pid)
     if record is not None:
-        home = record.home()
+        runner = record.runner()
         record.close()
-        if home > 1:
+        if runner > 1:
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(home, number)
+                os.killpg(runner, number)
 
 
 def mark_killed_on_purpose(run_directory: Path, worker: str, pid: int) -> bool:

@@ -366,7 +366,7 @@ class ClientFiles:
 
 
 # -- a home's side -----------------------------------------------------------------------------------------------------
-class HomeFiles:
+class RunnerFiles:
     """For the tasks of one home, one after the other."""
 
     def __init__(self, cluster: str, sockets: str) -> None:
@@ -375,7 +375,7 @@ class HomeFiles:
         self._directory: str | None = None
         self._results = itertools.count(1)
 
-    def of(self, client: int, number: int) -> HomeFiles:
+    def of(self, client: int, number: int) -> RunnerFiles:
         """For this task."""
         if client != self._client:
             self._client, self._directory = client, None

@@ -13,8 +13,8 @@ import pytest
 from zcluster.client.aio import AsyncKV
 from zcluster.client.kv import KV
 from zcluster.system import fence
-from zcluster.tasks.aio import AsyncTasks
-from zcluster.tasks.pool import TaskPool
+from zcluster.tasks.client.aio import AsyncTasks
+from zcluster.tasks.client.pool import TaskPool
 
 _GATES: Final = (
     (KV, "_connected", "_spec"),

@@ -304,5 +304,5 @@ def cluster(home: Path, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
         return fake
 
     monkeypatch.setattr("zcluster.admin.cluster.Cluster", find)
-    monkeypatch.setattr("zcluster.tasks.pool.shared_pool", lambda spec: fake.client)
+    monkeypatch.setattr("zcluster.tasks.client.pool.shared_pool", lambda spec: fake.client)
     return fake

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, BinaryIO
 
-from zcluster.tasks import payload
-from zcluster.tasks.program import Program, Ready
 from zcluster.tasks.protocol import KEYWORDS, RAISED, RETURNED
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.program import Program, Ready
 
 _SIZE = struct.Struct("<Q")
 
@@ -28,7 +28,7 @@ def read(file: BinaryIO) -> Any:
     return pickle.loads(file.read(_SIZE.unpack(file.read(_SIZE.size))[0]))
 
 
-class Home:
+class Runner:
     """Runs calls of this process's program."""
 
     def __init__(self, program: Program | None = None) -> None:
@@ -85,7 +85,7 @@ class Home:
             self._process = None
             self._sent.clear()
 
-    def __enter__(self) -> Home:
+    def __enter__(self) -> Runner:
         return self
 
     def __exit__(
@@ -101,7 +101,7 @@ def serve() -> None:
     """The home's loop."""
     inbox, outbox = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # what tasks print must not get into the answers
-    from zcluster.tasks.namespace import Namespace
+    from zcluster.tasks.shipping.namespace import Namespace
 
     namespace = Namespace(read(inbox))
     while True:

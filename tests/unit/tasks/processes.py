@@ -106,11 +106,11 @@ class Processes:
         if self._keeper is not None:
             self._keeper.join()
 
-    def home(self, name: str) -> int:
+    def runner(self, name: str) -> int:
         """Pid of the process in which a worker's tasks run."""
         record = read_record(self.spec.path / "run", name, self.workers[name].pid)
         assert record is not None
-        pid = record.home()
+        pid = record.runner()
         record.close()
         return pid
 

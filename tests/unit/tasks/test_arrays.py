@@ -12,8 +12,9 @@ from typing import Any
 import numpy
 import pytest
 
-from zcluster.tasks import arrays, payload, shared_files
-from zcluster.tasks.repeated_arrays import RepeatedArrays
+from zcluster.tasks import shared_files
+from zcluster.tasks.client.repeated_arrays import RepeatedArrays
+from zcluster.tasks.shipping import arrays, payload
 
 
 def rebuild(reduced: Any) -> Any:

@@ -15,11 +15,11 @@ import pytest
 from tests.unit.tasks.processes import TIMEOUT_S, Processes
 from tests.unit.tasks.test_processes import square, wait_for
 from zcluster.errors import InvalidInput
-from zcluster.tasks import payload
-from zcluster.tasks.aio import AsyncTasks
-from zcluster.tasks.chunks import CHUNKS_PER_WORKER, UNREAD, Chunk, Map
-from zcluster.tasks.program import Program
+from zcluster.tasks.client.aio import AsyncTasks
+from zcluster.tasks.client.map import CHUNKS_PER_WORKER, UNREAD, Chunk, Map
 from zcluster.tasks.protocol import RETURNED
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.program import Program
 from zcluster.transport import liveness
 
 
@@ -62,7 +62,7 @@ def test_an_endless_input_is_read_a_little_ahead_of_a_slow_consumer() -> None:
 
 
 def test_large_items_end_a_chunk_early_and_none_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.tasks.chunks.FIXED_CHUNK_BYTES", 2500)
+    monkeypatch.setattr("zcluster.tasks.client.map.FIXED_CHUNK_BYTES", 2500)
     link: Any = QuickLink()
     counts: list[int] = []
     put = link.put

@@ -12,7 +12,7 @@ from pathlib import Path
 import cloudpickle
 import pytest
 
-from zcluster.tasks import cloud
+from zcluster.tasks.shipping import cloud
 
 
 def test_no_other_module_uses_its_private_names() -> None:

@@ -13,8 +13,8 @@ import pytest
 from tests.unit.tasks.processes import TIMEOUT_S, Processes
 from zcluster.config import ClusterSpec, NodeSpec, make_settings
 from zcluster.tasks import protocol as p
+from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.direct import ANSWER_BYTES_MAX, Answers, answers_endpoint, remove_endpoint
-from zcluster.tasks.pool import TaskPool
 from zcluster.transport.datagrams import DatagramReceiver
 
 CLIENT = 77
@@ -103,7 +103,7 @@ def test_an_answer_needs_no_router_and_the_router_learns_of_it(tmp_path: Path, s
         processes.router.send_signal(signal.SIGSTOP)
         try:
             release.touch()
-            assert future.result(TIMEOUT_S) == processes.home("n1.w1")
+            assert future.result(TIMEOUT_S) == processes.runner("n1.w1")
         finally:
             processes.router.send_signal(signal.SIGCONT)
         assert processes.wait_status(lambda s: s["running"] == 0)["done_total"] == 1

@@ -8,8 +8,6 @@ from typing import Any
 
 import pytest
 
-from zcluster.tasks.dispatcher import Actions, Dispatcher, Loans, Outgoing, Placement, Queue, ToClient, ToWorker
-from zcluster.tasks.policy import make_policy
 from zcluster.tasks.protocol import (
     ANSWERED,
     DIED,
@@ -30,7 +28,9 @@ from zcluster.tasks.protocol import (
     Options,
     TaskId,
 )
-from zcluster.tasks.router_recovery import REPORT_WAIT_NS
+from zcluster.tasks.router.dispatcher import Actions, Dispatcher, Loans, Outgoing, Placement, Queue, ToClient, ToWorker
+from zcluster.tasks.router.policy import make_policy
+from zcluster.tasks.router.recovery import REPORT_WAIT_NS
 from zcluster.types import MS, NEVER
 
 P = Definition(b"program", b"where it lies")
@@ -627,7 +627,7 @@ def test_output_comes_with_the_results_of_its_turn(bench: Bench) -> None:
 
 
 # -- homes ------------------------------------------------------------------------------------------------------------
-def test_an_idle_worker_that_has_the_programs_home_is_preferred(bench: Bench) -> None:
+def test_an_idle_worker_that_has_the_programs_runner_is_preferred(bench: Bench) -> None:
     other = Definition(b"another program", b"")
     elsewhere = context(program=other)
     bench.d.learn(A, [other], [elsewhere])

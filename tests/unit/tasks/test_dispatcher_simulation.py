@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from zcluster.tasks import protocol as p
-from zcluster.tasks.dispatcher import Dispatcher, Loans, ToClient
-from zcluster.tasks.policy import make_policy
+from zcluster.tasks.router.dispatcher import Dispatcher, Loans, ToClient
+from zcluster.tasks.router.policy import make_policy
 from zcluster.types import MS, NEVER
 
 ATTEMPTS_MAX = 3
@@ -433,7 +433,7 @@ def left_over(dispatcher: Dispatcher) -> dict[str, Any]:
         "assigned": {task_id for worker in dispatcher.workers.values() for task_id in worker.assigned},
         "known": {key for worker in dispatcher.workers.values() for key in worker.known},
         "queue": (queue.waiting, queue.resting, any(queue._lines.values()), queue._rests),
-        "place": (place.occupied, place.fresh, place.deep, place._homes),
+        "place": (place.occupied, place.fresh, place.deep, place._runners),
         "out": (out._patient, out._workers, out._clients),
         "recovery": (recovery.unclaimed, recovery.awaiting_reports, recovery._orphans, recovery._orphan_bytes),
         "library": (library.definitions, library.contexts, library._users),

@@ -18,8 +18,8 @@ import pytest
 from tests.unit.tasks.processes import TIMEOUT_S, Processes
 from tests.unit.tasks.test_processes import square, touch_and_wait, wait_for
 from zcluster.errors import Unpicklable
-from zcluster.tasks import futures
-from zcluster.tasks.pool import TaskPool
+from zcluster.tasks.client import futures
+from zcluster.tasks.client.pool import TaskPool
 
 
 @pytest.fixture

@@ -12,14 +12,15 @@ from typing import Any
 import pytest
 
 from zcluster import syscalls
-from zcluster.tasks import home, worker
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
-from zcluster.tasks.shared_files import HomeFiles
-from zcluster.tasks.worker import HomeProcess, Task
+from zcluster.tasks.shared_files import RunnerFiles
+from zcluster.tasks.worker import loop as worker
+from zcluster.tasks.worker import runner
+from zcluster.tasks.worker.loop import RunnerProcess, Task
 
 CLIENT = 7
-NO_FILES = HomeFiles("", "")
+NO_FILES = RunnerFiles("", "")
 CONTEXT = p.Context(b"context", b"program")
 DEFINITIONS = {key: p.Definition(key, b"code") for key in (b"program", b"f")}
 
@@ -28,48 +29,48 @@ def task(number: int) -> Task:
     return (CLIENT, number, b"f", CONTEXT.key, b"", 0, 0), None
 
 
-def result(number: int) -> home.ResultFields:
+def result(number: int) -> runner.ResultFields:
     return CLIENT, number, p.RETURNED, b"", 1, 0
 
 
-class PlayedHome:
+class PlayedRunner:
     """The other side of a HomeProcess."""
 
     def __init__(self, record: RunningTask) -> None:
-        self.worker = HomeProcess(DEFINITIONS[b"program"])
+        self.worker = RunnerProcess(DEFINITIONS[b"program"])
         self.worker._record = record
         self.record = record
-        self.board = home.Board(self.worker._board_file)
+        self.board = runner.Board(self.worker._board_file)
         self.link = self.worker._theirs
 
     def give(self, *numbers: int) -> None:
         assert self.worker.give([task(number) for number in numbers], {CONTEXT.key: CONTEXT}, DEFINITIONS)
 
-    def read(self) -> home.Batch:
-        return home.decode_batch(home.receive(self.link, socket.MSG_DONTWAIT)[1])
+    def read(self) -> runner.Batch:
+        return runner.decode_batch(runner.receive(self.link, socket.MSG_DONTWAIT)[1])
 
-    def end(self, batch: home.Batch, *numbers: int) -> None:
-        results = home.Results(batch.number, True, False, [result(number) for number in numbers])
-        home.send(self.link, home.encode(results), None)
+    def end(self, batch: runner.Batch, *numbers: int) -> None:
+        results = runner.Results(batch.number, True, False, [result(number) for number in numbers])
+        runner.send(self.link, runner.encode(results), None)
 
 
 @pytest.fixture
-def played(tmp_path: Path) -> Iterator[PlayedHome]:
+def played(tmp_path: Path) -> Iterator[PlayedRunner]:
     record = RunningTask.create(tmp_path, "n1.w1")
-    found = PlayedHome(record)
+    found = PlayedRunner(record)
     yield found
     found.board.close()
     found.worker.close()
     os.close(record.fd)
 
 
-def test_home_is_at_work_until_it_has_ended_its_batch(played: PlayedHome) -> None:
+def test_runner_is_at_work_until_it_has_ended_its_batch(played: PlayedRunner) -> None:
     """Until then it may write into the record, although all results are on the board."""
     played.give(1, 2)
     batch = played.read()
     played.board.begin(batch.number)
     for number in (1, 2):
-        played.board.add(home.encode(result(number)))
+        played.board.add(runner.encode(result(number)))
     assert len(played.worker.look()) == 2
     assert not played.worker.held
     assert played.worker.at_work
@@ -78,7 +79,7 @@ def test_home_is_at_work_until_it_has_ended_its_batch(played: PlayedHome) -> Non
     assert not played.worker.at_work
 
 
-def test_home_is_not_at_work_on_what_it_has_not_read(played: PlayedHome) -> None:
+def test_runner_is_not_at_work_on_what_it_has_not_read(played: PlayedRunner) -> None:
     played.give(1, 2)
     assert [task_id for task_id, _ in played.worker.take_back()] == [(CLIENT, 1), (CLIENT, 2)]
     assert not played.worker.at_work
@@ -87,17 +88,17 @@ def test_home_is_not_at_work_on_what_it_has_not_read(played: PlayedHome) -> None
 class Witness:
     """A link and a record that note what a home does with them, in order."""
 
-    def __init__(self, batch: home.Batch) -> None:
+    def __init__(self, batch: runner.Batch) -> None:
         self.seen: list[str] = []
-        self._messages = [home.PLAIN + home.encode(batch), b""]
+        self._messages = [runner.PLAIN + runner.encode(batch), b""]
         self._running = (0, 0, 0, 0)
 
     def recvmsg(self, *_: int) -> tuple[bytes, list[Any], int, None]:
         return self._messages.pop(0), [], 0, None
 
     def send(self, message: bytes, flags: int = 0) -> None:
-        if message[:1] == home.PLAIN:
-            self.seen.append("ended" if home.decode_results(message[1:]).ended else "results")
+        if message[:1] == runner.PLAIN:
+            self.seen.append("ended" if runner.decode_results(message[1:]).ended else "results")
 
     def set(self, *running: int) -> None:
         self._running = (*running, 0)[:4]  # type: ignore[assignment]
@@ -111,35 +112,39 @@ class Witness:
 
 
 @pytest.mark.parametrize("numbers", [(1,), (1, 2)])
-def test_home_leaves_the_record_alone_once_it_has_ended_its_batch(numbers: tuple[int, ...]) -> None:
+def test_runner_leaves_the_record_alone_once_it_has_ended_its_batch(numbers: tuple[int, ...]) -> None:
     """Another home of the worker may be writing into it by then."""
-    witness: Any = Witness(home.Batch(1, 0, 0, [task(number)[0] for number in numbers]))
+    witness: Any = Witness(runner.Batch(1, 0, 0, [task(number)[0] for number in numbers]))
     file = syscalls.memfd_create("board")
-    os.ftruncate(file, home.BOARD_BYTES)
-    board = home.Board(file)
+    os.ftruncate(file, runner.BOARD_BYTES)
+    board = runner.Board(file)
     os.close(file)
     namespace: Any = SimpleNamespace(chunk_failures=[], finished=False, run=lambda *_: (p.RETURNED, b"", None))
-    home.Home(witness, -1, board, witness, namespace, None, NO_FILES).run()
+    runner.Runner(witness, -1, board, witness, namespace, None, NO_FILES).run()
     assert witness.seen == ["record"] * len(numbers) + ["ended"]
     board.close()
 
 
 def test_results_that_are_just_being_counted_are_found_at_the_next_look() -> None:
     file = syscalls.memfd_create("board")
-    os.ftruncate(file, home.BOARD_BYTES)
-    board = home.Board(file)
+    os.ftruncate(file, runner.BOARD_BYTES)
+    board = runner.Board(file)
     os.close(file)
-    result = home.encode((1, 2, p.RETURNED, b"value", 3, 0))
+    result = runner.encode((1, 2, p.RETURNED, b"value", 3, 0))
     board.begin(7)
     board.add(result)
-    home._WRITTEN.pack_into(board._map, home._WRITTEN_AT, 7, 2, len(result))  # two, and their bytes are still to come
+    runner._WRITTEN.pack_into(
+        board._map, runner._WRITTEN_AT, 7, 2, len(result)
+    )  # two, and their bytes are still to come
     assert board.read(7) == []
     board.add(result)
     assert len(board.read(7)) == 2
     board.close()
 
 
-def test_library_is_not_emptied_under_a_home_that_reads_it(played: PlayedHome, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_library_is_not_emptied_under_a_runner_that_reads_it(
+    played: PlayedRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(worker, "LIBRARY_KEPT", 0)
     played.give(1, 2)
     played.read()
@@ -150,7 +155,9 @@ def test_library_is_not_emptied_under_a_home_that_reads_it(played: PlayedHome, m
     assert played.read().generation == 0
 
 
-def test_library_is_kept_for_a_home_that_has_not_read_it(played: PlayedHome, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_library_is_kept_for_a_runner_that_has_not_read_it(
+    played: PlayedRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(worker, "LIBRARY_KEPT", 0)
     played.give(1)
     played.worker.take_back()
@@ -159,25 +166,25 @@ def test_library_is_kept_for_a_home_that_has_not_read_it(played: PlayedHome, mon
     assert played.read().generation == 0
 
 
-def test_home_that_is_to_leave_leaves_although_tasks_were_taken_back(played: PlayedHome) -> None:
+def test_runner_that_is_to_leave_leaves_although_tasks_were_taken_back(played: PlayedRunner) -> None:
     played.worker.leave()
     assert played.worker.take_back() == []
-    assert home.receive(played.link, socket.MSG_DONTWAIT)[0] == home.LEAVE
+    assert runner.receive(played.link, socket.MSG_DONTWAIT)[0] == runner.LEAVE
 
 
-def test_home_that_cannot_be_made_leaves_no_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runner_that_cannot_be_made_leaves_no_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: int) -> None:
         raise OSError("too many open files")
 
     before = len(os.listdir("/proc/self/fd"))
     monkeypatch.setattr(worker.socket, "socketpair", fail)
     with pytest.raises(OSError, match="too many"):
-        HomeProcess(DEFINITIONS[b"program"])
+        RunnerProcess(DEFINITIONS[b"program"])
     assert len(os.listdir("/proc/self/fd")) == before
 
 
 def test_result_does_not_overtake_output_that_is_being_read(
-    played: PlayedHome, monkeypatch: pytest.MonkeyPatch
+    played: PlayedRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The pipe is empty then, and the worker may die with what it has read."""
     answered: list[int] = []
@@ -185,20 +192,20 @@ def test_result_does_not_overtake_output_that_is_being_read(
     namespace: Any = SimpleNamespace(chunk_failures=[], finished=False, run=lambda *_: (p.RETURNED, b"", None))
     direct = (*task(1)[0][:5], p.DIRECT, 0)
 
-    def run_home(*_: int) -> bytes:
-        witness: Any = Witness(home.Batch(1, 0, 0, [direct]))
-        home.Home(witness, -1, played.board, witness, namespace, answers, NO_FILES).run()
+    def run_runner(*_: int) -> bytes:
+        witness: Any = Witness(runner.Batch(1, 0, 0, [direct]))
+        runner.Runner(witness, -1, played.board, witness, namespace, answers, NO_FILES).run()
         return b"x\n"
 
-    monkeypatch.setattr(home, "_unread", lambda stream: 0)
-    run_home()
+    monkeypatch.setattr(runner, "_unread", lambda stream: 0)
+    run_runner()
     assert answered == [1]
     reading, writing = os.pipe()
     os.write(writing, b"x\n")
     played.worker._streams[reading] = 1
     played.worker._pending[1] = bytearray()
     played.worker._written.register(reading)
-    monkeypatch.setattr(worker.os, "read", run_home)
+    monkeypatch.setattr(worker.os, "read", run_runner)
     assert played.worker.read_output() == [(1, b"x\n")]
     assert answered == [1]
     os.close(writing)

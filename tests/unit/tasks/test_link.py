@@ -20,9 +20,9 @@ import pytest
 from tests.unit.tasks.processes import TIMEOUT_S, Processes
 from tests.unit.tasks.wire_peers import PROGRAM, HandCall, HandWorker, make_ready, run, wait
 from zcluster.tasks import protocol as p
-from zcluster.tasks.byvalue import GLOBAL, SCATTERED, pack
-from zcluster.tasks.link import LARGE_BYTES, Known, Link
+from zcluster.tasks.client.connection import LARGE_BYTES, Known, Link
 from zcluster.tasks.running import RunningTask, record_path
+from zcluster.tasks.shipping.pickler import GLOBAL, SCATTERED, pack
 
 DATA = p.Definition(b"data", b"x" * 100)
 

@@ -13,10 +13,10 @@ import pytest
 
 from tests.unit.tasks.processes import TIMEOUT_S, Processes
 from zcluster.errors import WorkerDied
-from zcluster.tasks import link
-from zcluster.tasks.loan import socket_path
-from zcluster.tasks.pool import TaskPool
-from zcluster.tasks.program import Program
+from zcluster.tasks.client import connection as link
+from zcluster.tasks.client.loan import socket_path
+from zcluster.tasks.client.pool import TaskPool
+from zcluster.tasks.shipping.program import Program
 from zcluster.transport.datagrams import DatagramReceiver
 
 LARGE = 1 << 20
@@ -110,7 +110,7 @@ def test_short_tasks_need_neither_router_nor_worker_and_are_counted(
         pids = {pool.submit(act, "quick").result(TIMEOUT_S) for _ in range(50)}
         with pytest.raises(KeyError, match="raised"):
             pool.submit(act, "raise").result(TIMEOUT_S)
-    assert pids == {processes.home("n1.w1")}
+    assert pids == {processes.runner("n1.w1")}
     after = processes.wait_status(lambda status: status["done_total"] >= before["done_total"] + 51)
     assert after["done_total"] == before["done_total"] + 51
     assert after["failed_total"] == before["failed_total"] + 1
@@ -165,7 +165,7 @@ def test_task_runs_again_when_its_worker_dies(processes: Processes, pool: TaskPo
     processes.start_worker("n1.w1")
     wait_for(lambda: runs(notes) == 2)
     Path(f"{notes}.go").touch()
-    assert future.result(TIMEOUT_S) == processes.home("n1.w1")
+    assert future.result(TIMEOUT_S) == processes.runner("n1.w1")
 
 
 def test_task_survives_the_router_and_runs_once(processes: Processes, pool: TaskPool, tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ def test_task_survives_the_router_and_runs_once(processes: Processes, pool: Task
     processes.start_router()
     processes.wait_status(lambda status: status["running"] == 1)
     Path(f"{notes}.go").touch()
-    assert future.result(TIMEOUT_S) == processes.home("n1.w1")
+    assert future.result(TIMEOUT_S) == processes.runner("n1.w1")
     assert runs(notes) == 1
 
 
@@ -205,9 +205,9 @@ def test_worker_that_stops_ends_its_task(processes: Processes, pool: TaskPool, t
 
 def test_nothing_is_left_when_the_client_goes(processes: Processes, pool: TaskPool) -> None:
     borrow(pool)
-    home = processes.home("n1.w1")
+    runner = processes.runner("n1.w1")
     pool.close()
-    wait_for(lambda: not Path(f"/proc/{home}").exists())
+    wait_for(lambda: not Path(f"/proc/{runner}").exists())
     assert not list(Path(processes.spec.socket_directory).glob("*.loan"))
 
 
@@ -216,14 +216,14 @@ def test_a_loan_that_comes_too_late_is_not_taken(processes: Processes, pool: Tas
     link = pool._link
     assert link is not None
     pool.close()
-    home = DatagramReceiver(socket_path(processes.spec.socket_directory, "late"))
+    runner = DatagramReceiver(socket_path(processes.spec.socket_directory, "late"))
     link._take_loan("late", b"", b"")
-    home.close()
+    runner.close()
     assert not link._loans
 
 
-def test_home_ends_with_its_worker(processes: Processes, pool: TaskPool) -> None:
+def test_runner_ends_with_its_worker(processes: Processes, pool: TaskPool) -> None:
     borrow(pool)
-    home = processes.home("n1.w1")
+    runner = processes.runner("n1.w1")
     processes.kill(processes.workers["n1.w1"])
-    wait_for(lambda: not Path(f"/proc/{home}").exists())
+    wait_for(lambda: not Path(f"/proc/{runner}").exists())

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-import zcluster.tasks.link as links
+import zcluster.tasks.client.connection as links
 from tests.unit.tasks.processes import Processes
 from zcluster.errors import Timeout
-from zcluster.tasks.aio import AsyncTasks
-from zcluster.tasks.pool import TaskPool
+from zcluster.tasks.client.aio import AsyncTasks
+from zcluster.tasks.client.pool import TaskPool
 
 
 @pytest.fixture

@@ -18,9 +18,9 @@ import pytest
 from tests.unit.tasks.processes import TIMEOUT_S, Processes
 from tests.unit.tasks.test_processes import square, touch_and_wait, wait_for
 from zcluster.errors import InvalidInput, TaskTimeout
-from zcluster.tasks.aio import AsyncTasks
-from zcluster.tasks.futures import gather
-from zcluster.tasks.pool import TaskPool, change_options
+from zcluster.tasks.client.aio import AsyncTasks
+from zcluster.tasks.client.futures import gather
+from zcluster.tasks.client.pool import TaskPool, change_options
 from zcluster.tasks.protocol import DEFAULT
 
 

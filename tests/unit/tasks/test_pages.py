@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from zcluster.tasks import pages
-from zcluster.tasks.pages import Memory
+from zcluster.tasks.shipping import pages
+from zcluster.tasks.shipping.pages import Memory
 
 SIZE = 1 << 18
 

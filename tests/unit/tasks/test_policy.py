@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from zcluster.config import BALANCERS
-from zcluster.tasks.policy import Policy, make_policy
+from zcluster.tasks.router.policy import Policy, make_policy
 
 
 def build(name: str, loads: dict[int, int], seed: int = 1) -> Policy:

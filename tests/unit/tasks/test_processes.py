@@ -27,10 +27,10 @@ from zcluster import wire
 from zcluster.config import CLIENT, WORKER, save_spec
 from zcluster.errors import Closed, Conflict, Unpicklable, WorkerDied
 from zcluster.tasks import protocol
-from zcluster.tasks.aio import AsyncTasks
-from zcluster.tasks.payload import RemoteTraceback
-from zcluster.tasks.pool import TaskPool
+from zcluster.tasks.client.aio import AsyncTasks
+from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.running import mark_killed_on_purpose
+from zcluster.tasks.shipping.payload import RemoteTraceback
 from zcluster.transport.liveness import start_ticks
 
 
@@ -336,7 +336,7 @@ def test_async_tasks_work_in_several_loops_in_turn(shared: Processes) -> None:
 # -- surroundings -----------------------------------------------------------------------------------------------------
 SCRIPT_HEAD = """
 from zcluster.config import load_spec
-from zcluster.tasks.pool import TaskPool
+from zcluster.tasks.client.pool import TaskPool
 SPEC = load_spec({directory!r})
 """
 
@@ -595,7 +595,7 @@ def test_deliberate_kills_charge_nobody(tmp_path: Path, short_directory: str) ->
             processes.start_worker("n1.w1")
         wait_for(tmp_path / "started")
         release.touch()
-        assert future.result(TIMEOUT_S) == processes.home("n1.w1")
+        assert future.result(TIMEOUT_S) == processes.runner("n1.w1")
 
 
 @pytest.mark.slow

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from zcluster.tasks.program import TARGETS_BYTES_MAX, Program
+from zcluster.tasks.shipping.program import TARGETS_BYTES_MAX, Program
 
 ROOT = Path(__file__).parents[3]
-HEAD = "import sys; from tests.unit.tasks.homes import Home; home = Home(); run = home.run"
+HEAD = "import sys; from tests.unit.tasks.homes import Runner; runner = Runner(); run = runner.run"
 
 
 def script(directory: Path, text: str, *command: str, stdin: str | None = None) -> str:
@@ -82,7 +82,7 @@ def test_tasks_submit_tasks_although_a_global_is_missing(tmp_path: Path) -> None
             def __call__(self): pass
         window = Window()
         def submit():
-            from zcluster.tasks.program import Program
+            from zcluster.tasks.shipping.program import Program
             return Program.current().prepare(abs) is not None
         def use(): window()
         assert run(submit)
@@ -169,7 +169,7 @@ def test_functions_made_by_exec_do_not_pile_up(tmp_path: Path) -> None:
     script(
         tmp_path,
         """
-        from zcluster.tasks import byvalue
+        from zcluster.tasks.shipping import pickler as byvalue
         def make(number):
             namespace = {"number": number}
             exec("def add(n): return helper(n)\\ndef helper(n): return n + number", namespace)
@@ -283,7 +283,7 @@ def test_changed_class_attributes_are_seen_by_old_instances_too(tmp_path: Path) 
     )
 
 
-def test_state_that_an_object_in_the_home_reads_is_never_stale(tmp_path: Path) -> None:
+def test_state_that_an_object_in_the_runner_reads_is_never_stale(tmp_path: Path) -> None:
     script(
         tmp_path,
         """
@@ -490,7 +490,7 @@ def test_exceptions_arrive_as_themselves(tmp_path: Path) -> None:
     script(
         tmp_path,
         """
-        from zcluster.tasks.payload import RemoteTraceback
+        from zcluster.tasks.shipping.payload import RemoteTraceback
         class ApiError(Exception):
             def __init__(self, code, reason):
                 super().__init__(f"{code}: {reason}")
@@ -614,7 +614,7 @@ def test_the_surroundings_are_the_program_s(tmp_path: Path) -> None:
         del os.environ["FROM_PROGRAM"]
         assert theirs() == (mine(), "<INFO x>")
         ready, *_ = home.submit(look)
-        shown = f"{ready!r} {ready.context.definitions!r} {home.program!r}"
+        shown = f"{ready!r} {ready.context.definitions!r} {runner.program!r}"
         assert "nowhere" not in shown and repr(bytes(multiprocessing.current_process().authkey))[2:10] not in shown
         os.environ["ZCLUSTER_NAME"] = "the program's"
         assert run(lambda: os.environ.get("ZCLUSTER_NAME")) != "the program's"
@@ -664,7 +664,7 @@ def test_tracebacks_show_file_and_line(tmp_path: Path) -> None:
             except KeyError as error: return "".join(traceback.format_exception(error))
         text = text_of(broken)
         assert f'{__file__}", line 4, in broken' in text and '{}["missing"]' in text, text
-        assert "namespace.py" not in text and "zcluster/tasks/payload.py" not in text, text
+        assert "namespace.py" not in text and "zcluster/tasks/shipping/payload.py" not in text, text
         source = "x = 1\\ndef cell():\\n    return {}['in a cell']\\n"
         linecache.cache["<cell 7>"] = len(source), None, source.splitlines(True), "<cell 7>"
         exec(compile(source, "<cell 7>", "exec"))
@@ -903,11 +903,11 @@ def test_scattered_data_is_sent_once_and_dropped_with_its_handle(tmp_path: Path)
     )
 
 
-def test_an_initializer_runs_once_in_each_home(tmp_path: Path) -> None:
+def test_an_initializer_runs_once_in_each_runner(tmp_path: Path) -> None:
     script(
         tmp_path,
         """
-        from zcluster.tasks.program import Program
+        from zcluster.tasks.shipping.program import Program
         from zcluster.tasks.protocol import UNPREPARED
         started = []
         def prepare(value): started.append(value)
@@ -978,7 +978,7 @@ def test_a_module_whose_file_is_gone_still_works(tmp_path: Path) -> None:
     )
 
 
-def test_a_library_that_homes_cannot_import_says_so_when_it_is_used(tmp_path: Path) -> None:
+def test_a_library_that_runners_cannot_import_says_so_when_it_is_used(tmp_path: Path) -> None:
     script(
         tmp_path,
         """
@@ -1052,7 +1052,7 @@ def test_a_function_that_reaches_nothing_is_not_concerned_by_changes(tmp_path: P
         tmp_path,
         """
         from zcluster.bench.workload import noop
-        from zcluster.tasks.program import Program
+        from zcluster.tasks.shipping.program import Program
         table = {number: str(number) for number in range(100_000)}
         def look(i): return table[i]
         program = Program()

@@ -6,10 +6,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from tests.unit.tasks.test_dispatcher import A, Bench, context
-from zcluster.tasks.accounts import FUNCTIONS_MAX, OTHERS, Accounts
-from zcluster.tasks.dispatcher import CANCELLED_BY_OTHERS, Actions, ToClient, ToWorker
 from zcluster.tasks.protocol import ACCOUNTS_QUESTION, ENDED, LOST, RAISED, STATUS_QUESTION, Definition
-from zcluster.tasks.router import answer_question, describe_tasks
+from zcluster.tasks.router.accounts import FUNCTIONS_MAX, OTHERS, Accounts
+from zcluster.tasks.router.dispatcher import CANCELLED_BY_OTHERS, Actions, ToClient, ToWorker
+from zcluster.tasks.router.loop import answer_question, describe_tasks
 
 
 def ask(bench: Bench, running: int | None, count: int) -> dict[str, Any]:

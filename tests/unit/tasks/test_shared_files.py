@@ -19,10 +19,10 @@ import pytest
 from tests.unit.tasks.processes import TIMEOUT_S, Processes
 from zcluster.config import load_spec, shared_directories
 from zcluster.tasks import shared_files
-from zcluster.tasks.aio import AsyncTasks
-from zcluster.tasks.pool import TaskPool
+from zcluster.tasks.client.aio import AsyncTasks
+from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.protocol import REFERENCE, SHARED_FILES
-from zcluster.tasks.shared_files import ClientFiles, HomeFiles
+from zcluster.tasks.shared_files import ClientFiles, RunnerFiles
 from zcluster.transport.liveness import start_ticks
 
 CLIENT = 0xC1
@@ -57,18 +57,18 @@ def test_arguments_are_private_and_the_same_at_each_run(client: ClientFiles, dir
     assert client.flag == SHARED_FILES
     assert payload.startswith(REFERENCE)
     assert lent == []
-    home = HomeFiles("", "").of(CLIENT, 1)
-    first = home.take(payload)
+    runner = RunnerFiles("", "").of(CLIENT, 1)
+    first = runner.take(payload)
     assert list(map(bytes, first)) == DATA
     first[1][:3] = b"abc"
-    assert list(map(bytes, home.take(payload))) == DATA
+    assert list(map(bytes, runner.take(payload))) == DATA
     del lent
     assert files(directory) == []
     assert bytes(first[1][:4]) == b"abcx"
 
 
 def test_a_result_is_removed_with_the_data(client: ClientFiles, directory: Path) -> None:
-    reference = HomeFiles("", "").of(CLIENT, 7).keep(DATA)
+    reference = RunnerFiles("", "").of(CLIENT, 7).keep(DATA)
     assert reference is not None
     assert files(directory) == [f"r7.{os.getpid()}.1"]
     found = client.take(reference)
@@ -83,21 +83,21 @@ def inodes(directory: Path) -> set[int]:
 
 
 def test_memory_is_used_again_once_nobody_has_the_data(client: ClientFiles, directory: Path) -> None:
-    home = HomeFiles("", "").of(CLIENT, 1)
+    runner = RunnerFiles("", "").of(CLIENT, 1)
     payload, lent = client.lend(LARGE)
     before = inodes(directory)
-    held = home.take(payload)
+    held = runner.take(payload)
     del lent
     other, lent = client.lend([b"z" * 2_000_000])
     assert inodes(directory).isdisjoint(before)
     assert list(map(bytes, held)) == LARGE
     before = inodes(directory)
     del lent
-    reference = home.keep([b"w" * 1_500_000])
+    reference = runner.keep([b"w" * 1_500_000])
     assert reference is not None
     assert inodes(directory) == before
     with pytest.raises(FileNotFoundError):
-        home.take(other)
+        runner.take(other)
     assert bytes(client.take(reference)[0]) == b"w" * 1_500_000
     assert inodes(directory) == before
     client.sweep({1: None})
@@ -107,8 +107,8 @@ def test_memory_is_used_again_once_nobody_has_the_data(client: ClientFiles, dire
 def test_no_descriptor_is_kept(client: ClientFiles) -> None:
     before = len(os.listdir("/proc/self/fd"))
     kept = [client.lend(DATA) for _ in range(10)]
-    home = HomeFiles("", "").of(CLIENT, 1)
-    mapped = [home.take(payload) for payload, _ in kept]
+    runner = RunnerFiles("", "").of(CLIENT, 1)
+    mapped = [runner.take(payload) for payload, _ in kept]
     assert len(os.listdir("/proc/self/fd")) == before
     assert len(mapped) == 10
 
@@ -118,7 +118,7 @@ def test_without_room_data_go_through_the_sockets(client: ClientFiles, directory
     resource.setrlimit(resource.RLIMIT_FSIZE, (50_000, hard))
     try:
         payload, lent = client.lend(DATA)
-        assert HomeFiles("", "").of(CLIENT, 1).keep(DATA) is None
+        assert RunnerFiles("", "").of(CLIENT, 1).keep(DATA) is None
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     assert (payload, lent) == (b"", DATA)
@@ -141,9 +141,9 @@ def test_a_directory_that_others_can_write_to_is_not_used(directory: Path) -> No
 
 
 def test_results_of_ended_tasks_are_swept(client: ClientFiles, directory: Path) -> None:
-    home = HomeFiles("", "")
+    runner = RunnerFiles("", "")
     for number in (7, 8):
-        home.of(CLIENT, number).keep(DATA)
+        runner.of(CLIENT, number).keep(DATA)
     _, lent = client.lend(DATA)
     client.sweep({8: None})
     assert files(directory) == ["a1", f"r8.{os.getpid()}.2"]
@@ -157,7 +157,7 @@ def test_arguments_survive_the_removal_of_all_files(client: ClientFiles, directo
     for path in directory.glob("*/*"):
         path.unlink()
     payload, segments = client.renew(payload, segments)
-    assert list(map(bytes, HomeFiles("", "").of(CLIENT, 1).take(payload))) == DATA
+    assert list(map(bytes, RunnerFiles("", "").of(CLIENT, 1).take(payload))) == DATA
 
 
 def test_what_dead_clients_leave_is_swept(client: ClientFiles, directory: Path) -> None:
@@ -260,8 +260,8 @@ def test_a_task_that_runs_again_gets_the_original_data(shared: Processes, tmp_pa
 CLIENT_THAT_STAYS = """
 import sys, time, zcluster
 from zcluster.config import load_spec
-from zcluster.tasks.aio import AsyncTasks
-from zcluster.tasks.pool import TaskPool
+from zcluster.tasks.client.aio import AsyncTasks
+from zcluster.tasks.client.pool import TaskPool
 pool = TaskPool(load_spec(sys.argv[1]))
 pool.submit(int).result()  # before it is connected, large arguments take no files
 futures = [pool.submit(lambda data: time.sleep(600), bytes(1_000_000)) for _ in range(4)]

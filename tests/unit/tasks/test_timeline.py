@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.tasks.test_dispatcher import LONG, A, Bench
 from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED
-from zcluster.tasks.timeline import Bar, Timeline
+from zcluster.tasks.router.timeline import Bar, Timeline
 from zcluster.types import MS
 
 

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from zcluster.errors import Closed
-from zcluster.tasks import home, payload
-from zcluster.tasks.futures import TaskFuture
-from zcluster.tasks.program import Program
+from zcluster.tasks.client.futures import TaskFuture
 from zcluster.tasks.protocol import RETURNED
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.program import Program
+from zcluster.tasks.worker import runner
 from zcluster.transport import liveness
 
 
@@ -51,21 +52,21 @@ def test_outside_of_tasks_nothing_is_claimed() -> None:
 
 
 def test_inside_a_task_what_nobody_has_begun_is_run_by_who_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(home, "inside", True)
+    monkeypatch.setattr(runner, "inside", True)
     link = FakeLink(begun=False)
     assert link.future.result() == 8
     assert link.claims == 1
 
 
 def test_inside_a_task_what_was_begun_is_claimed_again_until_its_result_comes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(home, "inside", True)
+    monkeypatch.setattr(runner, "inside", True)
     link = FakeLink(begun=True)
     assert link.future.result() == 9
     assert link.claims == 3
 
 
 def test_inside_a_task_nothing_is_claimed_from_another_private_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(home, "inside", True)
+    monkeypatch.setattr(runner, "inside", True)
     link = FakeLink(begun=False)
     link.spec = SimpleNamespace(directory="/private", ephemeral=True)
     with pytest.raises(TimeoutError):

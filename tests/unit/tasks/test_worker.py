@@ -19,11 +19,11 @@ import zmq
 
 from tests.unit.tasks.processes import TIMEOUT_S, Processes
 from zcluster.config import WORKER
-from zcluster.tasks import home
 from zcluster.tasks import protocol as p
-from zcluster.tasks.program import Program
 from zcluster.tasks.running import FINISH, flags_of_running
-from zcluster.tasks.worker import HomeProcess
+from zcluster.tasks.shipping.program import Program
+from zcluster.tasks.worker import runner
+from zcluster.tasks.worker.loop import RunnerProcess
 from zcluster.transport.liveness import start_ticks
 
 CLIENT = 7
@@ -143,7 +143,7 @@ def test_tasks_of_one_program_share_a_process_and_others_have_their_own(router: 
     assert one == two != other
 
 
-def test_the_death_of_a_home_costs_its_task_and_nothing_else(router: FakeRouter, processes: Processes) -> None:
+def test_the_death_of_a_runner_costs_its_task_and_nothing_else(router: FakeRouter, processes: Processes) -> None:
     router.give(1, os._exit, 3)
     number, status, text = router.result()
     assert (number, status) == (1, p.DIED)
@@ -153,7 +153,7 @@ def test_the_death_of_a_home_costs_its_task_and_nothing_else(router: FakeRouter,
     assert processes.workers["n1.w1"].poll() is None
 
 
-def test_what_waits_behind_a_task_that_kills_its_home_is_run_by_the_next_one(
+def test_what_waits_behind_a_task_that_kills_its_runner_is_run_by_the_next_one(
     router: FakeRouter, tmp_path: Path
 ) -> None:
     router.give(1, touch_and_exit, str(tmp_path / "started"), str(tmp_path / "release"))
@@ -248,7 +248,7 @@ def test_output_stays_in_the_log_if_asked(router: FakeRouter, processes: Process
     assert "quiet\n" in processes.log("n1.w1")
 
 
-def test_a_home_ends_when_its_program_is_forgotten(router: FakeRouter) -> None:
+def test_a_runner_ends_when_its_program_is_forgotten(router: FakeRouter) -> None:
     program = Program()
     router.give(1, os.getpid, program=program)
     _, _, pid = router.result()
@@ -256,24 +256,24 @@ def test_a_home_ends_when_its_program_is_forgotten(router: FakeRouter) -> None:
     wait_until(lambda: not os.path.exists(f"/proc/{pid}"))
 
 
-def test_homes_die_with_their_worker(router: FakeRouter, processes: Processes, tmp_path: Path) -> None:
+def test_runners_die_with_their_worker(router: FakeRouter, processes: Processes, tmp_path: Path) -> None:
     router.give(1, touch_and_wait, str(tmp_path / "started"), str(tmp_path / "release"))
     wait_until((tmp_path / "started").exists)
-    worker, home = processes.workers["n1.w1"], processes.home("n1.w1")
-    assert os.path.exists(f"/proc/{home}")
+    worker, runner = processes.workers["n1.w1"], processes.runner("n1.w1")
+    assert os.path.exists(f"/proc/{runner}")
     processes.kill(worker)
-    wait_until(lambda: not os.path.exists(f"/proc/{home}"))
+    wait_until(lambda: not os.path.exists(f"/proc/{runner}"))
 
 
 @pytest.mark.parametrize("generation", [1, 2])
-def test_a_task_whose_home_dies_with_its_ancestors_is_told_so(
+def test_a_task_whose_runner_dies_with_its_ancestors_is_told_so(
     router: FakeRouter, processes: Processes, tmp_path: Path, generation: int
 ) -> None:
     """Those that would tell the worker are dead: the template of the program, or the zygote."""
     router.give(1, start_child_and_sleep, str(tmp_path / "pid"))
     wait_until((tmp_path / "pid").exists)
     child = int((tmp_path / "pid").read_text())
-    os.kill(psutil.Process(processes.home("n1.w1")).parents()[generation - 1].pid, signal.SIGKILL)
+    os.kill(psutil.Process(processes.runner("n1.w1")).parents()[generation - 1].pid, signal.SIGKILL)
     assert router.result()[:2] == (1, p.DIED)
     wait_until(lambda: has_ended(child))
     router.give(2, pow, 2, 5)
@@ -384,7 +384,7 @@ def test_what_is_stuck_behind_a_long_task_of_its_batch_can_be_recalled(router: F
     assert [router.result()[:2] for _ in range(2)] == [(2, p.RETURNED), (3, p.RETURNED)]
 
 
-def test_a_batch_survives_a_task_that_kills_its_home(router: FakeRouter) -> None:
+def test_a_batch_survives_a_task_that_kills_its_runner(router: FakeRouter) -> None:
     give_together(
         router, [(1, pow, (2, 5)), (2, os._exit, (1,)), (3, pow, (2, 6)), (4, os._exit, (1,)), (5, pow, (2, 7))]
     )
@@ -420,7 +420,7 @@ def fill_and_wait(size_bytes: int) -> int:
     return len(data)
 
 
-def test_a_home_of_a_shared_program_waits_for_the_next_one(router: FakeRouter) -> None:
+def test_a_runner_of_a_shared_program_waits_for_the_next_one(router: FakeRouter) -> None:
     program = Program.shared()
     router.give(1, os.getpid, program=program)
     _, _, pid = router.result()
@@ -429,11 +429,11 @@ def test_a_home_of_a_shared_program_waits_for_the_next_one(router: FakeRouter) -
     assert router.result() == (2, p.RETURNED, pid)
 
 
-def test_a_home_that_is_killed_before_it_is_known_dies_when_it_is() -> None:
+def test_a_runner_that_is_killed_before_it_is_known_dies_when_it_is() -> None:
     with subprocess.Popen(["sleep", "600"], start_new_session=True) as child:
-        found = HomeProcess(p.Definition(b"program", b""))
+        found = RunnerProcess(p.Definition(b"program", b""))
         found.kill(p.TIMED_OUT, "")
-        found._theirs.send(home.NOTICE + home.encode(home.Ready(child.pid, os.getpid())))
+        found._theirs.send(runner.NOTICE + runner.encode(runner.Ready(child.pid, os.getpid())))
         assert found.receive() == []
         assert child.wait(TIMEOUT_S) == -signal.SIGKILL
         found.close()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from zcluster.tasks.dispatcher import Client, Task
 from zcluster.tasks.protocol import NO_RERUN, TaskId
-from zcluster.tasks.worker_death import judge_worker_death
+from zcluster.tasks.router.dispatcher import Client, Task
+from zcluster.tasks.router.worker_death import judge_worker_death
 
 CLIENT = Client(1)
 RUNNING = "worker w died while it ran the task"

@@ -14,10 +14,10 @@ import pytest
 
 from tests.unit.tasks.processes import TIMEOUT_S, Processes
 from zcluster import syscalls
-from zcluster.tasks import home, zygote
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
-from zcluster.tasks.worker import FRUITLESS_MAX, Worker
+from zcluster.tasks.worker import runner, zygote
+from zcluster.tasks.worker.loop import FRUITLESS_MAX, Worker
 from zcluster.types import MS
 
 PROGRAM = p.Definition(b"program", b"")
@@ -25,11 +25,11 @@ CONTEXT = p.Context(b"context", PROGRAM.key)
 FUNCTION = p.Definition(b"f", b"code")
 
 
-def test_exit_of_a_home_is_told_when_its_worker_has_room_for_it() -> None:
+def test_exit_of_a_runner_is_told_when_its_worker_has_room_for_it() -> None:
     with socket.socket() as link:
         template = zygote.Template(link, pickle.dumps({}), [])
         worker, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        template._homes[end] = 0
+        template._runners[end] = 0
         results = 0
         while True:
             try:
@@ -42,7 +42,7 @@ def test_exit_of_a_home_is_told_when_its_worker_has_room_for_it() -> None:
         for _ in range(results):
             worker.recv(10_000)
         assert template._watch.wait(TIMEOUT_S)
-        assert home.decode_notice(worker.recv(100)[1:]) == home.Exited(3)
+        assert runner.decode_notice(worker.recv(100)[1:]) == runner.Exited(3)
         assert worker.recv(1) == b""
         worker.close()
 
@@ -93,27 +93,27 @@ def give(worker: Worker, *numbers: int) -> None:
     worker._feed()
 
 
-def test_home_is_asked_for_again_if_the_zygote_has_just_died(worker: Worker, zygotes: Zygotes) -> None:
+def test_runner_is_asked_for_again_if_the_zygote_has_just_died(worker: Worker, zygotes: Zygotes) -> None:
     """Before the worker has heard of that: it costs the tasks nothing."""
     zygotes.dead = 1
     give(worker, 1)
     assert zygotes.asked == 2
-    assert [list(found.held) for found in worker._all_homes()] == [[(7, 1)]]
+    assert [list(found.held) for found in worker._all_runners()] == [[(7, 1)]]
 
 
-def test_only_homes_that_no_executor_has_set_up_make_room(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.tasks.worker.HOMES_MAX", 2)
+def test_only_runners_that_no_executor_has_set_up_make_room(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zcluster.tasks.worker.loop.RUNNERS_MAX", 2)
     for key, keep in ((b"a", True), (b"b", False), (b"c", True), (b"d", True), (b"e", False)):
-        worker._start_home(p.Definition(key, b""))
-        process = worker._homes[key]
-        process._theirs.send(home.NOTICE + home.encode(home.Ready(os.getpid(), os.getpid(), keep=keep)))
+        worker._start_runner(p.Definition(key, b""))
+        process = worker._runners[key]
+        process._theirs.send(runner.NOTICE + runner.encode(runner.Ready(os.getpid(), os.getpid(), keep=keep)))
         process.receive()
-    assert list(worker._homes) == [b"a", b"c", b"d", b"e"]
-    for process in worker._all_homes():
+    assert list(worker._runners) == [b"a", b"c", b"d", b"e"]
+    for process in worker._all_runners():
         process.pid = 0  # not ours to kill
         worker._leaving.pop(process, None)
         process.close()
-    worker._homes.clear()
+    worker._runners.clear()
 
 
 def test_task_for_which_no_process_can_be_started_is_told_so(worker: Worker, zygotes: Zygotes) -> None:
@@ -131,15 +131,15 @@ def test_task_for_which_no_process_can_be_started_is_told_so(worker: Worker, zyg
     assert "no process could be started" in result[3].decode()
 
 
-def test_other_program_waits_until_a_home_has_ended_its_batch(worker: Worker, zygotes: Zygotes) -> None:
+def test_other_program_waits_until_a_runner_has_ended_its_batch(worker: Worker, zygotes: Zygotes) -> None:
     """All its results may be on the board, and it may still write into the record of what runs."""
     give(worker, 1, 2)
-    (found,) = worker._all_homes()
-    batch = home.decode_batch(home.receive(found._theirs)[1])
-    board = home.Board(found._board_file)
+    (found,) = worker._all_runners()
+    batch = runner.decode_batch(runner.receive(found._theirs)[1])
+    board = runner.Board(found._board_file)
     board.begin(batch.number)
     for number in (1, 2):
-        board.add(home.encode((7, number, p.RETURNED, b"", 1, 0)))
+        board.add(runner.encode((7, number, p.RETURNED, b"", 1, 0)))
     assert len(found.look()) == 2
     other = p.Definition(b"other program", b"")
     elsewhere = p.Context(b"elsewhere", other.key)
@@ -147,7 +147,7 @@ def test_other_program_waits_until_a_home_has_ended_its_batch(worker: Worker, zy
     worker._on_message([p.pack(p.WORK, (0, [other], [elsewhere], [], [task]))])
     worker._feed()
     assert list(worker._inbox) == [(7, 3)]
-    home.send(found._theirs, home.encode(home.Results(batch.number, True, False, [])), None)
+    runner.send(found._theirs, runner.encode(runner.Results(batch.number, True, False, [])), None)
     worker._hear(found)
     worker._feed()
     assert not worker._inbox

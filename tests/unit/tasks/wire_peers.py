@@ -15,7 +15,7 @@ import zmq
 from tests.unit.tasks.processes import TIMEOUT_S, raw_dealer
 from zcluster.config import WORKER, ClusterSpec
 from zcluster.tasks import protocol as p
-from zcluster.tasks.link import Link
+from zcluster.tasks.client.connection import Link
 from zcluster.transport.liveness import start_ticks
 
 PROGRAM = p.Definition(b"program", b"where it lies")

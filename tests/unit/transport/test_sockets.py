@@ -56,11 +56,11 @@ def test_sockets_are_made_in_one_place() -> None:
     makers = {name for name, what in found if what == "socket()"}
     plain = {
         "system/ports.py",
-        "tasks/home.py",
+        "tasks/worker/runner.py",
         "tasks/peers.py",
-        "tasks/sharing.py",
-        "tasks/worker.py",
-        "tasks/zygote.py",
+        "tasks/shipping/multiprocessing.py",
+        "tasks/worker/loop.py",
+        "tasks/worker/zygote.py",
     }  # not ZeroMQ's
     assert makers == {"transport/sockets.py"} | plain
     assert [
@@ -70,8 +70,8 @@ def test_sockets_are_made_in_one_place() -> None:
     forks = {name for name, what in found if what in ("fork()", "forkpty()")}
     assert forks == {
         "cli/tied.py",
-        "tasks/forked.py",
-        "tasks/zygote.py",
+        "tasks/worker/fork_server.py",
+        "tasks/worker/zygote.py",
     }  # their children use no inherited ZeroMQ socket
     # One spawns, the others only carry a program's settings over.
     users = {name for name, what in found if what.startswith("import multiprocessing")}

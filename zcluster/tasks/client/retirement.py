@@ -1,0 +1,83 @@
+"""Waiting for a program's runners to end in order, so that queues are flushed and clean-up handlers finish.
+
+    client --RETIRE--> router --RETIRE_FOR--> workers: ask the program's runners to exit
+           <--RETIRING, the workers asked--'     |
+           <--the runners' last output, RETIRED--'
+
+The router keeps no state for this. The client repeats its request every second, and each answer replaces the list of
+workers, so a worker that has died or is stopped drops out. Runners that another client of the program uses go on.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from zcluster.errors import Closed
+from zcluster.tasks import protocol as p
+
+if TYPE_CHECKING:
+    from zcluster.tasks.client.connection import Link
+
+REPEAT_S: Final = 1.0
+UNANSWERED_MAX: Final = 3
+"""Requests in a row that the router may leave unanswered."""
+NOTICE_S: Final = 10.0
+_CAUSE: Final = "A task may have put more into a multiprocessing queue than was read"
+
+
+class _Answers:
+    """The answers to RETIRE, picked out of a link's output."""
+
+    def __init__(self, link: Link) -> None:
+        self.asked: set[str] | None = None
+        self.retired: set[str] = set()
+        self.unanswered = 0
+        self._show = link.on_output
+
+    def on_output(self, worker: str, stream: int, data: bytes) -> None:
+        if stream == p.RETIRING:
+            self.asked, self.unanswered = set(data.decode().split()), 0
+        elif stream == p.RETIRED:
+            self.retired.add(worker)
+        elif self._show is not None:
+            self._show(worker, stream, data)
+
+    def complete(self) -> bool:
+        return self.asked is not None and self.asked <= self.retired
+
+
+def retire(link: Link, *, unlimited: bool) -> None:
+    """End the runners of a link's program and wait for them. Does nothing while the link has unfinished calls.
+
+    Args:
+        unlimited: wait as `ProcessPoolExecutor` does, also for the threads and processes that tasks have started.
+            Otherwise wait NOTICE_S at most.
+    """
+    program = link.program_to_retire()
+    if program is None:
+        return
+    answers = _Answers(link)
+    link.on_output = answers.on_output
+    notice_at = time.monotonic() + NOTICE_S
+    with suppress(Closed):
+        while answers.unanswered < UNANSWERED_MAX:
+            answers.unanswered += 1
+            if not link.send(p.pack(p.RETIRE, (program, unlimited))) or link.channel.wait(answers.complete, REPEAT_S):
+                return
+            if time.monotonic() >= notice_at:
+                notice_at = float("inf")
+                _notify(", ".join(sorted((answers.asked or set()) - answers.retired)), unlimited)
+                if not unlimited:
+                    return
+
+
+def _notify(workers: str, unlimited: bool) -> None:
+    if unlimited:
+        text = f"waiting for the clean-up on {workers}. {_CAUSE}, or left a thread or process running. Ctrl-C ends it"
+    else:
+        text = f"the clean-up on {workers} is cut short after {NOTICE_S:g} s. {_CAUSE}"
+    with suppress(AttributeError, OSError, ValueError):
+        sys.stderr.write(f"zcluster: {text}.\n")

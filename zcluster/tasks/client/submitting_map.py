@@ -1,0 +1,51 @@
+"""`Executor.map` for an executor whose `submit` was overridden: as in concurrent.futures, each call goes through it."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import nullcontext
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from zcluster.tasks.client.progress import bar
+
+
+def submitting_map(
+    submit: Callable[..., Future[Any]],
+    function: Callable[..., Any],
+    iterables: tuple[Iterable[Any], ...],
+    timeout: float | None,
+    chunksize: int,
+    buffersize: int | None,
+    progress: bool,
+) -> Iterator[Any]:
+    """Submit one task for each chunk, `buffersize` ahead of the results or all at once, and yield results in order."""
+    give_up = None if timeout is None else time.monotonic() + timeout
+    items = zip(*iterables, strict=False)
+    chunks = iter(lambda: list(islice(items, chunksize)), [])
+    submissions = ((submit(partial(_call_each, function), chunk), len(chunk)) for chunk in chunks)
+    pending = deque(islice(submissions, buffersize))
+    total = sum(count for _, count in pending) if buffersize is None else None
+
+    def results() -> Iterator[Any]:
+        done = 0
+        try:
+            with bar(lambda: done, total) if progress else nullcontext():
+                while pending:
+                    values = pending[0][0].result(None if give_up is None else max(0, give_up - time.monotonic()))
+                    done += pending.popleft()[1]
+                    pending.extend(islice(submissions, 1))
+                    yield from values
+        finally:
+            for future, _ in pending:
+                future.cancel()
+
+    return results()
+
+
+def _call_each(function: Callable[..., Any], chunk: list[tuple[Any, ...]]) -> list[Any]:
+    return [function(*arguments) for arguments in chunk]

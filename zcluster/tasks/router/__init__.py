@@ -1,0 +1,1 @@
+"""The router process: it queues tasks and assigns them to workers."""

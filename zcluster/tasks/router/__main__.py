@@ -1,0 +1,10 @@
+"""`python -m zcluster.tasks.router CLUSTER_DIRECTORY`: the router process, as the supervisor starts it."""
+
+import sys
+
+from zcluster.entry import check_arguments
+from zcluster.tasks.router.loop import main
+
+if __name__ == "__main__":
+    check_arguments(sys.argv[1:], "zcluster.tasks.router CLUSTER_DIRECTORY")
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,219 @@
+"""Which worker ran which task when: kept by the router for whoever draws it, and only while somebody asks.
+
+    DONE, deaths --> Timeline --> bars, the oldest first, and sums by function
+
+A bar is one run of a task; short ones of a kind that follow each other share one, so that there are never many more
+than can be seen. There is no `Timeline` until the first question, and none once nobody has asked for ASKED_NS.
+
+Not here: tasks that a client runs on a worker lent to it, of which only sums are known (`loan`); what runs now, which
+the workers' own records say (`router`). Pure: `now` is handed in.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
+from operator import attrgetter
+from typing import Any, Final
+
+import msgspec
+
+from zcluster.tasks.failures import FailedRun, FailureGroup
+from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, TaskId
+from zcluster.tasks.router.dispatcher import Dispatcher, Task
+from zcluster.types import MS, Nanoseconds
+
+_kind = attrgetter("function", "context.options.name")
+
+
+class Bar(msgspec.Struct, array_like=True, gc=False):
+    """`count` runs, from `began` to `ended` (monotonic ns), that ended alike.
+
+    function: None: nobody knows any more. program: the pid of who submitted them, 0: not known. status: see `protocol`.
+    attempt: above 1: it was run before.
+    """
+
+    worker: str
+    function: str | None
+    program: int
+    status: int
+    attempt: int
+    began: Nanoseconds
+    ended: Nanoseconds
+    count: int = 1
+
+
+class Cause(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The exception of a bar, and the id of the `FailureGroup` that has its traceback."""
+
+    group: int
+    exception: str
+
+
+class Timeline:
+    """What has happened since `since`.
+
+    programs: client -> pid, also of those that have gone meanwhile.
+    """
+
+    ASKED_NS: Final = 10_000 * MS
+    BARS_MAX: Final = 20_000
+    ANSWER_MAX: Final = 4_000
+    FUNCTIONS_MAX: Final = 1_000
+    PENDING_CAUSES_MAX: Final = 4_096
+    SHARED_NS: Final = 10 * MS
+    """A bar of several runs is as long as this, and has no gap of half of it."""
+    COUNT_NS: Final = 5_000
+    """What it takes to count a task, twenty times: so often, at most, the unfinished ones are counted."""
+
+    def __init__(self, since: Nanoseconds) -> None:
+        self.programs: dict[int, int] = {}
+        self._since = self._asked = since
+        self._bars: deque[Bar] = deque(maxlen=self.BARS_MAX)
+        self._number = since  # of the next bar; those of an earlier recording are lower
+        self._open: dict[str, Bar] = {}  # worker -> its last bar, while it may grow
+        self._began: dict[TaskId, Nanoseconds] = {}  # of tasks that ran when somebody asked
+        self._names: dict[bytes, str] = {}  # of functions whose client may have gone before their last runs ended
+        self._ended: dict[str, list[int]] = {}  # function -> [returned, otherwise, nanoseconds]
+        self._unfinished: dict[str, int] = {}
+        self._count_at: Nanoseconds = 0
+        self._pending_causes: dict[TaskId, Cause] = {}  # a failure may arrive before its task's result
+        self._causes: deque[Cause | None] = deque(maxlen=self.BARS_MAX)  # one for each of `_bars`
+
+    # -- what has happened --------------------------------------------------------------------------------------------
+    def failed(
+        self, dispatcher: Dispatcher, key: int, failures: Iterable[tuple[FailedRun, FailureGroup]], now: Nanoseconds
+    ) -> None:
+        """Note a worker's failures; call it before `done`. A loaned task has no result here, so it gets its bar now."""
+        worker = dispatcher.workers[key]
+        for run, group in failures:
+            cause = Cause(group.id, run.exception)
+            if (run.client, run.number) in worker.assigned:
+                self._pending_causes[run.client, run.number] = cause
+                if len(self._pending_causes) > self.PENDING_CAUSES_MAX:
+                    del self._pending_causes[next(iter(self._pending_causes))]
+            else:
+                program = self.programs.get(run.client, 0)
+                self._draw(Bar(worker.name, group.function, program, RAISED, 1, now, now), cause)
+
+    def done(
+        self,
+        dispatcher: Dispatcher,
+        key: int,
+        results: Sequence[tuple[int, int, int, bytes, int, int]],
+        now: Nanoseconds,
+    ) -> None:
+        """Results of a worker that the dispatcher is about to hear of. It ran them one after the other."""
+        worker = dispatcher.workers[key]
+        ended, bars = now, []
+        for client, number, status, _, nanoseconds, _ in reversed(results):
+            task = worker.assigned.get((client, number))
+            if task is not None:
+                began = ended - nanoseconds if nanoseconds else self._began.get((client, number), ended)
+                bar = self._bar(dispatcher, worker.name, client, task, status & ~ANSWERED, began, ended)
+                cause = self._pending_causes.pop((client, number), None)
+                if cause is not None and bar.status == RETURNED:  # a chunk, of which a call has failed
+                    bar.status = RAISED
+                bars.append((bar, cause))
+                ended = min(ended, began)
+        for bar, cause in reversed(bars):
+            self._add(bar, cause)
+
+    def worker_died(
+        self, dispatcher: Dispatcher, key: int, running: TaskId | None, began: Nanoseconds, ended: Nanoseconds
+    ) -> None:
+        """With a task, perhaps."""
+        worker = dispatcher.workers.get(key)
+        task = worker.assigned.get(running) if worker is not None and running is not None else None
+        if worker is not None and running is not None and task is not None:
+            self._add(self._bar(dispatcher, worker.name, running[0], task, DIED, min(began, ended), ended))
+
+    def _bar(
+        self,
+        dispatcher: Dispatcher,
+        worker: str,
+        client: int,
+        task: Task,
+        status: int,
+        began: Nanoseconds,
+        ended: Nanoseconds,
+    ) -> Bar:
+        name = dispatcher.library.name(task) or self._names.get(task.function)
+        return Bar(worker, name, self.programs.get(client, 0), status, task.attempt, began, ended)
+
+    def _add(self, bar: Bar, cause: Cause | None = None) -> None:
+        sums = self._ended.get(bar.function or "")
+        if sums is None:
+            if len(self._ended) >= self.FUNCTIONS_MAX:
+                del self._ended[next(iter(self._ended))]
+            sums = self._ended[bar.function or ""] = [0, 0, 0]
+        sums[bar.status != RETURNED] += 1
+        sums[2] += bar.ended - bar.began
+        self._draw(bar, cause)
+
+    def _draw(self, bar: Bar, cause: Cause | None) -> None:
+        """Append the bar, or extend the worker's last one, which then keeps the cause of its first run."""
+        last = self._open.get(bar.worker)
+        if (
+            last is not None
+            and bar.ended - last.began <= self.SHARED_NS
+            and bar.began - last.ended <= self.SHARED_NS // 2
+            and (last.function, last.program, last.status, last.attempt)
+            == (bar.function, bar.program, bar.status, bar.attempt)
+        ):
+            last.ended = bar.ended
+            last.count += 1
+            return
+        self._open[bar.worker] = bar
+        self._bars.append(bar)
+        self._causes.append(cause)
+        self._number += 1
+
+    # -- who asks -----------------------------------------------------------------------------------------------------
+    def answer(
+        self,
+        after: int,
+        dispatcher: Dispatcher,
+        programs: Mapping[int, int],
+        running: Iterable[tuple[TaskId, Nanoseconds]],
+        now: Nanoseconds,
+    ) -> dict[str, Any]:
+        """The bars from number `after` on, the newest ANSWER_MAX at most; see `protocol.TIMELINE_QUESTION`.
+
+        Args:
+            programs: client -> pid, of those that are here. running: what runs, and since when.
+        """
+        self._asked = now
+        self.programs |= programs
+        self._began = dict(running)
+        if len(self._names) > self.FUNCTIONS_MAX:
+            self._names.clear()
+        self._names |= {key: definition.name for key, definition in dispatcher.library.definitions.items()}
+        self._open.clear()  # what was told does not grow any more
+        if now >= self._count_at:
+            self._count_unfinished(dispatcher, now)
+        count = min(max(0, self._number - after), len(self._bars), self.ANSWER_MAX)
+        return {
+            "now": now,
+            "since": self._since,
+            "next": self._number,
+            "bars": list(islice(reversed(self._bars), count))[::-1],
+            "causes": list(islice(reversed(self._causes), count))[::-1],
+            "ended": self._ended,
+            "unfinished": self._unfinished,
+        }
+
+    def _count_unfinished(self, dispatcher: Dispatcher, now: Nanoseconds) -> None:
+        """Tasks that wait or run, by function."""
+        found: dict[str, int] = {}
+        total = 0
+        for client in dispatcher.clients.values():
+            total += len(client.tasks)
+            for (function, name), count in Counter(map(_kind, client.tasks.values())).items():
+                name = name or dispatcher.function_name(function)
+                found[name] = found.get(name, 0) + count
+        self._unfinished, self._count_at = found, now + total * self.COUNT_NS
+
+    def is_wanted(self, now: Nanoseconds) -> bool:
+        return now - self._asked <= self.ASKED_NS

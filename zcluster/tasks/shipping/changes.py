@@ -1,0 +1,416 @@
+"""Noticing that functions, classes and data have changed since they were pickled.
+
+    watch = Watch()
+    watch.add_function(price)
+    watch.same()                 True, until somebody changes its code, defaults, cells or attributes
+
+A task must never see stale data, so the program looks at each submit, and that has to be quick:
+
+    names, code, defaults, cells, attributes     are they the same objects?    about 50 ns each
+    small data that can change in place          is its pickle the same?       about 1 µs
+    long lists, sets, dictionaries of plain      is the same in it?            2 to 5 ms for 200,000 entries; of a
+                                                                               dictionary on Python 3.11 no time at all
+    large buffers (arrays, data frames)          was a page written?           see `pages`
+    other big data                               is its pickle the same?
+
+Big data is compared only for the functions that read it.
+
+Invariant: what cannot be compared counts as changed, so the worst that happens is that it is sent again.
+"""
+
+from __future__ import annotations
+
+import _thread
+import enum
+import functools
+import io
+import pickle
+import re
+import sys
+import types
+import typing
+from collections.abc import Callable, Mapping
+from itertools import repeat
+from operator import attrgetter, call, is_
+from typing import Any, Final
+
+from zcluster.tasks.shipping import reducers
+
+ABSENT: Final = object()
+LONG: Final = 1000
+"""Entries from which a container of plain values is compared without pickling it."""
+BIG_BYTES: Final = 8 << 10
+"""Data with a longer pickle is big."""
+TRACKED_BYTES: Final = 64 << 10
+"""A buffer of this size or more is not copied into a snapshot."""
+CLASS_CACHES: Final = frozenset(("__slotnames__", "__annotations_cache__", "__annotate_func__", "__msgspec_cache__"))
+"""Attributes that appear in a class when it is merely used."""
+
+PLAIN: Final = frozenset((int, float, complex, str, bytes, bool, type(None)))
+_FROZEN: Final = PLAIN | frozenset(
+    (
+        *(type(...), type(NotImplemented), range, slice, object, property, staticmethod, classmethod, re.Pattern),
+        *(types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.CodeType, types.GenericAlias),
+        *(types.MemberDescriptorType, types.GetSetDescriptorType, types.WrapperDescriptorType, types.UnionType),
+        *(types.MethodDescriptorType, types.ClassMethodDescriptorType, functools._lru_cache_wrapper),
+        *(typing.TypeVar, typing.NewType, _thread.LockType, _thread.RLock, functools.cached_property),
+    )
+)
+_FROZEN_BY_NAME: Final = frozenset(
+    f"{module}.{name}"  # they are not imported for the sake of this
+    for module, names in {
+        "datetime": ("datetime", "date", "time", "timedelta", "timezone"),
+        "_struct": ("Struct",),
+        "typing": ("TypeAliasType", "ParamSpec", "TypeVarTuple"),
+        "decimal": ("Decimal",),
+        "fractions": ("Fraction",),
+        "uuid": ("UUID",),
+        "pathlib": ("PosixPath", "PurePosixPath"),
+        "multiprocessing.connection": ("Connection",),
+        "multiprocessing.queues": ("Queue", "JoinableQueue", "SimpleQueue"),
+        "multiprocessing.synchronize": (
+            *("Lock", "RLock", "Semaphore", "BoundedSemaphore", "Condition", "Event", "Barrier"),
+        ),
+        "multiprocessing.sharedctypes": ("Synchronized", "SynchronizedArray", "SynchronizedString"),
+    }.items()
+    for name in names
+)
+"""What never changes, or what is watched by its parts (functions), or has no state that would travel (locks)."""
+
+
+def is_frozen(value: Any) -> bool:
+    """Is it enough to look whether it is still the same object?"""
+    kind = type(value)
+    if kind in _FROZEN:
+        return True
+    if kind in (tuple, frozenset):
+        return all(map(is_frozen, value))
+    return issubclass(kind, (type, enum.Enum)) or f"{kind.__module__}.{kind.__qualname__}" in _FROZEN_BY_NAME
+
+
+# -- data that can change in place ------------------------------------------------------------------------------------
+Keep = Callable[[pickle.PickleBuffer], bool]
+Fingerprint = Callable[[Any, Keep | None], bytes]
+"""Gives the same bytes for the same content. Takes the value and a `buffer_callback` of `pickle`."""
+
+
+class TooBig(Exception):
+    """A pickle has grown beyond its limit."""
+
+
+class Bounded(io.BytesIO):
+    """A file that ends a pickler's work early, by raising TooBig."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__()
+        self._limit = limit
+
+    def write(self, data: Any) -> int:
+        if self.tell() + memoryview(data).nbytes > self._limit:
+            raise TooBig
+        return super().write(data)
+
+
+class Pickled:
+    """Remembers data by its pickle, and its large buffers by their pages.
+
+    Args:
+        checksum: see `pages.Memory`.
+    """
+
+    __slots__ = ("_memory", "data", "dump", "value")
+
+    def __init__(self, value: Any, dump: Fingerprint, checksum: bool = True) -> None:
+        self.value = value
+        self.dump = dump
+        self.data, views = self._take()
+        self._memory = []
+        if views:
+            from zcluster.tasks.shipping.pages import Memory  # needs ctypes, which is slow to import
+
+            self._memory = [Memory(view, checksum) for view in views]
+
+    def _take(self) -> tuple[bytes, list[memoryview]]:
+        views: list[memoryview] = []
+
+        def keep_inline(buffer: pickle.PickleBuffer) -> bool:
+            view = buffer.raw()
+            if view.nbytes >= TRACKED_BYTES:
+                views.append(view)
+            return view.nbytes < TRACKED_BYTES
+
+        value = self.value
+        is_buffer = type(value) is bytearray or type(value).__module__ == "array"
+        return self.dump(pickle.PickleBuffer(value) if is_buffer else value, keep_inline), views
+
+    def same(self) -> bool:
+        if self.dump is _plain_fingerprint:
+            return pickle.dumps(self.value, 5) == self.data
+        data, views = self._take()
+        return data == self.data and all(memory.same(view) for memory, view in zip(self._memory, views, strict=True))
+
+    def copy(self) -> Any:
+        """Return the value as it was. Raises: whatever unpickling raises; always if it has large buffers."""
+        return pickle.loads(self.data)
+
+    @property
+    def big(self) -> bool:
+        return len(self.data) > BIG_BYTES or bool(self._memory)
+
+
+@functools.cache
+def _version_reader() -> Callable[[int], Any] | None:
+    """CPython 3.11 numbers the states of its dictionaries (PEP 509): each change gives a number never used before.
+
+    Later versions do not promise that any more, and there is no way to ask but to look. So it is tried first, and where
+    it does not hold, entries are compared.
+    """
+    if sys.implementation.name != "cpython" or sys.version_info[:2] != (3, 11):
+        return None
+    import ctypes
+
+    behind = 3 * ctypes.sizeof(ctypes.c_void_p)  # reference count, type, length
+
+    def read(address: int) -> Any:
+        return ctypes.c_uint64.from_address(address + behind).value
+
+    sample: dict[int, int] = {1: 1}
+    seen = [read(id(sample))]
+    for change in (lambda: sample.update({1: 2}), lambda: sample.pop(1), lambda: sample.setdefault(1, 1), sample.clear):
+        if read(id(sample)) != seen[-1]:
+            return None  # it changes by itself
+        change()
+        seen.append(read(id(sample)))
+    return read if len(set(seen)) == len(seen) and seen == sorted(seen) else None
+
+
+def _version(value: Any) -> int:
+    """0: unknown."""
+    read = _version_reader() if type(value) is dict else None
+    return 0 if read is None else read(id(value))
+
+
+class Entries:
+    """Remembers what is in a container of plain values."""
+
+    __slots__ = ("_entries", "_keys", "_same_entries", "_same_keys", "_version", "value")
+    big = True
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+        self._version = _version(value)
+        self._keys = list(value)
+        self._entries = list(value.values()) if type(value) is dict else []
+        # Keys that are equal find the same entries.
+        self._same_keys = _are_equal if type(value) is dict else _comparison(self._keys)
+        self._same_entries = _comparison(self._entries)
+
+    def same(self) -> bool:
+        version = _version(self.value)
+        if version and version == self._version:
+            return True
+        if not self._compare():
+            return False
+        self._version = version
+        return True
+
+    def copy(self) -> Any:
+        """Return the value as it was."""
+        kind = type(self.value)
+        return dict(zip(self._keys, self._entries, strict=True)) if kind is dict else kind(self._keys)
+
+    def _compare(self) -> bool:
+        value = self.value
+        if len(value) != len(self._keys) or not self._same_keys(list(value), self._keys):
+            return False
+        return type(value) is not dict or self._same_entries(list(value.values()), self._entries)
+
+
+def _are_equal(new: list[Any], old: list[Any]) -> bool:
+    """Quick, since it looks at objects that are not the same ones only."""
+    return new == old
+
+
+def _are_identical(new: list[Any], old: list[Any]) -> bool:
+    return all(map(is_, new, old))
+
+
+def _comparison(values: list[Any]) -> Callable[[list[Any], list[Any]], bool]:
+    """Text is what equals it; a number may equal one of another type."""
+    return _are_equal if _TEXT.issuperset(map(type, values)) else _are_identical
+
+
+_TEXT: Final = frozenset((str, bytes, type(None)))
+Snapshot = Pickled | Entries
+
+
+def is_long_and_plain(value: Any) -> bool:
+    """A container whose content can only change by putting something else in."""
+    if type(value) not in (dict, list, set) or len(value) <= LONG:
+        return False
+    return PLAIN.issuperset(map(type, value)) and (
+        type(value) is not dict or PLAIN.issuperset(map(type, value.values()))
+    )
+
+
+def plain_pickle(value: Any) -> bytes:
+    return pickle.dumps(value, 5)
+
+
+def _plain_fingerprint(value: Any, keep: Keep | None) -> bytes:
+    return pickle.dumps(value, 5, buffer_callback=keep)
+
+
+def _array_fingerprint(value: Any, keep: Keep | None) -> bytes:
+    """The content of a mapped file is left out: the homes map the same file."""
+    file = io.BytesIO()
+    pickler = pickle.Pickler(file, 5, buffer_callback=keep)
+    pickler.dispatch_table = reducers.tables().plain["global"] or reducers.tables().copyreg
+    pickler.dump(value)
+    return file.getvalue()
+
+
+def snapshot(value: Any, by_value: Fingerprint) -> Snapshot:
+    """Raises: whatever pickling raises."""
+    if is_long_and_plain(value):
+        return Entries(value)
+    try:
+        taken = Pickled(value, _array_fingerprint)
+    except Exception as error:
+        if is_being_changed(error):
+            raise
+        return Pickled(value, by_value)
+    has_arrays = b"zcluster" in taken.data or b"numpy" in taken.data
+    if not taken.big and not has_arrays and taken.data == pickle.dumps(value, 5):
+        taken.dump = _plain_fingerprint  # quicker
+    return taken
+
+
+def is_being_changed(error: Exception) -> bool:
+    """Was it raised because another thread has changed what was being read? Then it may work the next time."""
+    return isinstance(error, RuntimeError) and "during iteration" in str(error)
+
+
+# -- all that something was made from ---------------------------------------------------------------------------------
+_PARTS: Final = (attrgetter("__code__"), attrgetter("__defaults__"), attrgetter("__kwdefaults__"))
+_get_attributes: Final = attrgetter("__dict__")
+_get_content: Final = attrgetter("cell_contents")
+_get_specification: Final = attrgetter("__spec__")
+_absent: Final = repeat(ABSENT)
+
+
+class Watch:
+    """What some definitions were made from. Add to it, then ask as often as needed whether all is the `same`."""
+
+    __slots__ = ("_getters", "_holders", "_keys", "_mappings", "_names", "_plain", "_values", "big", "small")
+
+    def __init__(self) -> None:
+        self._names: list[tuple[Callable[[str, object], Any], list[str], list[Any]]] = []
+        self._getters: list[Callable[[Any], Any]] = []
+        self._holders: list[Any] = []
+        self._values: list[Any] = []
+        self._plain: list[types.FunctionType] = []  # functions without attributes
+        self._mappings: list[tuple[Mapping[str, Any], list[Any]]] = []
+        self._keys: list[tuple[dict[str, Any], list[str]]] = []
+        self.small: list[Snapshot] = []
+        self.big: list[Snapshot] = []
+
+    def __bool__(self) -> bool:
+        """Does it watch anything?"""
+        return bool(self._names or self._getters or self._mappings or self.small or self.big)
+
+    def add_names(self, namespace: dict[str, Any], names: list[str], values: list[Any]) -> None:
+        """Globals, ABSENT for those that do not exist."""
+        self._names.append((namespace.get, names, values))
+
+    def add_keys(self, namespace: dict[str, Any]) -> None:
+        """Names that come or go are changes as well."""
+        self._keys.append((namespace, list(namespace)))
+
+    def same_keys(self) -> bool:
+        return all(list(namespace) == keys for namespace, keys in self._keys)
+
+    def add_function(self, function: types.FunctionType) -> list[Any]:
+        """Returns: the values that it holds."""
+        held: list[Any] = []
+        for get in _PARTS:
+            self.add_part(get, function, get(function))
+        for cell in function.__closure__ or ():
+            try:
+                held.append(cell.cell_contents)
+                self.add_part(_get_content, cell, cell.cell_contents)
+            except ValueError:
+                pass  # empty
+        if function.__dict__:
+            self.add_mapping(function.__dict__)
+            held += function.__dict__.values()
+        else:
+            self._plain.append(function)
+        return [*held, *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+
+    def add_class(self, cls: type) -> list[Any]:
+        """Returns: the values that it holds."""
+        self.add_mapping(vars(cls))
+        if isinstance(cls, enum.EnumType):
+            return []
+        return [value for name, value in vars(cls).items() if name[:2] != "__" and name not in _MADE_BY_PYTHON]
+
+    def add_module(self, module: types.ModuleType) -> None:
+        """A module that is imported elsewhere: `importlib.reload` gives it a new specification."""
+        self.add_part(_get_specification, module, getattr(module, "__spec__", None))
+
+    def add_mapping(self, mapping: Mapping[str, Any]) -> None:
+        self._mappings.append((mapping, list(mapping.values())))
+
+    def add_snapshot(self, found: Snapshot) -> None:
+        (self.big if found.big else self.small).append(found)
+
+    def add(self, other: Watch) -> None:
+        """All that `other` watches."""
+        self._names += other._names
+        self._getters += other._getters
+        self._holders += other._holders
+        self._values += other._values
+        self._plain += other._plain
+        self._mappings += other._mappings
+        self.small += other.small
+        self.big += other.big
+
+    def add_part(self, getter: Callable[[Any], Any], holder: Any, value: Any) -> None:
+        """`getter(holder)` must stay `value`."""
+        self._getters.append(getter)
+        self._holders.append(holder)
+        self._values.append(value)
+
+    def same(self) -> bool:
+        """Has nothing changed? Big data is left out: see `same_big`."""
+        try:
+            for get, names, values in self._names:
+                if not all(map(is_, map(get, names, _absent), values)):
+                    return False
+            if self._getters and not all(map(is_, map(call, self._getters, self._holders), self._values)):
+                return False
+            if self._plain and any(map(_get_attributes, self._plain)):
+                return False
+            for mapping, entries in self._mappings:
+                if len(mapping) != len(entries) or not all(map(is_, mapping.values(), entries)):
+                    return False
+            for found in self.small:
+                if not found.same():
+                    return False
+            return not self._keys or self.same_keys()
+        except Exception:  # another thread changes it, or it cannot be pickled any more
+            return False
+
+    def same_big(self) -> bool:
+        return all_same(self.big)
+
+
+def all_same(snapshots: list[Snapshot]) -> bool:
+    try:
+        return all(taken.same() for taken in snapshots)
+    except Exception:  # another thread changes it, or it cannot be pickled any more
+        return False
+
+
+_MADE_BY_PYTHON: Final = frozenset(("_abc_impl", "_field_defaults", "_fields", "_is_protocol", "_is_runtime_protocol"))

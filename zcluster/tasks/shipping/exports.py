@@ -1,0 +1,79 @@
+"""Find the importable name of an object that the program's globals refer to.
+
+    from settings import CONFIG       the global is `settings.CONFIG` in a home, too, and not a second dictionary
+    from random import random         a method of the module's own generator, which differs between processes
+
+Only names that an import provides count. An object that the program has put into a module travels by value.
+"""
+
+from __future__ import annotations
+
+import sys
+import types
+from typing import Any, Final
+
+from zcluster.tasks.shipping import script
+from zcluster.tasks.shipping.changes import PLAIN
+from zcluster.tasks.shipping.pickler import Name, exported_method, goes_by_value, look_into
+
+_BY_VALUE: Final = PLAIN | {tuple, frozenset, types.ModuleType, types.FunctionType}
+_METHODS: Final = (types.MethodType, types.BuiltinMethodType)
+
+
+class Exports:
+    """An index of the globals of the program's own modules, and of the libraries that its script imports from.
+
+    Attributes:
+        own: id -> name, of the objects that the program's own modules create when they are imported.
+    """
+
+    def __init__(self) -> None:
+        self.own: dict[int, Name] = {}
+        self._libraries: dict[int, list[Name]] = {}
+        self._indexed: set[str] = set()
+        self._mentioned: set[str] = set()
+        self._assigned: set[str] = set()
+
+    def look_around(self, own_modules: set[str]) -> None:
+        """Index the libraries again."""
+        source, main = script.current(), vars(sys.modules["__main__"]).copy()
+        self._libraries, self._indexed = {}, set(own_modules)
+        self._mentioned = source.mentioned | main.keys() if not source.body or "*" in source.mentioned else set()
+        self._mentioned |= source.mentioned
+        self._assigned = {path[-1] for path in source.assigned}
+        for module in source.imported:
+            self._index(module)
+        for value in main.values():
+            if type(value) is types.ModuleType:
+                self._index(value.__name__)
+            elif type(value) is types.FunctionType and not source.body:
+                self._mentioned |= look_into(value.__code__).names
+
+    def _index(self, name: str) -> None:
+        if name not in self._indexed and not goes_by_value(name):
+            self._indexed.add(name)
+            for attribute, value in list(getattr(sys.modules[name], "__dict__", {}).items()):
+                if type(value) not in _BY_VALUE and attribute[:2] != "__" and attribute != "_":
+                    self._libraries.setdefault(id(value), []).append((name, attribute))
+
+    def name_of(self, value: Any) -> Name | None:
+        kind = type(value)
+        if kind in _BY_VALUE or issubclass(kind, type):
+            return None
+        if kind in _METHODS:
+            return exported_method(value)
+        if str(kind.__module__).startswith(("multiprocessing", "zcluster")):
+            return None  # these stay shared with the program
+        name = self.own.get(id(value))
+        if name is not None and _holds(name, value):
+            return name
+        if kind.__module__ not in self._indexed and kind.__module__ != "builtins":
+            self._index(str(kind.__module__))
+        for name in self._libraries.get(id(value), ()):
+            if name[1] in self._mentioned and name[1] not in self._assigned and _holds(name, value):
+                return name
+        return None
+
+
+def _holds(name: Name, value: Any) -> bool:
+    return getattr(sys.modules.get(name[0]), "__dict__", {}).get(name[1]) is value

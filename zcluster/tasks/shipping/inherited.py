@@ -1,0 +1,218 @@
+"""The objects that the homes of a program have from its fork (`mp_context` of "fork"), and need not be sent.
+
+Just before the fork the program surveys its globals. It notes enough to notice later changes, and keeps the objects
+that no pickle can stand for: open files, locks, shared mappings, classes without an importable name. A fork keeps all
+addresses, so both sides know these by their `id`. A global that changes later travels as in the default mode, and
+refers to such objects inside it.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import os
+import sys
+import types
+import weakref
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from zcluster.tasks.shipping import classes, cloud, pages
+from zcluster.tasks.shipping import pickler as byvalue
+from zcluster.tasks.shipping.changes import CLASS_CACHES, Bounded, Keep, Snapshot, Watch
+from zcluster.tasks.shipping.pickler import Name
+
+if TYPE_CHECKING:
+    from zcluster.tasks.shipping.preparation import Baseline
+
+_HEAP_TYPE: Final = 1 << 9
+_RESOURCES: Final = frozenset(("multiprocessing", "_multiprocessing", "_thread", "mmap", "socket", "ssl", "logging"))
+_METHOD_PARTS: Final = ("__func__", "__wrapped__", "fget", "fset", "fdel", "func", "dispatcher")
+_METHODS: Final = (classmethod, staticmethod, property, functools.cached_property, functools.partialmethod)
+
+_by_address: Final[weakref.WeakValueDictionary[str, Inheritance]] = weakref.WeakValueDictionary()
+_kept_in_child: Final[list[Inheritance]] = []
+os.register_at_fork(before=lambda: _kept_in_child.extend(_by_address.values()), after_in_parent=_kept_in_child.clear)
+
+
+def at(address: str) -> Inheritance:
+    """Return the inheritance of the fork server at this address."""
+    return _by_address[address]
+
+
+def find(address: str, key: int) -> Any:
+    return _by_address[address].objects[key]
+
+
+class Inheritance:
+    """The state of a program at its fork.
+
+    Attributes:
+        objects: by id, all that a pickle may refer to.
+        values, snapshots, serials: of the globals.
+        initializer: (function, arguments), or None.
+    """
+
+    def __init__(self, address: str, initializer: tuple[Any, tuple[Any, ...]] | None) -> None:
+        self.address = address
+        self.initializer = initializer
+        self.objects: dict[int, Any] = {}
+        self.values: dict[Name, Any] = {}
+        self.snapshots: dict[Name, Snapshot] = {}
+        self.serials: dict[Name, int] = {}
+        self.set_up: Baseline | None = None
+        self.surveying = True
+        self._opaque: set[int] = set()  # objects that are never written by value
+        self._attributes: dict[int, dict[str, tuple[Any, Watch]]] = {}  # of the script's classes
+        self._changed: dict[int, set[str]] = {}
+        self._shared = [one for one in pages.mapped_ranges() if one.shared]
+        self._classes = _classes_without_a_name()
+        _by_address[address] = self
+
+    # -- before the fork ----------------------------------------------------------------------------------------------
+    def keep(self, value: Any, opaque: bool) -> tuple[Any, ...]:
+        """Return a reduction to the object itself."""
+        if self.surveying:
+            self.objects[id(value)] = value
+            if opaque:
+                self._opaque.add(id(value))
+        return find, (self.address, id(value))
+
+    def is_opaque(self, value: Any) -> bool:
+        kind = type(value)
+        package = str(kind.__module__).partition(".")[0]
+        if id(value) in self._opaque or package in _RESOURCES:
+            return True
+        if package == "zcluster":
+            return kind.__name__ != "Scattered"
+        if issubclass(kind, io.IOBase):
+            return kind not in (io.StringIO, io.BytesIO)
+        address = _address(value)
+        return bool(address) and any(one.start <= address < one.end for one in self._shared)
+
+    def note_attribute(self, cls: type, name: str, watch: Watch) -> None:
+        self._attributes.setdefault(id(cls), {})[name] = vars(cls)[name], watch
+
+    def fingerprint(self, names: Mapping[int, Name], value: Any, keep: Keep | None, limit: int = sys.maxsize) -> bytes:
+        file = Bounded(limit)
+        Surveyor(file, names, keep, self).dump(value)
+        return file.getvalue()
+
+    # -- after it -----------------------------------------------------------------------------------------------------
+    def reduction(self, value: Any) -> tuple[Any, ...] | None:
+        return (find, (self.address, id(value))) if id(value) in self._opaque else None
+
+    def has_class(self, cls: type) -> bool:
+        return id(cls) in self._classes
+
+    def changes_of(self, cls: type) -> tuple[dict[str, Any], list[str]]:
+        """Return the attributes of a class that have ever differed from those at the fork: set ones, deleted ones."""
+        before = self._attributes.get(id(cls))
+        if before is None:
+            return {}, []
+        now = {name: value for name, value in vars(cls).copy().items() if name not in CLASS_CACHES}
+        changed = self._changed.setdefault(id(cls), set())
+        changed |= now.keys() ^ before.keys()
+        for name, (value, watch) in before.items():
+            if now.get(name) is not value or not (watch.same() and watch.same_big()):
+                changed.add(name)
+        return {name: now[name] for name in sorted(changed) if name in now}, sorted(changed - now.keys())
+
+    def enter(self) -> None:
+        """In a home: let results name these classes, which the program has."""
+        byvalue.own_classes.clear()
+        for cls in self._classes.values():
+            classes.received[cls] = {}
+            if id(cls) in self._attributes:
+                classes.received[cls] = byvalue.baselines(vars(cls))
+
+
+def _classes_without_a_name() -> dict[int, type]:
+    """Return, by id, all classes that cannot be imported, and number them."""
+    seen: dict[int, type] = {}
+    todo: list[type] = [object]
+    while todo:
+        subclasses: list[type] = type.__subclasses__(todo.pop())
+        for cls in subclasses:
+            if id(cls) not in seen:
+                seen[id(cls)] = cls
+                todo.append(cls)
+    unnamed = {}
+    for key, cls in seen.items():
+        with suppress(Exception):  # a metaclass may make its classes unhashable
+            if cls.__flags__ & _HEAP_TYPE and not byvalue.is_importable(cls):
+                cloud.class_number(cls)
+                unnamed[key] = cls
+    return unnamed
+
+
+def _address(value: Any) -> int:
+    """Return where the data of an array or of a `ctypes` object lies; 0 for other objects."""
+    kind = type(value)
+    if kind is memoryview:
+        return pages.address_of(value) if value.contiguous else 0
+    if "numpy" in sys.modules and issubclass(kind, sys.modules["numpy"].ndarray):
+        return int(value.__array_interface__["data"][0])
+    if type(kind).__module__ == "_ctypes":
+        return int(sys.modules["ctypes"].addressof(value))
+    return 0
+
+
+def ignore(value: Any, state: Any) -> None:
+    """Set no state: a surveyor writes it only to notice its changes."""
+
+
+class Surveyor(byvalue.TaskPickler):
+    """Writes a fingerprint of any value, and notes the script's functions and classes in it.
+
+    A home can load the fingerprint, which gives a copy of the value as it was at the fork.
+    """
+
+    def __init__(
+        self, file: Any, names: Mapping[int, Name], keep: Keep | None, inheritance: Inheritance, root: Any = None
+    ) -> None:
+        super().__init__(file, names, keep)
+        self._from_fork, self._surveyed = inheritance, root
+
+    def reducer_override(self, value: Any) -> Any:
+        kind, inheritance = type(value), self._from_fork
+        if value is find or value is ignore or value is byvalue.refer:
+            return NotImplemented
+        if value is not self._surveyed and (name := self._name_of(value)) is not None:
+            return self._refer(name)
+        if kind is types.FunctionType or issubclass(kind, type):
+            return self._definition(value)
+        if kind is types.ModuleType:
+            return inheritance.keep(value, opaque=False)
+        if not inheritance.is_opaque(value):
+            with suppress(Exception):
+                reduced = self._reduce(value)
+                if type(reduced) is tuple:
+                    return reduced
+        return inheritance.keep(value, opaque=kind is not types.BuiltinFunctionType)
+
+    def _definition(self, value: Any) -> Any:
+        reduced = self._from_fork.keep(value, opaque=False)
+        if byvalue.is_importable(value):
+            return reduced
+        if type(value) is types.FunctionType:
+            module = byvalue.module_name(value.__globals__)
+            if module.startswith("="):
+                self.reads.update(((module, read), None) for read in byvalue.look_into(value.__code__).reads)
+            self.functions.append(value)
+            return *reduced, Watch().add_function(value), None, None, ignore
+        if not byvalue.goes_by_value(str(value.__module__)):
+            return reduced
+        self.classes.append(value)
+        parts = [part for attribute in vars(value).values() for part in _functions_in(attribute)]
+        return *reduced, [*value.__bases__, type(value), *parts], None, None, ignore
+
+
+def _functions_in(attribute: Any) -> list[Any]:
+    kind = type(attribute)
+    if kind is types.FunctionType or issubclass(kind, type):
+        return [attribute]
+    if kind not in (*_METHODS, functools._lru_cache_wrapper):
+        return []
+    return [one for name in _METHOD_PARTS for one in _functions_in(getattr(attribute, name, None))]

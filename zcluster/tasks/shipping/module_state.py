@@ -1,0 +1,424 @@
+"""The changes that a program has made to imported modules, and their application in a home.
+
+    import rules                     slot ("RATE",) of `rules`
+    rules.RATE = 5
+    rules.register(handler)          slot ("handlers",)
+    json.JSONEncoder.default = f     slot ("JSONEncoder", "default") of `json`
+
+The program cannot know what an import alone would have left in a module; a home can. So the program sends the data of
+its own modules, and a home takes what differs from its own. Of a library, only the slots that the script is seen to
+change are sent.
+
+If a change cannot travel (an open connection, say), the module stays as it was imported, except for the attributes that
+the script assigns: half of a change could be worse than none.
+"""
+
+from __future__ import annotations
+
+import abc
+import ast
+import enum
+import gc
+import importlib
+import io
+import sys
+import types
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from zcluster.tasks.shipping import merging, script
+from zcluster.tasks.shipping import pickler as byvalue
+from zcluster.tasks.shipping.changes import ABSENT, PLAIN, Bounded, TooBig, Watch, is_frozen, plain_pickle, snapshot
+from zcluster.tasks.shipping.environment import is_installed
+from zcluster.tasks.shipping.globals import Variables
+from zcluster.tasks.shipping.own_modules import OwnModule, nested_code
+from zcluster.tasks.shipping.pickler import Name
+from zcluster.tasks.shipping.unavailable import Unavailable, is_unavailable
+
+SLOT_BYTES_MAX: Final = 1 << 20
+"""Larger data is taken to be the import's, unless there is evidence that the program has put it there."""
+CHANGED_BYTES_MAX: Final = 1 << 30
+_DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse", "configparser", "array"))
+_CODE: Final = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, types.ModuleType, property)
+_CODE_HOLDERS: Final = (*_CODE, classmethod, staticmethod, types.MemberDescriptorType, types.GetSetDescriptorType)
+
+Path = tuple[str | int, ...]
+"""From a module to a value: attribute names, and numbers of a function's cells."""
+
+
+class How(enum.IntEnum):
+    """How a home applies a slot."""
+
+    REFILL = 0  # change its object in place
+    REBIND = 1  # assign, unless its object has the same content
+    REPLACE = 2  # assign
+    RESTORE = 3  # undo an earlier assignment
+    DELETE = 4
+    TOO_BIG = 5  # the data is only the length of the value
+
+
+class Slot(NamedTuple):
+    how: How
+    data: bytes
+    assigned: bool  # by the script, so it does not depend on the rest of the module
+
+
+class State(NamedTuple):
+    """The slots of one module. `set_up`: the top of the script changes it, so a spawned child would have them."""
+
+    slots: dict[Path, Slot]
+    set_up: bool
+
+
+def value_at(module: Any, path: Path) -> Any:
+    value = module
+    try:
+        for step in path:
+            if isinstance(step, int):
+                value = value.__closure__[step].cell_contents
+            elif issubclass(type(value), type) and step in vars(value):
+                value = vars(value)[step]
+            else:
+                value = getattr(value, step)
+    except Exception:
+        return ABSENT
+    return value
+
+
+def is_the_scripts(value: Any) -> bool:
+    """Return whether the value is a function or class that the script defines."""
+    if type(value) in (classmethod, staticmethod):
+        value = value.__func__
+    if type(value) is types.FunctionType:
+        return value.__globals__ is vars(sys.modules["__main__"])
+    return issubclass(type(value), type) and value.__module__ == "__main__"
+
+
+# -- in the program ----------------------------------------------------------------------------------------------------
+class _SlotPickler(byvalue.GlobalPickler):
+    """Refers to the objects of modules by name; to the script's data only where the script has assigned it."""
+
+    assigned = False
+
+    def _name_of(self, value: Any) -> Name | None:
+        name = None if self.exports is None else self.exports.name_of(value)
+        return name or (super()._name_of(value) if self.assigned or callable(value) else None)
+
+    def reducer_override(self, value: Any) -> Any:
+        package = str(type(value).__module__).partition(".")[0]
+        inherited = self.inheritance is not None and self.inheritance.surveying
+        stays = package in ("multiprocessing", "zcluster", "logging") and (inherited or not self.assigned)
+        if stays and not isinstance(value, (byvalue.Contents, byvalue.Reference, _logger_type())):
+            return Unavailable, (f"a {type(value).__name__} of {package}",)
+        return super().reducer_override(value)
+
+
+def _logger_type() -> Any:
+    """Loggers are pickled by name. Their handlers are the concern of `logs`."""
+    return getattr(sys.modules.get("logging"), "Logger", ())
+
+
+class Described:
+    """The slots of one module, and what to compare in order to notice a change.
+
+    Args:
+        own: None for a library.
+        assigned: the slots that the script assigns.
+        set_up: see `State`.
+    Attributes:
+        named_watch: covers only the slots that the script names; cheap enough for every submit.
+        reads: the globals of the script that the slots refer to.
+    """
+
+    def __init__(
+        self, name: str, own: OwnModule | None, assigned: frozenset[Path], set_up: bool, variables: Variables
+    ) -> None:
+        self.made_from = (own, assigned, set_up)
+        self.state = State({}, set_up or (own is not None and own.outdated))
+        self.watch, self.named_watch = Watch(), Watch()
+        self.reads: dict[Name, None] = {}
+        self._name, self._module, self._variables = name, sys.modules[name], variables
+        self._mentioned = script.current().mentioned
+        rebound = {path[-1] for path in script.current().assigned}
+        for path in sorted(assigned, key=str):
+            is_container = type(value_at(self._module, path)) in byvalue.CONTAINERS
+            in_place = own is None and is_container and path[-1] not in rebound
+            self._add(path, How.REFILL if in_place else How.REBIND, CHANGED_BYTES_MAX, assigned=True)
+        if own is not None:
+            self.watch.add_mapping(vars(self._module))
+            for attribute, value in vars(self._module).copy().items():
+                if (attribute[:2] != "__" or attribute == "__version__") and (attribute,) not in assigned:
+                    self._add_global(own, attribute, value)
+
+    def _add_global(self, own: OwnModule, name: str, value: Any) -> None:
+        kind = type(value)
+        rebound = name in own.rebound or (name not in own.defined and "*" not in _star_imports(own))
+        if is_the_scripts(value) or (own.outdated and _is_lost(own, value)):
+            self._add((name,), How.REBIND, SLOT_BYTES_MAX, assigned=True)
+        elif kind is types.ModuleType and name not in own.rebound:
+            return
+        elif rebound:
+            if _is_flag_of_outside_work(own, name):
+                self._leave_flag(name, value)
+            else:
+                self._add((name,), How.REBIND, CHANGED_BYTES_MAX if self.state.set_up else SLOT_BYTES_MAX)
+        elif issubclass(kind, type):
+            self._add_class(own, name, value)
+        elif kind is types.FunctionType:
+            self._add_cells(name, value)
+        elif name not in own.per_process and self._variables.exports.own.get(id(value), (self._name, name)) == (
+            self._name,
+            name,
+        ):
+            self._add_data(own, (name,), value)
+
+    def _leave_flag(self, name: str, value: Any) -> None:
+        """A home has to do the work itself. Unless the script's top has called for it, it starts from the import."""
+        if value and not self.state.set_up:
+            self.state.slots[name,] = Slot(How.REBIND, plain_pickle(Unavailable("work outside the module")), False)
+
+    def _add_class(self, own: OwnModule, name: str, cls: type) -> None:
+        if cls.__module__ != self._name or cls.__qualname__ != name:
+            return
+        if _is_librarys(type(cls)) and type(cls) not in (type, abc.ABCMeta):
+            return
+        self.watch.add_mapping(vars(cls))
+        for attribute, value in vars(cls).copy().items():
+            if (name, attribute) in self.state.slots:
+                continue
+            if is_the_scripts(value) or (own.outdated and _is_lost(own, value)):
+                self._add((name, attribute), How.REBIND, SLOT_BYTES_MAX, assigned=True)
+            elif attribute[:2] != "__" and not attribute.startswith(("_abc_", "_field")):
+                self._add_data(own, (name, attribute), value)
+
+    def _add_cells(self, name: str, function: types.FunctionType) -> None:
+        """A registry may be a local variable of the function that made `register`."""
+        if function.__globals__ is vars(self._module):
+            for number in range(len(function.__closure__ or ())):
+                if type(value_at(function, (number,))) in byvalue.CONTAINERS:
+                    self._add((name, number), How.REFILL, SLOT_BYTES_MAX)
+            for attribute, value in vars(function).items():
+                if type(value) in PLAIN or type(value) in byvalue.CONTAINERS:
+                    self._add((name, attribute), How.REFILL, SLOT_BYTES_MAX)
+
+    def _add_data(self, own: OwnModule, path: Path, value: Any) -> None:
+        """An object of a library, such as a client, is left alone unless the script's top may have changed it."""
+        kind = type(value)
+        if kind in _CODE_HOLDERS or issubclass(kind, type) or kind.__module__ == "typing":
+            return
+        if _is_librarys(kind) and kind.__module__ not in _DATA_MODULES and not is_frozen(value):
+            if self.state.set_up and len(path) == 1 and kind.__name__ not in script.GENERATORS:
+                self._add(path, How.REFILL, SLOT_BYTES_MAX, optional=True)
+            return
+        if len(path) == 1 and merging.is_plain_instance(value) and not is_frozen(value):
+            path = (*path, "__dict__")  # so that its parts can refer to the home's own object
+        self._add(path, How.REFILL, SLOT_BYTES_MAX)
+        slot = self.state.slots.get(path)
+        if slot is not None and slot.how is How.TOO_BIG and self.state.set_up and _starts_empty(own, str(path[0])):
+            self._add(path, How.REFILL, CHANGED_BYTES_MAX)
+
+    def _add(self, path: Path, how: How, limit: int, assigned: bool = False, optional: bool = False) -> None:
+        value = value_at(self._module, path)
+        watch = Watch()
+        owner = value_at(self._module, path[:-1])
+        if type(owner) is types.ModuleType and path[-1] in vars(owner):
+            watch.add_names(vars(owner), [str(path[-1])], [value])
+        elif value is value_at(self._module, path):  # not a property that makes a new object each time
+            watch.add_part(lambda module: value_at(module, path), self._module, value)
+        try:
+            slot = self._dump(path, value, how, limit, assigned, lenient=not optional)
+            if slot.how <= How.REBIND and not is_frozen(value):
+                watch.add_snapshot(snapshot(value, self._variables.fingerprint))
+        except TooBig:
+            slot = Slot(How.TOO_BIG, plain_pickle(_length(value)), assigned)
+        except Exception as error:
+            slot = Slot(how, plain_pickle(Unavailable(f"{type(error).__name__}: {error}")), assigned)
+            if optional:
+                return
+        self.state.slots[path] = slot
+        self.watch.add(watch)
+        if assigned or self._mentioned.issuperset(step for step in path if step != "__dict__"):
+            self.named_watch.add(watch)
+
+    def _dump(self, path: Path, value: Any, how: How, limit: int, assigned: bool, lenient: bool) -> Slot:
+        if value is ABSENT:
+            return Slot(How.DELETE, b"", assigned)
+        if type(value) in PLAIN and sys.getsizeof(value) < limit:
+            return Slot(How.REBIND, plain_pickle(value), assigned)
+        lost = self.made_from[0] is not None and self.made_from[0].outdated and _is_lost(self.made_from[0], value)
+        if not lost and byvalue.original_name(value) == (self._name, ".".join(map(str, path))):
+            return Slot(How.RESTORE, b"", assigned)
+        name = self._variables.exports.name_of(value)
+        if name is None and (assigned or is_the_scripts(value)):
+            name = self._variables.name_of(value)
+        if name is not None and name != (self._name, path[0]) and not (how is How.REFILL and assigned):
+            self._read(name)
+            return Slot(How.REPLACE, plain_pickle(byvalue.Reference(name)), assigned)
+        by_value = lost or (type(value) is types.FunctionType and byvalue.original_name(value) is None)
+        root = byvalue.Contents(value) if type(value) in byvalue.CONTAINERS else value
+        file = Bounded(limit)
+        given = (("", ""), 1, root) if by_value or not (callable(value) or is_frozen(value)) else None
+        pickler = _SlotPickler(file, self._variables.names, root=given, lenient=lenient)
+        pickler.assigned, pickler.exports = assigned, self._variables.exports
+        pickler.inheritance = self._variables.inheritance
+        pickler.dump(root)
+        for read in pickler.reads:
+            self._read(read)
+        return Slot(How.REPLACE if lost else How.REBIND if by_value else how, file.getvalue(), assigned)
+
+    def _read(self, name: Name) -> None:
+        if name[0].startswith("="):
+            self.reads[name] = None
+
+
+def _is_librarys(cls: type) -> bool:
+    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
+    return cls.__module__ != "__main__" and (not isinstance(file, str) or is_installed(file))
+
+
+def _star_imports(own: OwnModule) -> Iterator[str]:
+    return (constant[0] for constant in own.code.co_consts if constant == ("*",))
+
+
+def _is_lost(own: OwnModule, value: Any) -> bool:
+    """Return whether the value is a function or class of the module that its edited file does not define."""
+    if issubclass(type(value), type):
+        return bool(value.__module__ == own.spec.name and value.__name__ not in own.defined)
+    return any(code not in set(nested_code(own.code)) for code in own.code_in(value))
+
+
+def _is_flag_of_outside_work(own: OwnModule, name: str) -> bool:
+    """Return whether the global is like `done` in `if not done: library.prepare(); done = True`."""
+    namespace = vars(own.module)
+    if type(namespace.get(name)) is not bool:
+        return False
+    for code in own.assigning:
+        used = byvalue.look_into(code)
+        if code is not own.code and name in used.stores and name in used.loads:
+            called = [namespace.get(read) for read in used.loads]
+            if used.imports or any(type(one) is types.ModuleType or callable(one) for one in called):
+                return True
+    return False
+
+
+def _starts_empty(own: OwnModule, name: str) -> bool:
+    initial = own.initial_values().get(name)
+    if isinstance(initial, ast.Call):
+        return not initial.keywords and all(isinstance(argument, ast.Name) for argument in initial.args)
+    return isinstance(initial, ast.Dict | ast.List | ast.Set)
+
+
+def _length(value: Any) -> int | None:
+    """Return a rough size; None for a value that says "not loaded yet"."""
+    if value is None or value is ABSENT:
+        return None
+    return len(value) if type(value) in byvalue.CONTAINERS else -1
+
+
+def importable_objects(modules: dict[str, OwnModule], assigned: dict[str, set[Path]]) -> dict[int, Name]:
+    """Return, by id, the names of the objects that the import of an own module creates."""
+    names: dict[int, Name] = {}
+    for module, own in modules.items():
+        for name, value in vars(own.module).copy().items():
+            created = name in own.defined and name not in own.rebound and (name,) not in assigned.get(module, ())
+            if created and name[:2] != "__" and type(value) not in PLAIN:
+                names.setdefault(id(value), (module, name))
+    return names
+
+
+# -- in a home ---------------------------------------------------------------------------------------------------------
+class Applier:
+    """Applies the program's slots to this process's modules.
+
+    Attributes:
+        applied: the slots that were dealt with last, by module.
+        keep_ours: see `merging.merge`.
+    """
+
+    def __init__(self) -> None:
+        self.applied: dict[str, dict[Path, Slot]] = {}
+        self.keep_ours = False
+
+    def assign_constants(self, name: str, state: State) -> None:
+        """Apply the plain values that the script assigns. Modules that are imported next may depend on them."""
+        for path, slot in state.slots.items():
+            if slot.assigned and slot.how is How.REBIND and len(path) == 1 and b"\x93" not in slot.data:
+                with suppress(Exception):
+                    if type(value := _load(slot.data)) in PLAIN:
+                        _assign(name, path, value)
+
+    def apply(self, name: str, state: State) -> list[str]:
+        """Returns: a description of each change that could not be applied."""
+        module = importlib.import_module(name)
+        before = self.applied.get(name, {})
+        self.applied[name] = state.slots
+        changes: list[tuple[Path, Slot, Any]] = []
+        failures: dict[Path, str] = {}
+        for path, slot in state.slots.items():
+            if before.get(path) != slot:
+                try:
+                    changes.append((path, slot, self._new_value(name, path, slot, before.get(path))))
+                except Exception as error:
+                    failures[path] = str(error)
+        whole = all(state.slots[path].assigned for path in failures)
+        for path, slot, value in changes:
+            ours = value_at(module, path)
+            if not (whole or slot.assigned):
+                continue
+            try:
+                value = merging.refill(ours, value) if slot.how is How.REFILL else value
+                if value is not ours:
+                    _assign(name, path, value)
+            except Exception as error:
+                failures[path] = str(error)
+        return [f"{'.'.join(map(str, (name, *path)))} ({reason})" for path, reason in failures.items()]
+
+    def _new_value(self, name: str, path: Path, slot: Slot, previous: Slot | None) -> Any:
+        """Raises: an exception that says why the program's value is not available."""
+        ours = value_at(sys.modules[name], path)
+        if slot.how is How.DELETE:
+            return ABSENT
+        if slot.how is How.RESTORE:
+            return byvalue.originals.get((name, ".".join(map(str, path))), ours)
+        theirs = _load(slot.data)
+        if slot.how is How.TOO_BIG:
+            if _length(ours) != theirs:
+                raise ValueError("it is too large")
+            return ours
+        if slot.how is not How.REPLACE or is_unavailable(theirs):
+            known = previous is not None and previous.how <= How.REBIND
+            base = _load(previous.data) if known and previous is not None else ours
+            theirs = merging.merge(ours, base, theirs, known and self.keep_ours)
+        if theirs is not ours and (reason := _missing_part(theirs)):
+            raise ValueError(reason)
+        return theirs
+
+
+def _load(data: bytes) -> Any:
+    return byvalue.Unpickler(io.BytesIO(data)).load()
+
+
+def _assign(name: str, path: Path, value: Any) -> None:
+    module = sys.modules[name]
+    owner, last = value_at(module, path[:-1]), path[-1]
+    byvalue.originals.setdefault((name, ".".join(map(str, path))), value_at(module, path))
+    if isinstance(last, int):
+        owner.__closure__[last].cell_contents = value
+    elif value is ABSENT:
+        delattr(owner, last)
+    else:
+        setattr(owner, last, value)
+
+
+def _missing_part(value: Any) -> str:
+    """Return the reason of a placeholder in the value; empty if there is none."""
+    seen, todo = set(), [value]
+    while todo:
+        one = todo.pop()
+        if is_unavailable(one):
+            return repr(one).removeprefix("<not available here: ").removesuffix(">").partition(". Create it")[0]
+        if id(one) not in seen and type(one) not in PLAIN and type(one) not in _CODE and not isinstance(one, type):
+            seen.add(id(one))
+            todo += gc.get_referents(one)
+    return ""

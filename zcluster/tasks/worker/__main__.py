@@ -1,0 +1,10 @@
+"""`python -m zcluster.tasks.worker CLUSTER_DIRECTORY NAME`: the worker process, as the supervisor starts it."""
+
+import sys
+
+from zcluster.entry import check_arguments
+from zcluster.tasks.worker.loop import main
+
+if __name__ == "__main__":
+    check_arguments(sys.argv[1:], "zcluster.tasks.worker CLUSTER_DIRECTORY NAME")
+    sys.exit(main(sys.argv[1:]))

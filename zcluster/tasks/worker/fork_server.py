@@ -1,0 +1,144 @@
+"""The fork server: a copy of the program from which its runners are forked, for `mp_context=get_context("fork")`.
+
+    program
+      `- fork server      forked when the executor is created; runs no code of the program
+           `- runner      one a worker; a replacement after a timeout or a crash starts from the same state
+
+    worker --request--> zygote --> template --the same request and descriptors--> fork server
+
+Workers ask for these runners as for all others. The program's template only passes the requests on (see `zygote`).
+The server listens at an abstract address, so it leaves no file, and serves only processes of the same user.
+
+The server ends when the executor closes it or the program exits, however that happens. It kills the process groups of
+its runners first.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from zcluster import syscalls
+from zcluster.errors import LimitReached
+from zcluster.tasks import peers
+from zcluster.tasks.worker import runner, zygote
+
+if TYPE_CHECKING:
+    from zcluster.tasks.shipping.program import Program
+
+
+def wants_fork(mp_context: object) -> bool:
+    """Return whether an executor's `mp_context` asks for forks of the program."""
+    name = getattr(mp_context, "get_start_method", None)
+    return name is not None and bool(name() == "fork")
+
+
+class ForkServer:
+    """The program's handle of its fork server. Creating it forks the program.
+
+    Raises: LimitReached, if the system refuses the fork.
+    """
+
+    def __init__(self, program: Program) -> None:
+        self._owner = os.getpid()
+        self._closing = threading.Lock()
+        address = peers.new_address("fork")
+        program.before_fork(address)
+        runner.flush_output()  # or each runner would write the buffered text again
+        try:
+            with ExitStack() as opened, ExitStack() as on_error:
+                listener = opened.enter_context(peers.listen(address))
+                owner = syscalls.pidfd_open(self._owner)
+                opened.callback(os.close, owner)
+                self._stop = os.eventfd(0, os.EFD_CLOEXEC)
+                on_error.callback(os.close, self._stop)
+                # The program's signal handlers must never run in the server.
+                mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+                opened.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+                self._pid = os.fork()
+                if not self._pid:
+                    _serve(listener, (owner, self._stop), mask)
+                on_error.pop_all()
+        except OSError as error:
+            raise LimitReached(
+                f"the program cannot be forked: {error}. Free memory, processes or open files, or leave out mp_context"
+            ) from None
+
+    def close(self) -> None:
+        """End the server and its runners, and wait for that. Idempotent; does nothing in a forked child."""
+        if os.getpid() != self._owner:
+            return
+        with self._closing:
+            if self._pid:
+                pid, self._pid = self._pid, 0
+                os.eventfd_write(self._stop, 1)
+                os.close(self._stop)
+                with suppress(ChildProcessError):  # the program collects all of its children itself
+                    os.waitpid(pid, 0)
+
+
+def _serve(listener: socket.socket, ends: tuple[int, int], mask: Iterable[int]) -> NoReturn:
+    """In the child. It must never return into the program's code, nor run the program's exit handlers."""
+    try:
+        os.setsid()  # Ctrl-C is for the program, which then ends its tasks
+        gc.freeze()  # the program's garbage is not finalized a second time, and its pages stay shared
+        atexit._clear()
+        signal.set_wakeup_fd(-1)  # it belongs to the program's event loop
+        _Server(listener, ends, mask).run()
+    except BaseException:
+        sys.excepthook(*sys.exc_info())
+    finally:
+        os._exit(1)
+
+
+class _Server(zygote.Forker):
+    """The loop of the fork server. `ends`: descriptors that become readable when it is to end."""
+
+    def __init__(self, listener: socket.socket, ends: tuple[int, int], mask: Iterable[int]) -> None:
+        super().__init__()
+        self._listener = listener
+        self._ends: Final = ends
+        self._mask = mask
+        self._templates: set[socket.socket] = set()
+        self._on_child = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it were ignored, exit codes would be lost
+
+    def run(self) -> None:
+        self._watch.add(self._listener.fileno(), self._accept)
+        for descriptor in self._ends:
+            self._watch.add(descriptor, self._exit)
+        while True:
+            self._watch.wait(zygote.IDLE_S)
+
+    def _accept(self) -> None:
+        template = peers.accept(self._listener)
+        if template is not None:
+            self._templates.add(template)
+            self._watch.add(template.fileno(), partial(self._request, template))
+
+    def _request(self, template: socket.socket) -> None:
+        if not self._fork_runner(template):
+            self._watch.remove(template.fileno())
+            self._templates.remove(template)
+            template.close()
+
+    def _exit(self) -> None:
+        self._kill_runners()
+        os._exit(0)
+
+    def _enter_child(self) -> None:
+        for connection in (self._listener, *self._templates):
+            connection.close()
+        for descriptor in self._ends:
+            os.close(descriptor)
+        if self._on_child is not None:
+            signal.signal(signal.SIGCHLD, self._on_child)
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
