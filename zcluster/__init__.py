@@ -16,10 +16,10 @@ if TYPE_CHECKING:  # what `__getattr__` finds, for editors and type checkers
     from zcluster.admin.executor import Executor
     from zcluster.admin.local import LocalCluster
     from zcluster.api import Client, connect
-    from zcluster.client.kv import bounded
-    from zcluster.client.lease import Lease
+    from zcluster.client.kv.blocking import bounded
+    from zcluster.client.kv.lease import Lease
+    from zcluster.client.kv.watch import Change
     from zcluster.client.requests import Versioned
-    from zcluster.client.watch import Change
     from zcluster.errors import (
         Busy,
         Closed,
@@ -102,14 +102,14 @@ __all__ = [
 __version__ = "0.1.0"
 
 _MODULES = {
-    "Change": "zcluster.client.watch",
+    "Change": "zcluster.client.kv.watch",
     "Client": "zcluster.api",
     "Executor": "zcluster.admin.executor",
-    "Lease": "zcluster.client.lease",
+    "Lease": "zcluster.client.kv.lease",
     "LocalCluster": "zcluster.admin.local",
     "TaskFuture": "zcluster.tasks.client.futures",
     "Versioned": "zcluster.client.requests",
-    "bounded": "zcluster.client.kv",
+    "bounded": "zcluster.client.kv.blocking",
     "connect": "zcluster.api",
     "progress": "zcluster.tasks.client.progress",
     "worker_number": "zcluster.tasks.worker.startup",

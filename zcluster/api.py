@@ -27,9 +27,9 @@ from zcluster.transport.limits import CLIENT_DESCRIPTORS, check_descriptors
 if TYPE_CHECKING:
     import asyncio
 
-    from zcluster.client.aio import AsyncKV
-    from zcluster.client.kv import KV
-    from zcluster.client.lease import AsyncLease, Lease
+    from zcluster.client.kv.aio import AsyncKV
+    from zcluster.client.kv.blocking import KV
+    from zcluster.client.kv.lease import AsyncLease, Lease
     from zcluster.coordination.services import Registration, Services
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.futures import TaskFuture
@@ -99,18 +99,18 @@ class Client:
 
     @property
     def kv(self) -> KV:
-        """The replicated key-value store; see `zcluster.client.kv.KV`."""
+        """The replicated key-value store; see `zcluster.client.kv.blocking.KV`."""
         self._check_open()
         if self._origin is not None:
             return self._origin.kv
         if self._kv is None:
-            from zcluster.client.kv import KV
+            from zcluster.client.kv.blocking import KV
 
             self._kv = KV(self.spec, outdated=_outdated)
         return self._kv
 
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> Lease:
-        """Keys that are put with it live as long as this program; see `zcluster.client.kv.KV.lease`."""
+        """Keys that are put with it live as long as this program; see `zcluster.client.kv.blocking.KV.lease`."""
         return self.kv.lease(ttl, timeout=timeout)
 
     def register(self, service: str, address: str, *, ttl: float = 10, name: str | None = None) -> Registration:
@@ -351,7 +351,7 @@ class AsyncClient:
         if self._origin is not None:
             return self._origin.kv
         if self._kv is None:
-            from zcluster.client.aio import AsyncKV
+            from zcluster.client.kv.aio import AsyncKV
 
             self._kv = AsyncKV(self._spec, outdated=_outdated)
         return self._kv

@@ -33,7 +33,7 @@ VERSION: Final = 4
 A cluster begins at 1. Its leader raises the version by an entry of the log once every member has said that it knows the
 new one; older code stops at that entry instead of applying what it does not understand. Whatever changes what replicas
 make of the log, or write into checkpoints, needs a new version here, and must do as before while an older one is in
-force (`machines.state_machine`)."""
+force (`machines.host`)."""
 
 # -- what clients ask, what nodes answer: the `kind` of a head --------------------------------------------------------
 HELLO: Final = 1  # body: [protocol, cluster_id]; answered by LEADER, and again at every change of leader
@@ -87,9 +87,9 @@ OP_GRANT: Final = 20  # [20, lease, ttl_ms]         -> ttl_ms; `lease`: a random
 OP_REVOKE: Final = 21  # [21, lease]                -> bool: existed; its keys are deleted
 OP_PUT_LEASE: Final = 22  # [22, key, value, lease] -> revision
 OP_PUT_TTL: Final = 23  # [23, key, value, ttl_ms]  -> revision
-OP_EXPIRE: Final = 24  # [24, lease | key, serial]  -> bool: existed. `serial`: see `machines.leases`
+OP_EXPIRE: Final = 24  # [24, lease | key, serial]  -> bool: existed. `serial`: see `machines.kv.leases`
 OP_SCAN: Final = 25  # [25, prefix, after, limit, id, revision, values?] -> [[key, value, ...] or their number, cursor,
-#                                                      revision]. A page of the keys at one revision (`machines.scans`):
+#                                                      revision]. A page of the keys at one revision (`machines.kv.scans`):
 #                                                      nil in the first request, which pins it on the answering replica.
 #                                                      The next page is the one after `cursor`; nil: there is none
 OP_COUNT: Final = 26  # [26, prefix]                -> int, at most PREFIX_KEYS_MAX

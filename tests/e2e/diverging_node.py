@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from zcluster import wire
-from zcluster.machines.kv import KvStore
+from zcluster.machines.kv.store import KvStore
 from zcluster.node.__main__ import main
 
 FAULT = Path(sys.argv[1]) / "run" / f"{sys.argv[2]}.diverge"

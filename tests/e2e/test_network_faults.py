@@ -16,7 +16,7 @@ import zcluster
 from tests.e2e.judging import election_number
 from zcluster import wire
 from zcluster.chaos.traffic import Traffic
-from zcluster.client.kv import KV
+from zcluster.client.kv.blocking import KV
 from zcluster.status import Fix
 from zcluster.system.ask import ask, ask_status
 

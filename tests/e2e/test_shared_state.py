@@ -14,7 +14,7 @@ import pytest
 
 import zcluster
 from tests.e2e.judging import both_engines
-from zcluster.client.kv import KV
+from zcluster.client.kv.blocking import KV
 from zcluster.errors import NotSupported
 from zcluster.system import control
 

@@ -21,8 +21,8 @@ from zcluster.consensus import invariants
 from zcluster.consensus.api import AnyMessage, AppendRequest, CoreSettings, Heartbeat, InstallSnapshot, Recovered
 from zcluster.consensus.raft import Raft
 from zcluster.errors import FormatTooNew
-from zcluster.machines.kv import REPLY_BYTES_MAX
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
+from zcluster.machines.kv.store import REPLY_BYTES_MAX
 from zcluster.node.replica import APPLY_DELAY, Replica
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.types import MS, Configuration, Entry, SnapshotMeta

@@ -18,7 +18,7 @@ from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, meta
 from zcluster import wire
 from zcluster.config import CLIENT, WORKER, ClusterSpec, NodeSpec, make_settings
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
 from zcluster.node.connections import SnapshotReceiver
 from zcluster.node.snapshot_transfer import Piece
 from zcluster.storage.checkpoint import CheckpointFile, CheckpointWriter

@@ -21,7 +21,7 @@ from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, IDENTITY, ROOT, WAL, Node, entry, meta, new_node, recover, segments
 from zcluster import wire
 from zcluster.errors import StorageError
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
 from zcluster.storage import record
 from zcluster.storage.checkpoint import (
     BLOCK,

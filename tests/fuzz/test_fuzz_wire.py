@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from tests.fuzz.mutations import BOMBS, effort, messages
 from zcluster import wire
 from zcluster.consensus.api import AnyMessage, AppendRequest
-from zcluster.machines import state_machine
+from zcluster.machines import host as state_machine
 from zcluster.node import connections, requests
 from zcluster.tasks import protocol
 from zcluster.transport.links import Envelope

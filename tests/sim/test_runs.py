@@ -27,8 +27,8 @@ from zcluster import wire
 from zcluster.config import ClusterSpec
 from zcluster.consensus.raft import Raft
 from zcluster.machines.api import Machine
-from zcluster.machines.kv import KvStore
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
+from zcluster.machines.kv.store import KvStore
 from zcluster.sim.faults import GROUPS
 from zcluster.sim.history import parse_history
 from zcluster.sim.prove import run_many, seeds_from, shrink

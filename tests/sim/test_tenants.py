@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 
 from zcluster import wire
-from zcluster.client.lease import HeldLease
+from zcluster.client.kv.lease import HeldLease
 from zcluster.client.standing import LongPoll, StandingRequests
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
 from zcluster.coordination.queue import Queue, Ticket
 from zcluster.coordination.steps import Steps
-from zcluster.machines.leases import Leases
-from zcluster.machines.quota import Quota
-from zcluster.machines.scans import Scan
+from zcluster.machines.kv.leases import Leases
+from zcluster.machines.kv.quota import Quota
+from zcluster.machines.kv.scans import Scan
 from zcluster.node.feeds import Feed
 from zcluster.node.leases import LeaseClock
 from zcluster.node.ttl_clock import TtlClock

@@ -62,7 +62,7 @@ def test_functions_of_the_tour_exist() -> None:
     files = set(re.findall(r"\b[a-z_]+/[a-z_]+\.py", tour))
     assert [name for name in files if not (PACKAGE / name).exists()] == []
     defined: set[str] = set()
-    for name in files | {"machines/kv.py", "consensus/core.py"}:
+    for name in files | {"machines/kv/store.py", "consensus/core.py"}:
         for node in ast.parse((PACKAGE / name).read_text()).body:
             if isinstance(node, ast.ClassDef | ast.FunctionDef):
                 members = [each for each in ast.walk(node) if isinstance(each, ast.FunctionDef)]

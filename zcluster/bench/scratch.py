@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from zcluster.client.bulk import delete_all
+from zcluster.client.kv.bulk import delete_all
 from zcluster.config import command
 from zcluster.errors import Error
 

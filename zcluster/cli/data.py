@@ -102,7 +102,7 @@ def parse_consistency(text: str) -> Any:
     kind, _, span = text.partition(":")
     try:
         if kind == "bounded":
-            from zcluster.client.kv import bounded
+            from zcluster.client.kv.blocking import bounded
 
             return bounded(ms=int(parse_duration(span or "?") * 1000))
     except ValueError:
@@ -181,7 +181,7 @@ def keys(
     zcluster keys user/ --limit 100                     the first page
     zcluster keys user/ --limit 100 --after user/099    the next one
     """
-    from zcluster.client.bulk import count_keys
+    from zcluster.client.kv.bulk import count_keys
 
     with app.connect() as client:
         if count and after is None and limit is None:
@@ -304,7 +304,7 @@ def delete(app: App, key: str | None, prefix: str | None, dry_run: bool, timeout
 
 
 def _delete_prefix(app: App, prefix: str, dry_run: bool, timeout: float) -> None:
-    from zcluster.client.bulk import delete_all
+    from zcluster.client.kv.bulk import delete_all
 
     if not (prefix or dry_run or app.yes or app.can_ask):  # as from --prefix "$UNSET"
         raise click.UsageError("an empty --prefix means every key; nothing was deleted. If you mean it: --yes")

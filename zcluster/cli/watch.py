@@ -15,7 +15,7 @@ from zcluster.cli.data import line_text, value_fields, value_text
 from zcluster.cli.main import LITERAL, verb
 
 if TYPE_CHECKING:
-    from zcluster.client.watch import Change, Watch
+    from zcluster.client.kv.watch import Change, Watch
 
 HOUR_S: Final = 3600.0
 

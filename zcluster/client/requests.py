@@ -28,7 +28,7 @@ from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
 from zcluster.wire import BOUND_MS_MAX, COUNTER_MAX, LIST_COUNT_MAX, TTL_MS_MAX, TTL_MS_MIN
 
 if TYPE_CHECKING:
-    from zcluster.client.lease import HeldLease
+    from zcluster.client.kv.lease import HeldLease
 
 Op = list[Any] | tuple[Any, ...]
 Ops = list[Op]
@@ -264,7 +264,7 @@ class OperationBuilder:
 
 def held_id(lease: Any) -> int:
     """Raises: WrongType, LeaseExpired."""
-    from zcluster.client.lease import HeldLease
+    from zcluster.client.kv.lease import HeldLease
 
     if not isinstance(lease, HeldLease):
         raise WrongType(f"lease must be what client.lease() has given, not {type(lease).__name__}")

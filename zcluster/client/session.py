@@ -70,8 +70,8 @@ from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId, Term
 from zcluster.wire import WINDOW
 
 if TYPE_CHECKING:
-    from zcluster.client.lease import HeldLease
-    from zcluster.client.watch import Reader
+    from zcluster.client.kv.lease import HeldLease
+    from zcluster.client.kv.watch import Reader
 
 FRAMES_IN_FLIGHT: Final = 4
 NO_SESSION: Final = 0

@@ -21,8 +21,8 @@ from zcluster.errors import Compacted, Error
 from zcluster.types import MS, NEVER, Nanoseconds
 
 if TYPE_CHECKING:
-    from zcluster.client.lease import HeldLease
-    from zcluster.client.watch import Reader
+    from zcluster.client.kv.lease import HeldLease
+    from zcluster.client.kv.watch import Reader
 
 LOOK_NS: Final = 2_000 * MS
 """While watches are open, it is asked so often who leads: an announcement may have been lost."""

@@ -21,7 +21,7 @@ from zcluster.coordination.steps import Steps, run, run_async
 from zcluster.errors import Closed, Conflict, LeaseExpired, Timeout
 
 if TYPE_CHECKING:
-    from zcluster.client.transaction import AsyncTransaction, Transaction
+    from zcluster.client.kv.transaction import AsyncTransaction, Transaction
 
 Guarded = TypeVar("Guarded")
 MERGED_VALUE_MAX: Final = 1_000

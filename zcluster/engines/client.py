@@ -18,8 +18,8 @@ from zcluster.errors import InvalidInput, NotSupported
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.client.aio import AsyncKV
-    from zcluster.client.kv import KV
+    from zcluster.client.kv.aio import AsyncKV
+    from zcluster.client.kv.blocking import KV
     from zcluster.engines.tasks import EnginePool
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.pool import TaskPool

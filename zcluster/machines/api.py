@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, Protocol
 
-from zcluster.machines.history import History
-from zcluster.machines.leases import Leases
+from zcluster.machines.kv.history import History
+from zcluster.machines.kv.leases import Leases
 
 
 class Snapshot(Protocol):

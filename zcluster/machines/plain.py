@@ -26,12 +26,12 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol
 
 from zcluster.errors import FormatTooNew
-from zcluster.machines.history import History
-from zcluster.machines.kv import CHUNK_BYTES
-from zcluster.machines.leases import Leases
-from zcluster.machines.quota import Quota
+from zcluster.machines.host import SessionMachine
+from zcluster.machines.kv.history import History
+from zcluster.machines.kv.leases import Leases
+from zcluster.machines.kv.quota import Quota
+from zcluster.machines.kv.store import CHUNK_BYTES
 from zcluster.machines.sessions import Session, Sessions, session_rows
-from zcluster.machines.state_machine import SessionMachine
 from zcluster.wire import VERSION, decode, encode
 
 SESSIONS_MAX: Final = 10_000

@@ -24,7 +24,7 @@ from zcluster import wire
 from zcluster.config import FORMAT, ClusterSpec, Settings
 from zcluster.errors import Corrupt, StorageError
 from zcluster.machines.api import Unfinished
-from zcluster.machines.state_machine import ClusterMachine, SnapshotSummary, machine_for, summary_of
+from zcluster.machines.host import ClusterMachine, SnapshotSummary, machine_for, summary_of
 from zcluster.node.replica import Applied
 from zcluster.storage.backup_file import Backup, Manifest
 from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints, read_checkpoint, verify

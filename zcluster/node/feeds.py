@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Any, Final
 
-from zcluster.machines.history import REVISION_BYTES, History, Record
+from zcluster.machines.kv.history import REVISION_BYTES, History, Record
 from zcluster.node.trail import CHANGE_BYTES, Trail
 
 ANSWER_CHANGES: Final = 2_500

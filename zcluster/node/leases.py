@@ -24,7 +24,7 @@ idle lease gets a deadline, and its next keep-alive hears BUSY until OP_RESUME h
 Leases that end within the same tenth of a second stand in one list, under that tick. One that is kept alive stays where
 it stands and is moved on when its list is due, so keeping it alive costs two look-ups.
 
-Not here: what a lease is, and what its end does (`machines.leases`).
+Not here: what a lease is, and what its end does (`machines.kv.leases`).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from heapq import heapify, heappop, heappush
 from typing import Any, Final
 
 from zcluster import wire
-from zcluster.machines.leases import LeaseId, Leases
+from zcluster.machines.kv.leases import LeaseId, Leases
 from zcluster.node.ttl_clock import TtlClock
 from zcluster.types import MS, NEVER, Index, Nanoseconds, Term
 

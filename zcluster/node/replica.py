@@ -26,9 +26,9 @@ from zcluster.consensus.api import AnyMessage, AppendReply, Consensus, InstallSn
 from zcluster.consensus.log import ENTRY_OVERHEAD_BYTES
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader
 from zcluster.machines.api import Machine, Snapshot, Unfinished
-from zcluster.machines.history import PREVIOUS_SINCE
-from zcluster.machines.kv import QUOTA_SINCE
-from zcluster.machines.leases import LeaseId
+from zcluster.machines.kv.history import PREVIOUS_SINCE
+from zcluster.machines.kv.leases import LeaseId
+from zcluster.machines.kv.store import QUOTA_SINCE
 from zcluster.node.handover import HandoverPolicy
 from zcluster.node.leases import LeaseClock
 from zcluster.node.quota import QuotaCheck, QuotaOf, no_quota

@@ -20,7 +20,7 @@ from zcluster.consensus.api import CoreSettings, Recovered
 from zcluster.consensus.log import size_bytes
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
-from zcluster.machines.state_machine import machine_for
+from zcluster.machines.host import machine_for
 from zcluster.node.handover import HandoverPolicy
 from zcluster.node.quota import QuotaOf, no_quota
 from zcluster.node.replica import NameOf, Replica, unnamed

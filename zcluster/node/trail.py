@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from zcluster import wire
-from zcluster.machines.history import Block, History
+from zcluster.machines.kv.history import Block, History
 from zcluster.types import MS, NEVER, Nanoseconds
 
 VALUE_BYTES_MAX: Final = 4 << 10

@@ -1,6 +1,6 @@
 """Records in the log how much time has passed, so that the next leader need not start every ttl again. Pure.
 
-The replicated *ttl clock* (`machines.leases`) counts milliseconds of service. A leader continues it from the value that
+The replicated *ttl clock* (`machines.kv.leases`) counts milliseconds of service. A leader continues it from the value that
 it finds, by its own monotonic clock, and writes its reading as OP_TICK. Wall time is never used, and time without a
 leader is not counted.
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from zcluster import wire
-from zcluster.machines.leases import Leases
+from zcluster.machines.kv.leases import Leases
 from zcluster.types import MS, NEVER, Index, Nanoseconds
 
 INTERVAL_MIN: Final[Nanoseconds] = 250 * MS

@@ -35,7 +35,7 @@ import msgspec
 
 from zcluster import wire
 from zcluster.errors import InvalidInput
-from zcluster.machines.history import History
+from zcluster.machines.kv.history import History
 from zcluster.node.feeds import Feed, FeedIndex, backfill
 from zcluster.node.requests import Waiter
 from zcluster.node.trail import Trail

@@ -26,8 +26,8 @@ from zcluster import wire
 from zcluster.config import Settings
 from zcluster.errors import InvalidInput, LeaseExpired, LimitReached, NotSupported, TooLarge
 from zcluster.machines.api import Machine, Usage
-from zcluster.machines.history import History
-from zcluster.machines.leases import Leases
+from zcluster.machines.kv.history import History
+from zcluster.machines.kv.leases import Leases
 from zcluster.sim.world import Violation
 from zcluster.types import Index, ReplicaId
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 
 from zcluster import wire
-from zcluster.client.listing import Listing
+from zcluster.client.kv.listing import Listing
 from zcluster.client.requests import AtReplica, take_page
 from zcluster.client.session import ClientSession
 from zcluster.sim.cluster import Cluster, client_endpoint

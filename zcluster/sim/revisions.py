@@ -1,7 +1,7 @@
 """What clients were told about revisions, compared: whatever the order, each change of the store has one of its own.
 
 * A revision is that of one key and one value. Only the lowest that is read may be that of several keys: all values that
-  are older than an upgrade to revisions have the same (`machines.kv`).
+  are older than an upgrade to revisions have the same (`machines.kv.store`).
 * A write has a higher revision than everything that had been told before it was called.
 * A read gives no lower revision of its key than was told before it was called.
 

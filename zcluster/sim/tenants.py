@@ -25,8 +25,8 @@ from functools import partial
 from typing import Any, Final
 
 from zcluster import wire
-from zcluster.client.lease import HeldLease
-from zcluster.client.watch import Change, Reader
+from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.watch import Change, Reader
 from zcluster.errors import Compacted, NotSupported, Timeout
 from zcluster.sim.applied import AppliedLog, KeyValueModel, Ttl
 from zcluster.sim.clients import Ask, SimulatedClient

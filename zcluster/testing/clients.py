@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from zcluster.api import AsyncClient, Client, connect
-from zcluster.client.aio import AsyncKV, LoopConnection
-from zcluster.client.kv import KV, ThreadConnection
+from zcluster.client.kv.aio import AsyncKV, LoopConnection
+from zcluster.client.kv.blocking import KV, ThreadConnection
+from zcluster.client.kv.watch import AsyncWatch, Change, Watch
 from zcluster.client.requests import Bounded, Consistency, Op, Ops
-from zcluster.client.watch import AsyncWatch, Change, Watch
 from zcluster.config import ClusterSpec
 from zcluster.system.ask import outdated
 from zcluster.testing.recording import EVER, WATCHED, Entry, Recording

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import pytest
 
-from zcluster.client.bulk import delete_all
+from zcluster.client.kv.bulk import delete_all
 from zcluster.errors import Error
 from zcluster.testing.cluster import ClusterUnderTest
 from zcluster.testing.plugin import CLUSTERS, MARKER

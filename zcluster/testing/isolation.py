@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import pytest
 
-from zcluster.client.aio import AsyncKV
-from zcluster.client.kv import KV
+from zcluster.client.kv.aio import AsyncKV
+from zcluster.client.kv.blocking import KV
 from zcluster.system import fence
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.pool import TaskPool

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from zcluster.chaos.traffic import Traffic, longest_gap_ns
+from zcluster.client.kv.transaction import TransactionResult
 from zcluster.client.requests import Versioned
-from zcluster.client.transaction import TransactionResult
 from zcluster.errors import NoQuorum, Timeout, Unknown
 from zcluster.sim.history import Operation, parse_history
 from zcluster.sim.verdict import check_history

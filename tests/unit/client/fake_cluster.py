@@ -15,8 +15,8 @@ import zmq
 
 from zcluster import wire
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings
-from zcluster.machines.history import History
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
+from zcluster.machines.kv.history import History
 from zcluster.transport.sockets import make_socket
 
 

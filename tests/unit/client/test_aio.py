@@ -13,9 +13,10 @@ import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
 from zcluster import wire
-from zcluster.client import aio, channel
-from zcluster.client.aio import AsyncKV
-from zcluster.client.kv import bounded
+from zcluster.client import channel
+from zcluster.client.kv import aio
+from zcluster.client.kv.aio import AsyncKV
+from zcluster.client.kv.blocking import bounded
 from zcluster.config import save_spec
 from zcluster.errors import Closed, InvalidInput, NoQuorum, Timeout, TooLarge, Unknown, WrongType
 

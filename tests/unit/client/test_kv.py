@@ -15,7 +15,7 @@ import pytest
 import zcluster
 from tests.unit.client.fake_cluster import FakeCluster
 from zcluster import wire
-from zcluster.client.kv import KV, bounded
+from zcluster.client.kv.blocking import KV, bounded
 from zcluster.client.lookup import find_nodes
 from zcluster.config import save_spec
 from zcluster.errors import Closed, InvalidInput, NoQuorum, Timeout, TooLarge, Unknown, WrongType

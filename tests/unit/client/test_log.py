@@ -12,7 +12,7 @@ import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
 from tests.unit.client.session_driver import Driver
-from zcluster.client.kv import KV
+from zcluster.client.kv.blocking import KV
 from zcluster.client.log import LOGGER
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from zcluster import wire
-from zcluster.client.lease import HeldLease
-from zcluster.client.pipeline import PIPELINE_BYTES_MAX, Pipeline, PipelineResult
+from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX, Pipeline, PipelineResult
 from zcluster.client.requests import (
     Bounded,
     OperationBuilder,

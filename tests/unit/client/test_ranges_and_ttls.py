@@ -11,10 +11,10 @@ import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
 from zcluster import wire
-from zcluster.client.aio import AsyncKV
-from zcluster.client.kv import KV, Consistency, bounded
+from zcluster.client.kv.aio import AsyncKV
+from zcluster.client.kv.blocking import KV, Consistency, bounded
 from zcluster.errors import InvalidInput, NotSupported, TooLarge, WrongType
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
 
 KEYS = 6_000
 
@@ -44,7 +44,7 @@ def before_each_read(cluster: FakeCluster, action: Callable[[int], object]) -> N
 
 
 def downgrade(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.client.kv.LEARN_NS", 0)
+    monkeypatch.setattr("zcluster.client.kv.blocking.LEARN_NS", 0)
     cluster.machine = ClusterMachine(4096, 1 << 20, 100)
     cluster.machine.upgrade(3)
 

@@ -13,7 +13,7 @@ import pytest
 from zcluster import wire
 from zcluster.client.session import ClientSession
 from zcluster.errors import NoQuorum, Timeout, Unknown
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
 from zcluster.types import MS
 
 SECOND = 1000 * MS

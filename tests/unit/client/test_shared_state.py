@@ -11,10 +11,10 @@ import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
 from zcluster import wire
-from zcluster.client.kv import KV
-from zcluster.client.lease import Lease
+from zcluster.client.kv.blocking import KV
+from zcluster.client.kv.lease import Lease
+from zcluster.client.kv.watch import Change
 from zcluster.client.requests import Versioned
-from zcluster.client.watch import Change
 from zcluster.errors import Closed, Compacted, InvalidInput, LeaseExpired, LimitReached, NotSupported
 
 

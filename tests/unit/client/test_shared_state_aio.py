@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
 from zcluster import wire
-from zcluster.client.aio import AsyncKV
+from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.requests import Versioned
 from zcluster.errors import Closed, InvalidInput, LeaseExpired, NotSupported
 

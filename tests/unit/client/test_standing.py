@@ -8,8 +8,8 @@ import pytest
 
 from tests.unit.client.session_driver import SECOND, Driver
 from zcluster import wire
-from zcluster.client.lease import HeldLease
-from zcluster.client.watch import Reader
+from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.watch import Reader
 from zcluster.errors import Closed, Compacted, LimitReached, NotSupported
 from zcluster.types import MS
 

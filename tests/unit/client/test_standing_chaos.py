@@ -10,8 +10,8 @@ import pytest
 from tests.unit.client.fake_cluster import changes_after
 from tests.unit.client.test_session_chaos import SECOND, World
 from zcluster import wire
-from zcluster.client.lease import HeldLease
-from zcluster.client.watch import Reader
+from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.watch import Reader
 
 TROUBLE_S = 60
 

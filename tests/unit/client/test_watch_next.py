@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
-from zcluster.client.aio import AsyncKV
-from zcluster.client.kv import KV
-from zcluster.client.watch import Change
+from zcluster.client.kv.aio import AsyncKV
+from zcluster.client.kv.blocking import KV
+from zcluster.client.kv.watch import Change
 from zcluster.errors import Closed, InvalidInput, Timeout
 
 

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from zcluster import wire
-from zcluster.machines.history import History
-from zcluster.machines.kv import KvStore, StateLimits
+from zcluster.machines.kv.history import History
+from zcluster.machines.kv.store import KvStore, StateLimits
 
 
 def records(history):

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zcluster.machines import kv as kv_module
-from zcluster.machines.kv import KvStore, NotNow
+from zcluster.machines.kv import store as kv_module
+from zcluster.machines.kv.store import KvStore, NotNow
 from zcluster.wire import (
     E_BAD_REQUEST,
     E_FULL,

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from zcluster import wire
 from zcluster.machines import sessions as sessions_module
+from zcluster.machines.host import ClusterMachine
 from zcluster.machines.sessions import IDLE_MS_MAX, WINDOW, Session, Sessions
-from zcluster.machines.state_machine import ClusterMachine
 
 NONCE = (1 << 62) + 5
 S = 1 << 32 | 5

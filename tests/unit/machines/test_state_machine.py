@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from zcluster import wire
 from zcluster.errors import FormatTooNew
 from zcluster.machines.api import Machine, Snapshot
-from zcluster.machines.state_machine import ClusterMachine, SnapshotSummary, summarize
+from zcluster.machines.host import ClusterMachine, SnapshotSummary, summarize
 
 NONCE = 77
 
@@ -243,7 +243,7 @@ def test_bytes_at_random_never_raise(noise: bytes, at: int, byte: int) -> None:
 SCRIPT = """
 import random
 from zcluster import wire
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
 choose = random.Random(5)
 machine = ClusterMachine(64, 4096, 8)
 sessions = []
@@ -494,8 +494,8 @@ def test_operations_do_together_what_they_do_one_by_one(frames: list[list[Any]])
         machine.apply(1, 0, [register()])
     view = together.capture()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("zcluster.machines.state_machine.PUTS_BYTES_MIN", 0)
-        patch.setattr("zcluster.machines.kv.MERGE_SLICE", 1)
+        patch.setattr("zcluster.machines.host.PUTS_BYTES_MIN", 0)
+        patch.setattr("zcluster.machines.kv.store.MERGE_SLICE", 1)
         for number, ops in enumerate(frames, 2):
             (body,) = together.apply(number, 0, [frame(number, *ops)])
             assert wire.decode(body) == [single.kv.apply([list(op)])[0] for op in ops]

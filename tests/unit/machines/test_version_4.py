@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from zcluster import wire
-from zcluster.machines import scans
 from zcluster.machines.api import Unfinished
-from zcluster.machines.kv import KvStore, Puts, StateLimits
-from zcluster.machines.quota import KEY_BYTES
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
+from zcluster.machines.kv import scans
+from zcluster.machines.kv.quota import KEY_BYTES
+from zcluster.machines.kv.store import KvStore, Puts, StateLimits
 
 LIMITS = StateLimits(leases_max=3, prefix_keys_max=8, page_keys=3, delete_slice=4)
 SESSION = 1 << 32 | 7

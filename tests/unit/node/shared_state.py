@@ -7,7 +7,7 @@ from typing import Any
 from tests.unit.node.test_replica import META0, ScriptedCore
 from zcluster import wire
 from zcluster.consensus.api import Ready, Status
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
 from zcluster.node.replica import WATCHES_SINCE, Replica
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.types import KIND_FRAMES, MS, Entry

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.unit.node.shared_state import SECOND, A, Leader, ended_by
 from zcluster import wire
 from zcluster.errors import Busy
-from zcluster.machines.leases import Leases
+from zcluster.machines.kv.leases import Leases
 from zcluster.node.leases import ENDED_MAX, PAUSE, TICK, LeaseClock
 from zcluster.types import MS, NEVER
 

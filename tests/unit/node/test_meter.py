@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from zcluster import wire
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
 from zcluster.node import meter
 from zcluster.node.meter import Meter
 from zcluster.types import MS

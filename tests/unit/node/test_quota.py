@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from zcluster.machines.quota import Quota
+from zcluster.machines.kv.quota import Quota
 from zcluster.node import memory
 from zcluster.node.quota import CHECK_BYTES, CHECK_EVERY, QuotaCheck
 

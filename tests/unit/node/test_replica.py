@@ -22,10 +22,10 @@ from zcluster.consensus.api import (
 )
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, TooLarge
 from zcluster.machines.api import Snapshot
-from zcluster.machines.history import History
-from zcluster.machines.leases import Leases
-from zcluster.machines.quota import Quota
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
+from zcluster.machines.kv.history import History
+from zcluster.machines.kv.leases import Leases
+from zcluster.machines.kv.quota import Quota
 from zcluster.node.replica import APPLY_DELAY, AfterPersistQueue, Applied, Effects, Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
 from zcluster.node.snapshots import RETRY_AFTER, WAITERS_MAX, CheckpointPolicy

@@ -14,7 +14,7 @@ import zmq
 
 from zcluster import wire
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings, save_spec
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
 from zcluster.node import server as server_module
 from zcluster.node.replica import Effects
 from zcluster.node.server import Server

@@ -14,7 +14,7 @@ import zmq
 
 from zcluster import wire
 from zcluster.machines.api import Machine
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
 from zcluster.node.connections import SnapshotReceiver
 from zcluster.node.snapshot_transfer import DONE, MORE, REFUSED, SILENCE_MAX, Installed, Piece, PieceReply
 from zcluster.storage.checkpoint import CheckpointWriter, list_checkpoints

@@ -15,7 +15,7 @@ from zcluster.config import FRESH, ClusterSpec, NodeSpec, make_settings, save_sp
 from zcluster.consensus.api import CoreSettings
 from zcluster.consensus.raft import Raft
 from zcluster.errors import StorageError
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
 from zcluster.node import __main__ as process
 from zcluster.node.start import (
     DataLost,

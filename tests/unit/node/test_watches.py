@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from tests.unit.node.shared_state import SECOND, A, B, Leader
 from zcluster import wire
-from zcluster.machines.history import History
-from zcluster.machines.kv import Puts, StateLimits
-from zcluster.machines.state_machine import ClusterMachine
+from zcluster.machines.host import ClusterMachine
+from zcluster.machines.kv.history import History
+from zcluster.machines.kv.store import Puts, StateLimits
 from zcluster.node import feeds, trail, watches
 from zcluster.node.watches import Watch, Watches
 

@@ -67,7 +67,7 @@ def test_killed_full_server_refuses_nobody(tmp_path: Path) -> None:
 PROGRAM_AT_ITS_LIMIT = """
     import os, select, sys
     from zcluster.client.channel import SocketSet
-    from zcluster.client.kv import KV
+    from zcluster.client.kv.blocking import KV
     from zcluster.config import ClusterSpec, NodeSpec, make_settings
     from zcluster.errors import LimitReached, NoQuorum
     from zcluster.transport.datagrams import DatagramSender

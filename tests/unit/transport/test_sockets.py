@@ -12,7 +12,7 @@ import zmq
 
 import zcluster
 from zcluster import wire
-from zcluster.client.kv import KV
+from zcluster.client.kv.blocking import KV
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings
 from zcluster.errors import Corrupt, NoQuorum, Timeout
 from zcluster.transport.links import ClientSocket

@@ -38,7 +38,7 @@ from zcluster.errors import (
     TooLarge,
     Unknown,
 )
-from zcluster.machines.kv import is_counter
+from zcluster.machines.kv.store import is_counter
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, Final
 from weakref import WeakSet
 
-from zcluster.client.lease import AsyncLease, HeldLease, Lease
+from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 from zcluster.client.lookup import random_number
 from zcluster.engines.etcd.calls import is_key_lease
 from zcluster.transport import liveness
@@ -95,7 +95,7 @@ class RemoteLease(HeldLease):
 
 
 class EtcdLease(RemoteLease, Lease):
-    """See `zcluster.client.lease.Lease`."""
+    """See `zcluster.client.kv.lease.Lease`."""
 
     _kv: Any
 
@@ -109,7 +109,7 @@ class EtcdLease(RemoteLease, Lease):
 
 
 class AsyncEtcdLease(RemoteLease, AsyncLease):
-    """See `zcluster.client.lease.AsyncLease`."""
+    """See `zcluster.client.kv.lease.AsyncLease`."""
 
     _kv: Any
 

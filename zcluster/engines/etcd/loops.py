@@ -1,4 +1,4 @@
-"""etcd for event loops: `AsyncEtcdKV`, with the calls of `zcluster.client.aio.AsyncKV`. What it promises is said in
+"""etcd for event loops: `AsyncEtcdKV`, with the calls of `zcluster.client.kv.aio.AsyncKV`. What it promises is said in
 `threads`; each loop has connections of its own."""
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ from typing import Any, Literal, TypeVar, overload
 import grpc
 import grpc.aio
 
-from zcluster.client.lease import AsyncLease, HeldLease
-from zcluster.client.pipeline import AsyncPipeline
+from zcluster.client.kv.lease import AsyncLease, HeldLease
+from zcluster.client.kv.pipeline import AsyncPipeline
+from zcluster.client.kv.transaction import AsyncTransaction
 from zcluster.client.requests import (
     Consistency,
     Op,
@@ -25,7 +26,6 @@ from zcluster.client.requests import (
     timeout_ns,
     versioned,
 )
-from zcluster.client.transaction import AsyncTransaction
 from zcluster.engines.etcd import calls
 from zcluster.engines.etcd import messages as m
 from zcluster.engines.etcd.address import CHANNEL_OPTIONS, EtcdAddress

@@ -1,4 +1,4 @@
-"""etcd for threads: `EtcdKV`, with the calls of `zcluster.client.kv.KV`."""
+"""etcd for threads: `EtcdKV`, with the calls of `zcluster.client.kv.blocking.KV`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from typing import Any, Final, Literal, NoReturn, TypeVar, overload
 
 import grpc
 
-from zcluster.client.lease import HeldLease, Lease
-from zcluster.client.pipeline import Pipeline
+from zcluster.client.kv.lease import HeldLease, Lease
+from zcluster.client.kv.pipeline import Pipeline
+from zcluster.client.kv.transaction import Transaction
 from zcluster.client.requests import (
     Consistency,
     Op,
@@ -24,7 +25,6 @@ from zcluster.client.requests import (
     timeout_ns,
     versioned,
 )
-from zcluster.client.transaction import Transaction
 from zcluster.engines.etcd import calls
 from zcluster.engines.etcd import messages as m
 from zcluster.engines.etcd.address import CHANNEL_OPTIONS, EtcdAddress
@@ -297,7 +297,7 @@ class LeaseKeeper:
 
 
 class EtcdKV:
-    """The keys of an etcd cluster. The calls and their promises are those of `zcluster.client.kv.KV`; docs/engines.md
+    """The keys of an etcd cluster. The calls and their promises are those of `zcluster.client.kv.blocking.KV`; docs/engines.md
     has what differs."""
 
     queued_waiters_max = 16

@@ -1,4 +1,4 @@
-"""Watches on etcd: those of `zcluster.client.watch`, fed from a gRPC stream by a thread or a task of their own.
+"""Watches on etcd: those of `zcluster.client.kv.watch`, fed from a gRPC stream by a thread or a task of their own.
 
 A reader never touches the stream, so a read that times out or is cancelled loses nothing. A feed stays one answer ahead
 of its reader, opens another stream at the next node when one breaks, and ends when its watch is closed or dropped.
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import grpc
 import grpc.aio
 
-from zcluster.client.watch import AsyncWatch, Reader, Watch
+from zcluster.client.kv.watch import AsyncWatch, Reader, Watch
 from zcluster.engines.etcd import calls
 from zcluster.engines.etcd.attempts import CLOSED, StaleToken, refusal
 from zcluster.engines.etcd.progress import PROGRESS_REQUEST, WatchProgress, ask_interval
@@ -218,7 +218,7 @@ class FedReader(Reader):
 
 
 class EtcdWatch(FedReader, Watch):
-    """See `zcluster.client.watch.Watch`."""
+    """See `zcluster.client.kv.watch.Watch`."""
 
     def __init__(self, kv: EtcdKV, connection: Connection, prefix: str, revision: int, previous: bool) -> None:
         self._nodes = connection
@@ -229,7 +229,7 @@ class EtcdWatch(FedReader, Watch):
 
 
 class AsyncEtcdWatch(FedReader, AsyncWatch):
-    """See `zcluster.client.watch.AsyncWatch`."""
+    """See `zcluster.client.kv.watch.AsyncWatch`."""
 
     def __init__(
         self,

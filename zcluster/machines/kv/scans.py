@@ -12,7 +12,7 @@ from heapq import heappop, heappush, merge
 from itertools import chain, groupby, islice
 from typing import Final
 
-from zcluster.machines.history import REVISION_BYTES
+from zcluster.machines.kv.history import REVISION_BYTES
 
 SCANS_MAX: Final = 1_000
 """Open scans of one replica. One more closes the least recently used, whose client starts again."""

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, overload
 
 from zcluster import wire
 from zcluster.client.channel import SocketSet, close_at_exit
-from zcluster.client.kv import LEARN_AGAIN_S, LEARN_NS, Connection, no_advice
-from zcluster.client.listing import Listing
+from zcluster.client.kv.blocking import LEARN_AGAIN_S, LEARN_NS, Connection, no_advice
+from zcluster.client.kv.listing import Listing
+from zcluster.client.kv.pipeline import AsyncPipeline
 from zcluster.client.lookup import random_number
-from zcluster.client.pipeline import AsyncPipeline
 from zcluster.client.requests import (
     AtReplica,
     Consistency,
@@ -52,9 +52,9 @@ from zcluster.transport import liveness
 from zcluster.types import NEVER, Nanoseconds, ReplicaId
 
 if TYPE_CHECKING:
-    from zcluster.client.lease import AsyncLease, HeldLease
-    from zcluster.client.transaction import AsyncTransaction
-    from zcluster.client.watch import AsyncWatch
+    from zcluster.client.kv.lease import AsyncLease, HeldLease
+    from zcluster.client.kv.transaction import AsyncTransaction
+    from zcluster.client.kv.watch import AsyncWatch
 
 TURN_OPS: Final = 128
 """So many operations leave without waiting for the end of the turn: the cluster works on them while the loop's other
@@ -65,7 +65,7 @@ _running_loop = asyncio.get_running_loop
 
 
 class AsyncKV:
-    """The key-value store of one cluster, in any event loop, also in several. See zcluster.client.kv.KV for what the
+    """The key-value store of one cluster, in any event loop, also in several. See zcluster.client.kv.blocking.KV for what the
     calls promise; they are the same.
 
     Cancelling a task that waits for a write does not take the write back: it goes on, and whether it was applied is as
@@ -219,7 +219,7 @@ class AsyncKV:
 
     def transaction(self) -> AsyncTransaction:
         """See KV.transaction; with `await transaction.commit()`."""
-        from zcluster.client.transaction import AsyncTransaction
+        from zcluster.client.kv.transaction import AsyncTransaction
 
         return AsyncTransaction(self._builder, self._write_new)
 
@@ -228,7 +228,7 @@ class AsyncKV:
         return self._new_lease(ttl, timeout)
 
     def _new_lease(self, ttl: float, timeout: float = 10) -> AsyncLease:
-        from zcluster.client.lease import AsyncLease
+        from zcluster.client.kv.lease import AsyncLease
 
         return AsyncLease(self, ttl, timeout)
 
@@ -240,7 +240,7 @@ class AsyncKV:
         Without `since` it begins soon after the call. To be sure that it has begun: `changes = await kv.watch()`, or
         `async with kv.watch() as changes`.
         """
-        from zcluster.client.watch import AsyncWatch
+        from zcluster.client.kv.watch import AsyncWatch
 
         since = None if since is None else checked_revision(since)
         return AsyncWatch(self, self._connected(), text(prefix, "a prefix"), since, timeout, previous)

@@ -32,10 +32,10 @@ from types import NoneType
 from typing import Any, Final, NamedTuple
 
 from zcluster.machines.api import Figures, Unfinished
-from zcluster.machines.history import BYTES_MAX, CHANGES_MAX, REVISION_BYTES, History
-from zcluster.machines.leases import LEASE_KEYS_MAX, LEASES_MAX, OWN, Leases, Tie
-from zcluster.machines.quota import KEY_BYTES, UNLIMITED, Quota, size_of, total_size
-from zcluster.machines.scans import Scan, Scans
+from zcluster.machines.kv.history import BYTES_MAX, CHANGES_MAX, REVISION_BYTES, History
+from zcluster.machines.kv.leases import LEASE_KEYS_MAX, LEASES_MAX, OWN, Leases, Tie
+from zcluster.machines.kv.quota import KEY_BYTES, UNLIMITED, Quota, size_of, total_size
+from zcluster.machines.kv.scans import Scan, Scans
 from zcluster.wire import (
     COUNTER_MAX,
     E_BAD_ARGUMENTS,

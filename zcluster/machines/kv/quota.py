@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
-from zcluster.machines.history import REVISION_BYTES
+from zcluster.machines.kv.history import REVISION_BYTES
 from zcluster.wire import E_LIMIT
 
 KEY_BYTES: Final = 160

@@ -21,7 +21,7 @@ A snapshot is a stream of chunks. Each chunk is
     kind 5  changes   [revision before them, key, value, key, value, ...]                   the last (machines.history)
     kind 3  end       [number of pairs, number of sessions]                 always last
 
-Since cluster version 3 there are kinds 4 and 5, and a value begins with the revision that made it (`machines.kv`).
+Since cluster version 3 there are kinds 4 and 5, and a value begins with the revision that made it (`machines.kv.store`).
 Since version 4 the header goes on with [quota in bytes, ttl clock in ms, last serial], and rows of kind 4 may end with
 a deadline.
 """
@@ -40,8 +40,10 @@ from zcluster.checksum import crc32
 from zcluster.config import Settings
 from zcluster.errors import FormatTooNew
 from zcluster.machines.api import Figures
-from zcluster.machines.history import BYTES_MAX, BYTES_MIN, History
-from zcluster.machines.kv import (
+from zcluster.machines.kv.history import BYTES_MAX, BYTES_MIN, History
+from zcluster.machines.kv.leases import Leases
+from zcluster.machines.kv.quota import Quota, total_size
+from zcluster.machines.kv.store import (
     DEFAULT_LIMITS,
     QUOTA_SINCE,
     REVISIONS_SINCE,
@@ -53,8 +55,6 @@ from zcluster.machines.kv import (
     new_map,
     pairs_of,
 )
-from zcluster.machines.leases import Leases
-from zcluster.machines.quota import Quota, total_size
 from zcluster.machines.sessions import Session, Sessions, refusal, session_rows
 from zcluster.wire import (
     E_BAD_REQUEST,

@@ -22,8 +22,8 @@ from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout, WrongTy
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.client.aio import AsyncKV, LoopConnection
-    from zcluster.client.kv import KV, Connection
+    from zcluster.client.kv.aio import AsyncKV, LoopConnection
+    from zcluster.client.kv.blocking import KV, Connection
 
 SINCE: Final = wire.SINCE[wire.OP_GET_META]
 """The cluster version that came with watches."""

@@ -30,7 +30,7 @@ from zcluster.errors import InvalidInput, TooLarge
 from zcluster.types import Nanoseconds
 
 if TYPE_CHECKING:
-    from zcluster.client.lease import AsyncLease, HeldLease, Lease
+    from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 
 T = TypeVar("T")
 Held = TypeVar("Held", bound="HeldLease")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from zcluster.errors import NotSupported
 
 if TYPE_CHECKING:
-    from zcluster.client.kv import KV
+    from zcluster.client.kv.blocking import KV
 
 DELETED_AT_ONCE: Final = 1_000
 

@@ -15,16 +15,16 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from zcluster import wire
+from zcluster.client.kv.pipeline import GRANT_BYTES
 from zcluster.client.lookup import random_number
-from zcluster.client.pipeline import GRANT_BYTES
 from zcluster.client.requests import Op, ttl_ms
 from zcluster.errors import Error, Timeout
 from zcluster.transport import liveness
 from zcluster.types import MS, Nanoseconds
 
 if TYPE_CHECKING:
-    from zcluster.client.aio import AsyncKV, LoopConnection
-    from zcluster.client.kv import KV, ThreadConnection
+    from zcluster.client.kv.aio import AsyncKV, LoopConnection
+    from zcluster.client.kv.blocking import KV, ThreadConnection
 
 END_TIMEOUT_S = 10.0
 """For revoking at the end of a `with` block, at most; a lease that cannot be revoked ends by itself."""

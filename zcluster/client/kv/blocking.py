@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
 
 from zcluster import wire
 from zcluster.client.channel import Channel, Shield
-from zcluster.client.listing import Listing
+from zcluster.client.kv.listing import Listing
+from zcluster.client.kv.pipeline import Pipeline
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import Lookup, random_number
-from zcluster.client.pipeline import Pipeline
 from zcluster.client.requests import (
     AtReplica,
     Bounded,
@@ -49,9 +49,9 @@ from zcluster.transport.sockets import Part, Security
 from zcluster.types import MS, Nanoseconds, ReplicaId
 
 if TYPE_CHECKING:
-    from zcluster.client.lease import HeldLease, Lease
-    from zcluster.client.transaction import Transaction
-    from zcluster.client.watch import Watch
+    from zcluster.client.kv.lease import HeldLease, Lease
+    from zcluster.client.kv.transaction import Transaction
+    from zcluster.client.kv.watch import Watch
 
 __all__ = ["KV", "Bounded", "Consistency", "bounded"]
 
@@ -245,7 +245,7 @@ class KV:
 
     def transaction(self) -> Transaction:
         """Compare, then change: all of it as one step, or nothing. See Transaction."""
-        from zcluster.client.transaction import Transaction
+        from zcluster.client.kv.transaction import Transaction
 
         return Transaction(self._builder, self._write_new)
 
@@ -258,7 +258,7 @@ class KV:
         return self._new_lease(ttl).grant(timeout)
 
     def _new_lease(self, ttl: float) -> Lease:
-        from zcluster.client.lease import Lease
+        from zcluster.client.kv.lease import Lease
 
         return Lease(self, ttl)
 
@@ -276,7 +276,7 @@ class KV:
         Raises: Timeout. While iterating Compacted: so old changes are gone; LimitReached: the cluster has
             `watchers_max`; NotSupported; Closed.
         """
-        from zcluster.client.watch import Watch
+        from zcluster.client.kv.watch import Watch
 
         prefix = text(prefix, "a prefix")
         if since is None:

@@ -1,0 +1,1 @@
+"""The calls of the key-value store."""
