@@ -15,9 +15,9 @@ from typing import Any
 from common import facts, options, say, say_header, say_table, verdict, write
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-from tests.unit.sim.histories import run_clients
-from zcluster.sim.history import Operation
-from zcluster.sim.verdict import check_history
+from tests.unit.checker.histories import run_clients
+from zcluster.checker.history import Operation
+from zcluster.checker.verdict import check_history
 
 TARGET_S = 5.0
 FAIRNESS = (

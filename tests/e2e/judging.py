@@ -12,9 +12,9 @@ import pytest
 
 import zcluster
 from zcluster.chaos.traffic import Traffic
+from zcluster.checker.history import write_history
 from zcluster.cli.proof import verdict_lines
 from zcluster.consensus.quorum import ballot_number
-from zcluster.sim.history import write_history
 
 BOTH = ("linearizable", "lease")
 both_engines = pytest.mark.parametrize("default_engine", ["raft", "paxos"], indirect=True)

@@ -24,16 +24,16 @@ from tests.sim.mutants import (
     first_failure,
 )
 from zcluster import wire
+from zcluster.checker.history import parse_history
+from zcluster.checker.verdict import check_history
 from zcluster.config import ClusterSpec
 from zcluster.consensus.raft import Raft
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.store import KvStore
 from zcluster.sim.faults import GROUPS
-from zcluster.sim.history import parse_history
 from zcluster.sim.prove import run_many, seeds_from, shrink
 from zcluster.sim.run import Case, Run, run_case
-from zcluster.sim.verdict import check_history
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -5,7 +5,7 @@
     run        injects one fault after the other, ends all of them whatever happens, and judges the history
 
 Purpose: to show on real processes and real disks what the simulator shows in worlds of its own. Not here: what a fault
-is (`admin`), what a history means (`sim.verdict`).
+is (`admin`), what a history means (`checker.verdict`).
 
 Trade-offs. One fault at a time: so a majority always stays (but for the kinds in `STOPPING`, which nobody gets without
 asking), and each measured time without service belongs to one fault. The same seed gives the same schedule, not the

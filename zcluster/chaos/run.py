@@ -29,10 +29,10 @@ import msgspec
 from zcluster import config, events
 from zcluster.chaos.schedule import DEFAULT_KINDS, LEADER, Fault, describe, draw_schedule, halves
 from zcluster.chaos.traffic import Traffic, longest_gap_ns
+from zcluster.checker.history import parse_history
+from zcluster.checker.verdict import Verdict, check_record
 from zcluster.client.requests import Strong
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
-from zcluster.sim.history import parse_history
-from zcluster.sim.verdict import Verdict, check_record
 from zcluster.status import ClusterStatus, text
 from zcluster.system import run_files
 

@@ -11,7 +11,7 @@ incremented and deleted. What is written or added is unique in a run, so that an
 the traffic ends, every key is read once more: a history whose last acknowledged writes are lost has no order either.
 
 Threads: a `Traffic` is used by one thread, and has one for each caller. What does not live here: recording itself
-(`zcluster.sim.history`), judging (`zcluster.sim.verdict`), the faults.
+(`zcluster.checker.history`), judging (`zcluster.checker.verdict`), the faults.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from types import TracebackType
 from typing import Final, TextIO
 
 from zcluster.api import Client
+from zcluster.checker.history import Operation, RecordedStore, Recorder
+from zcluster.checker.verdict import Verdict, check_record
 from zcluster.client.requests import Strong
 from zcluster.errors import Error, NotSupported, Timeout
-from zcluster.sim.history import Operation, RecordedStore, Recorder
-from zcluster.sim.verdict import Verdict, check_record
 
 INCREMENT_MAX: Final = 1 << 30
 JOIN_S: Final = 10.0

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from zcluster.chaos.run import Done
     from zcluster.chaos.run import Outcome as ChaosOutcome
     from zcluster.chaos.schedule import Fault
-    from zcluster.sim.history import Operation
+    from zcluster.checker.history import Operation
+    from zcluster.checker.verdict import Verdict, Window
     from zcluster.sim.prove import FailedSeed, Report
     from zcluster.sim.run import Case, Outcome
-    from zcluster.sim.verdict import Verdict, Window
 
 SEEDS: Final = 100
 BAR: Final = 24
@@ -255,12 +255,12 @@ def check(ctx: click.Context, app: App, history: Path, timeout: float, draw: Pat
     Times are nanoseconds of one clock; status is ok, fail (no effect) or unknown; cas has `expect`, and `output`:
     whether it swapped.
     """
-    from zcluster.sim.verdict import check_record
+    from zcluster.checker.verdict import check_record
 
     verdict = check_record(read(history), timeout)
     fields = verdict_fields(verdict)
     if draw is not None and verdict.window is not None:
-        from zcluster.sim.draw import draw_window
+        from zcluster.checker.draw import draw_window
 
         write(draw, draw_window(verdict.window))
         fields["drawing"] = str(draw)
@@ -275,8 +275,8 @@ def check(ctx: click.Context, app: App, history: Path, timeout: float, draw: Pat
 
 def read(path: Path) -> list[Operation]:
     """Raises: InvalidInput, which names the file and, where there is one, the line."""
+    from zcluster.checker.history import BadHistory, parse_history
     from zcluster.errors import InvalidInput
-    from zcluster.sim.history import BadHistory, parse_history
     from zcluster.system.inputs import json_lines
 
     bytes_max = int(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * HISTORY_MEMORY_SHARE)
@@ -316,8 +316,8 @@ def verdict_fields(verdict: Verdict) -> dict[str, Any]:
 def _window_fields(window: Window) -> dict[str, Any]:
     import json
 
-    from zcluster.sim.history import encode_operation
-    from zcluster.sim.verdict import needs
+    from zcluster.checker.history import encode_operation
+    from zcluster.checker.verdict import needs
 
     def encoded(operation: Operation) -> dict[str, Any]:
         return {"line": operation.line, **json.loads(encode_operation(operation))}
@@ -368,9 +368,9 @@ def _names(keys: list[str], most: int = 8) -> str:
 
 def window_lines(window: Window) -> list[str]:
     """The window as a picture and a table, the longest order that works, and why there is no longer one."""
+    from zcluster.checker.draw import draw_lanes
+    from zcluster.checker.verdict import explanation, span_text
     from zcluster.cli.table import plain_table
-    from zcluster.sim.draw import draw_lanes
-    from zcluster.sim.verdict import explanation, span_text
 
     count = len(window.operations)
     lines = [

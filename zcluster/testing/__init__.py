@@ -11,7 +11,7 @@
     report      what a failed test is told
 
 Purpose: `LocalCluster`, the faults of `chaos` and the judge of `check`, in the shape that tests need. Not here:
-starting clusters (`admin`), what a history means (`sim.verdict`).
+starting clusters (`admin`), what a history means (`checker.verdict`).
 
 The page for users is docs/testing.md.
 """

@@ -16,8 +16,8 @@ from zcluster.testing.recording import Recording, history
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.sim.history import Operation
-    from zcluster.sim.verdict import Verdict
+    from zcluster.checker.history import Operation
+    from zcluster.checker.verdict import Verdict
     from zcluster.testing.during import During
 
 
@@ -108,7 +108,7 @@ class ClusterUnderTest(LocalCluster):
 
     # -- what clients did ---------------------------------------------------------------------------------------------
     def history(self, *, stale_reads: bool = False) -> list[Operation]:
-        """What the clients of this test did so far, as `zcluster.sim.verdict.check_history` takes it.
+        """What the clients of this test did so far, as `zcluster.checker.verdict.check_history` takes it.
 
         Args:
             stale_reads: see `assert_linearizable`.
@@ -117,7 +117,7 @@ class ClusterUnderTest(LocalCluster):
 
     def save_history(self, path: str | os.PathLike[str]) -> None:
         """For `zcluster check FILE --draw PICTURE.html`."""
-        from zcluster.sim.history import write_history
+        from zcluster.checker.history import write_history
 
         with open(Path(path), "w", encoding="utf-8") as stream:
             write_history(stream, self.history())
@@ -132,7 +132,7 @@ class ClusterUnderTest(LocalCluster):
         Raises: AssertionError, which shows the operations that fit into no order. Also if no operation succeeded.
         """
         __tracebackhide__ = True
-        from zcluster.sim.verdict import check_record
+        from zcluster.checker.verdict import check_record
         from zcluster.testing.report import complaint
 
         operations = self.history(stale_reads=stale_reads)

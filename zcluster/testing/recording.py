@@ -1,7 +1,7 @@
 """What the clients of a test ask of the key-value store, and what they are answered.
 
     operation of the wire --begin--> Entry --answered, failed--> its outcome
-    entries --history--> operations that `sim.verdict` can judge
+    entries --history--> operations that `checker.verdict` can judge
 
 Clients put in what they send, as they send it, so everything that goes through a client's `kv` is here, whoever calls:
 threads, event loops, locks and queues of `zcluster.coordination`. In the process of the test an entry costs a
@@ -37,8 +37,19 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from zcluster import wire
+from zcluster.checker.history import (
+    NO_EFFECT,
+    Answer,
+    Call,
+    Comparison,
+    KeyRange,
+    Kind,
+    Operation,
+    Recorder,
+    Status,
+    part,
+)
 from zcluster.client.requests import Op
-from zcluster.sim.history import NO_EFFECT, Answer, Call, Comparison, KeyRange, Kind, Operation, Recorder, Status, part
 from zcluster.system.process import read_environment
 from zcluster.testing.ranges import join_scans, keys_under, listed_values
 

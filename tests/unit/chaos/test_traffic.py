@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from zcluster.chaos.traffic import Traffic, longest_gap_ns
+from zcluster.checker.history import Operation, parse_history
+from zcluster.checker.verdict import check_history
 from zcluster.client.kv.transaction import TransactionResult
 from zcluster.client.requests import Versioned
 from zcluster.errors import NoQuorum, Timeout, Unknown
-from zcluster.sim.history import Operation, parse_history
-from zcluster.sim.verdict import check_history
 
 
 class MemoryStore:

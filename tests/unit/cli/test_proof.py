@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from tests.unit.checker.histories import run_clients
+from tests.unit.checker.test_linearize import BAD, GOOD
+from tests.unit.checker.test_verdict import numbered
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
-from tests.unit.sim.histories import run_clients
-from tests.unit.sim.test_linearize import BAD, GOOD
-from tests.unit.sim.test_verdict import numbered
 from zcluster.chaos import run as chaos
 from zcluster.chaos.run import Done
 from zcluster.chaos.schedule import Fault
+from zcluster.checker.history import Operation, write_history
+from zcluster.checker.verdict import Verdict
 from zcluster.cli.app import App
 from zcluster.cli.main import root
 from zcluster.cli.proof import done_line, outcome_fields, outcome_lines
-from zcluster.sim.history import Operation, write_history
 from zcluster.sim.run import Case, Outcome, run_case
-from zcluster.sim.verdict import Verdict
 from zcluster.status import Fix, details
 
 

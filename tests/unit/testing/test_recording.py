@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from zcluster import wire
+from zcluster.checker.history import Operation
+from zcluster.checker.verdict import check_record
 from zcluster.errors import NoQuorum, Timeout, Unknown
-from zcluster.sim.history import Operation
-from zcluster.sim.verdict import check_record
 from zcluster.testing.recording import EVER, WATCHED, Entry, Recording, history
 
 

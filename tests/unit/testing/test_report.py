@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from zcluster import wire
-from zcluster.sim.verdict import check_record
+from zcluster.checker.verdict import check_record
 from zcluster.testing.recording import Entry, history
 from zcluster.testing.report import OPERATIONS_SHOWN, complaint, timeline
 

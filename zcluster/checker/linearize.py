@@ -56,8 +56,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
-from zcluster.sim.history import Operation
-from zcluster.sim.timeline import (
+from zcluster.checker.history import Operation
+from zcluster.checker.timeline import (
     ABSENT,
     APPEND,
     AT_FIRST,

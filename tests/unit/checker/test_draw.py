@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from zcluster.sim.draw import draw_lanes
-from zcluster.sim.history import Operation, parse_operation
-from zcluster.sim.verdict import check_history
+from zcluster.checker.draw import draw_lanes
+from zcluster.checker.history import Operation, parse_operation
+from zcluster.checker.verdict import check_history
 
 
 def operations(*texts: str) -> list[Operation]:

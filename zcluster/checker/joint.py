@@ -37,9 +37,9 @@ from enum import Enum
 from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
-from zcluster.sim.history import Operation
-from zcluster.sim.linearize import OutOfTime, SearchResult
-from zcluster.sim.timeline import NEVER, Path
+from zcluster.checker.history import Operation
+from zcluster.checker.linearize import OutOfTime, SearchResult
+from zcluster.checker.timeline import NEVER, Path
 
 
 class Special(Enum):

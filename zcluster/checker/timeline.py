@@ -32,7 +32,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from zcluster.sim.history import Operation
+from zcluster.checker.history import Operation
 
 State = int
 ABSENT: Final[State] = 0

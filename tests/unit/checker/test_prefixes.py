@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from tests.depth import deep
-from zcluster.sim.history import BadHistory, encode_operation, parse_history
-from zcluster.sim.verdict import check_history, needs
+from zcluster.checker.history import BadHistory, encode_operation, parse_history
+from zcluster.checker.verdict import check_history, needs
 
 KEYS = ("a/1", "a/2", "a/3", "b")
 

@@ -8,11 +8,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.sim.histories import brute_force, is_proof, random_history, run_clients
-from tests.unit.sim.test_linearize import BAD, GOOD, cas, get, put
-from zcluster.sim.draw import draw_window
-from zcluster.sim.history import Operation
-from zcluster.sim.verdict import Window, check_history, describe, explanation, helpful
+from tests.unit.checker.histories import brute_force, is_proof, random_history, run_clients
+from tests.unit.checker.test_linearize import BAD, GOOD, cas, get, put
+from zcluster.checker.draw import draw_window
+from zcluster.checker.history import Operation
+from zcluster.checker.verdict import Window, check_history, describe, explanation, helpful
 
 
 def numbered(history: list[Operation]) -> list[Operation]:

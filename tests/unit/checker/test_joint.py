@@ -9,20 +9,20 @@ from dataclasses import replace
 import pytest
 
 from tests.depth import deep
-from tests.unit.sim.histories import (
+from tests.unit.checker.histories import (
     brute_force,
     is_proof,
     random_history,
     random_transactions,
     run_clients,
 )
-from tests.unit.sim.test_linearize import BAD, GOOD, append, delete, get, operation, put
-from zcluster.sim.draw import draw_window
-from zcluster.sim.history import KINDS, Kind, Operation, Status, by_component
-from zcluster.sim.joint import JointSearch
-from zcluster.sim.linearize import Search
-from zcluster.sim.revisions import find_contradiction
-from zcluster.sim.verdict import check_history, describe, explanation, new_search
+from tests.unit.checker.test_linearize import BAD, GOOD, append, delete, get, operation, put
+from zcluster.checker.draw import draw_window
+from zcluster.checker.history import KINDS, Kind, Operation, Status, by_component
+from zcluster.checker.joint import JointSearch
+from zcluster.checker.linearize import Search
+from zcluster.checker.revisions import find_contradiction
+from zcluster.checker.verdict import check_history, describe, explanation, new_search
 
 
 def increment(by: int, call: int, returned: int | None, output: int | None = None) -> Operation:

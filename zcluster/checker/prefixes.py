@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import takewhile
 
-from zcluster.sim.history import PREFIX_KINDS, KeyRange, Operation
+from zcluster.checker.history import PREFIX_KINDS, KeyRange, Operation
 
 
 def expand_prefixes(operations: Sequence[Operation]) -> Sequence[Operation]:

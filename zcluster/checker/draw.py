@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from html import escape
 from typing import Final, NamedTuple
 
-from zcluster.sim.history import Operation
-from zcluster.sim.verdict import Window, explanation, span_text
+from zcluster.checker.history import Operation
+from zcluster.checker.verdict import Window, explanation, span_text
 
 CHARACTER: Final = 7.3
 """Width of a character of the labels' font, px."""

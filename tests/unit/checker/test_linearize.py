@@ -10,10 +10,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.depth import deep
-from tests.unit.sim.histories import brute_force, is_proof, random_history, run_clients
-from zcluster.sim.history import Kind, Operation, Output, Status
-from zcluster.sim.linearize import Learned, Moves, Opened, OutOfTime, Reason, Search, find_order
-from zcluster.sim.timeline import ABSENT, Configuration, Timeline
+from tests.unit.checker.histories import brute_force, is_proof, random_history, run_clients
+from zcluster.checker.history import Kind, Operation, Output, Status
+from zcluster.checker.linearize import Learned, Moves, Opened, OutOfTime, Reason, Search, find_order
+from zcluster.checker.timeline import ABSENT, Configuration, Timeline
 
 Times = tuple[int, int | None]
 

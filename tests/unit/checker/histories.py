@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import product
 
-from zcluster.sim.history import Kind, Operation, Output, Status
+from zcluster.checker.history import Kind, Operation, Output, Status
 
 Value = str | None
 

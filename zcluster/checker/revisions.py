@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from heapq import heappop, heappush
 from typing import NamedTuple
 
-from zcluster.sim.history import Operation
+from zcluster.checker.history import Operation
 
 
 class Contradiction(NamedTuple):

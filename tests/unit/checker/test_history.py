@@ -11,10 +11,9 @@ from typing import Any
 
 import pytest
 
+from tests.unit.checker.histories import run_clients
 from tests.unit.cli.conftest import FakeKV
-from tests.unit.sim.histories import run_clients
-from zcluster.errors import NoQuorum, Timeout, Unknown
-from zcluster.sim.history import (
+from zcluster.checker.history import (
     BadHistory,
     Kind,
     Operation,
@@ -24,6 +23,7 @@ from zcluster.sim.history import (
     parse_history,
     write_history,
 )
+from zcluster.errors import NoQuorum, Timeout, Unknown
 
 LINE: dict[str, Any] = {
     "client": 0,

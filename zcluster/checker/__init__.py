@@ -1,0 +1,1 @@
+"""Record histories of store calls, and check that they are linearizable."""

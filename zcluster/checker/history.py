@@ -1,0 +1,694 @@
+"""Histories: what clients asked of the key-value store, what they were told, and when.
+
+A history is a text file of one JSON object a line, one for each operation:
+
+    {"client": 0, "op": "cas", "key": "x", "expect": "1", "value": "2", "output": true, "call": 31, "return": 40,
+     "status": "ok"}
+
+    client   whole number; its operations may overlap
+    op       put, get, delete, cas, append, increment, transact, list, count, delete_prefix
+    value    what put stores, append and increment add (increment: a whole number), and cas stores (null: cas deletes)
+    expect   of cas: what must be stored (null: the key must be absent)
+    output   get: the value or null; cas: whether it was swapped; increment: the new number; all of these are required
+             if `status` is "ok". append: the new value; delete: whether the key existed; both may be left out, or
+             null
+    call     ns on a monotonic clock common to all clients, taken before the operation was sent
+    return   the same clock, after the answer; may be left out, or null, unless `status` is "ok"
+    status   ok; fail: certainly no effect; unknown: takes effect at any time after `call`, or never
+    revision of put: which change of the store it made; of get: which one made the value (0: there is none). May be left
+             out; where it is told, `revisions` compares it
+
+A transaction has no key and value of its own, but several operations that take effect together:
+
+    {"client": 1, "op": "transact", "compare": [["stock", "5"], ["lock", null], ["price", 17]],
+     "then": [{"op": "put", "key": "stock", "value": "4"}, {"op": "get", "key": "price", "output": "8"}], "else": [],
+     "output": true, "call": 50, "return": 60, "status": "ok"}
+
+    compare    [key, what must be stored (null: the key must be absent; a number: the value must be of this revision)]
+    then, else which operations are applied, in order, if all comparisons hold, if not: put, get, delete, append and
+               increment
+    output     whether all comparisons held; the outputs of the branch that was applied stand in its operations
+
+`list`, `count` and `delete_prefix` have a `prefix` in place of a key, and take effect on all its keys at one moment:
+
+    {"client": 2, "op": "list", "prefix": "a/", "after": null, "limit": 10, "output": {"a/1": "x"}, "call": 70,
+     "return": 80, "status": "ok"}
+
+    after, limit   of list, optional: only keys after this one; at most this many
+    output         list: the keys and their values; count: the number of keys; delete_prefix: the number of keys deleted
+
+Fields with other names are ignored, and operations with other names refused: so whatever changes what an operation
+means needs a name of its own. The output of an operation that is not "ok" is ignored, too, for it tells nothing.
+Values that are no text are written as Python's `surrogateescape` makes them text, which loses nothing.
+
+What does not live here: what a history means (`linearize`).
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TextIO, cast, overload
+
+from zcluster.errors import Busy, InvalidInput, NoQuorum, NotSupported
+
+if TYPE_CHECKING:
+    from zcluster.client.requests import Strong, Versioned
+
+Kind = Literal["put", "get", "delete", "cas", "append", "increment", "transact", "list", "count", "delete_prefix"]
+Status = Literal["ok", "fail", "unknown"]
+Output = str | bool | None
+Comparison = tuple[str, str | int | None]
+"""(key, its value; None: it is absent; or the revision of its value)"""
+
+PREFIX_KINDS: Final = ("list", "count", "delete_prefix")
+KINDS: Final = ("put", "get", "delete", "cas", "append", "increment", "transact", *PREFIX_KINDS)
+PARTS: Final = ("put", "get", "delete", "append", "increment")
+"""Operations that may be part of a transaction."""
+STATUSES: Final = ("ok", "fail", "unknown")
+
+
+class BadHistory(InvalidInput):
+    """A line that is no operation. `line` counts from 1."""
+
+    def __init__(self, line: int, what: str) -> None:
+        super().__init__(f"line {line}: {what}")
+        self.line = line
+        self.what = what
+
+    def __reduce__(self) -> tuple[type[BadHistory], tuple[int, str]]:
+        return BadHistory, (self.line, self.what)
+
+
+class KeyRange(NamedTuple):
+    """The arguments and the answer of a list, count or delete_prefix.
+
+    pairs: the keys and values that a list returned. size: the number of keys that a count or delete_prefix returned.
+    """
+
+    kind: Kind
+    prefix: str
+    after: str | None = None
+    limit: int | None = None
+    pairs: tuple[tuple[str, str], ...] = ()
+    size: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """One operation of one client.
+
+    `value` and `output` of an increment are numbers as text, as the store keeps them.
+    `call` and `returned` are ns; `returned` is None while (or if) no answer came. `line` is where the operation stands
+    in its file, from 1; 0 if it came from none. `compare`, `then` and `otherwise` are those of a transaction; its
+    operations have its times, and its status if they were applied, else they are "fail". `key_range` is set for a list,
+    count or delete_prefix, and for the transaction that stands for it in a search (`prefixes`).
+    """
+
+    client: int
+    kind: Kind
+    key: str
+    call: int
+    returned: int | None
+    status: Status = "ok"
+    value: str | None = None
+    expect: str | None = None
+    output: Output = None
+    line: int = 0
+    revision: int | None = None
+    compare: tuple[Comparison, ...] = ()
+    then: tuple[Operation, ...] = ()
+    otherwise: tuple[Operation, ...] = ()
+    key_range: KeyRange | None = None
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """All keys that it names."""
+        if self.kind in PREFIX_KINDS and self.key_range is not None:
+            return tuple(key for key, _ in self.key_range.pairs)
+        if self.kind != "transact":
+            return (self.key,)
+        named = [*(key for key, _ in self.compare), *(part.key for part in (*self.then, *self.otherwise))]
+        return tuple(dict.fromkeys(named))
+
+    @property
+    def applied(self) -> tuple[Operation, ...]:
+        """The operations of a transaction that took effect, if its outcome is known."""
+        return () if self.status != "ok" else self.then if self.output else self.otherwise
+
+
+# -- reading ----------------------------------------------------------------------------------------------------------
+_MARK: Final = "\ufeff"
+
+
+def parse_history(lines: Iterable[str | bytes]) -> list[Operation]:
+    """Every operation, in the order of the file; empty lines are passed over. Raises: BadHistory."""
+    found = []
+    for number, line in enumerate(lines, 1):
+        if number == 1:  # editors on Windows begin a file with a byte-order mark
+            line = line.removeprefix(_MARK) if isinstance(line, str) else line.removeprefix(_MARK.encode())
+        if line.strip():
+            found.append(parse_operation(line, number))
+    return found
+
+
+def parse_operation(text: str | bytes, line: int = 0) -> Operation:
+    """One line of a history.
+
+    >>> parse_operation('{"client": 1, "op": "put", "key": "k", "value": "v", "call": 3, "status": "unknown"}').value
+    'v'
+
+    Raises: BadHistory, which names the line and the field.
+    """
+    try:
+        fields = json.loads(text)
+    except json.JSONDecodeError as error:
+        raise BadHistory(line, f"no JSON: {error.msg} at column {error.colno}") from None
+    except UnicodeDecodeError as error:
+        raise BadHistory(line, f"no UTF-8 at byte {error.start}") from None
+    except (ValueError, RecursionError) as error:
+        raise BadHistory(line, f"no JSON: {error}") from None
+    if not isinstance(fields, dict):
+        raise BadHistory(line, f"an operation is an object, not {_shown(fields)}")
+    return _Fields(fields, line).operation()
+
+
+class _Fields:
+    """One object of a history, and the complaints about it."""
+
+    def __init__(self, fields: dict[str, Any], line: int) -> None:
+        self._fields = fields
+        self._line = line
+
+    def operation(self) -> Operation:
+        kind = cast(Kind, self._one_of("op", KINDS))
+        status = cast(Status, self._one_of("status", STATUSES))
+        client, call = self._whole("client"), self._whole("call")
+        given = status == "ok" or self._fields.get("return") is not None
+        returned = self._whole("return") if given else None
+        if returned is not None and returned < call:
+            self._refuse("return", f"is {returned}, before call, {call}")
+        about = (client, kind, call, returned, status)
+        if kind in PREFIX_KINDS:
+            key_range = self._key_range(kind, answered=status == "ok")
+            return Operation(client, kind, "", call, returned, status, line=self._line, key_range=key_range)
+        return self._transaction(*about) if kind == "transact" else self._one(*about)
+
+    def _one(self, client: int, kind: Kind, call: int, returned: int | None, status: Status) -> Operation:
+        """An operation on one key."""
+        key = self._text("key")
+        value = self._text("value") if kind in ("put", "append") else None
+        expect = None
+        if kind == "increment":
+            value = self._number("value")
+        if kind == "cas":
+            value, expect = self._text_or_null("value"), self._text_or_null("expect")
+        output = revision = None
+        if status == "ok":
+            output = self._output(kind)
+            if kind in ("put", "get") and self._fields.get("revision") is not None:
+                revision = self._whole("revision")
+        return Operation(client, kind, key, call, returned, status, value, expect, output, self._line, revision)
+
+    def _transaction(self, client: int, kind: Kind, call: int, returned: int | None, status: Status) -> Operation:
+        output = self._boolean("output") if status == "ok" else None
+        branches = []
+        for name, applied in (("then", output is True), ("else", output is False)):
+            known: Status = "ok" if applied else "fail" if status == "ok" else status
+            parts = [_Fields(self._object(part, name), self._line) for part in self._list(name)]
+            kinds = [cast(Kind, part._one_of("op", PARTS)) for part in parts]
+            branches.append(tuple(p._one(client, k, call, returned, known) for p, k in zip(parts, kinds, strict=True)))
+        compare = tuple(self._comparison(pair) for pair in self._list("compare"))
+        then, otherwise = branches
+        return Operation(
+            client, kind, "", call, returned, status, None, None, output, self._line, None, compare, then, otherwise
+        )
+
+    def _key_range(self, kind: Kind, *, answered: bool) -> KeyRange:
+        prefix = self._text("prefix")
+        if kind != "list":
+            return KeyRange(kind, prefix, size=self._size("output") if answered else None)
+        after = None if self._fields.get("after") is None else self._text("after")
+        limit = None if self._fields.get("limit") is None else self._size("limit")
+        listed = self._typed("output", "an object of keys and values", dict) if answered else {}
+        for key, value in listed.items():
+            if not isinstance(value, str):
+                self._refuse("output", f"has strings as values, not {_shown(value)}")
+            if not key.startswith(prefix) or (after is not None and key <= after):
+                self._refuse("output", f"has the key {_shown(key)}, which the listing did not ask for")
+        if limit is not None and len(listed) > limit:
+            self._refuse("output", f"has {len(listed)} keys, more than the limit of {limit}")
+        return KeyRange(kind, prefix, after, limit, tuple(sorted(listed.items())))
+
+    def _size(self, name: str) -> int:
+        size: int = self._typed(name, "a whole number", int)
+        if size < 0:
+            self._refuse(name, f"is a number of keys, not {size}")
+        return size
+
+    def _list(self, name: str) -> list[Any]:
+        found: list[Any] = self._typed(name, "a list", list)
+        return found
+
+    def _object(self, found: Any, name: str) -> dict[str, Any]:
+        if not isinstance(found, dict):
+            self._refuse(name, f"has operations, not {_shown(found)}")
+        return cast(dict[str, Any], found)
+
+    def _comparison(self, pair: Any) -> Comparison:
+        if (
+            not isinstance(pair, list)
+            or [type(pair[0]) if pair else None, len(pair)] != [str, 2]
+            or type(pair[1]) not in (str, int, type(None))
+        ):
+            self._refuse("compare", f"has pairs of a key and a string, null or revision, not {_shown(pair)}")
+        return pair[0], pair[1]
+
+    def _output(self, kind: Kind) -> Output:
+        match kind:
+            case "get":
+                return self._text_or_null("output")
+            case "cas":
+                return self._boolean("output")
+            case "increment":
+                return self._number("output")
+            case "append":
+                return None if self._fields.get("output") is None else self._text("output")
+            case "delete":
+                return None if self._fields.get("output") is None else self._boolean("output")
+            case _:
+                return None  # a put gives a revision or nothing; neither says anything about the key
+
+    def _refuse(self, name: str, what: str) -> None:
+        raise BadHistory(self._line, f'"{name}" {what}')
+
+    def _get(self, name: str, wanted: str) -> Any:
+        if name not in self._fields:
+            self._refuse(name, f"is missing; it is {wanted}")
+        return self._fields[name]
+
+    def _typed(self, name: str, wanted: str, *types: type) -> Any:
+        found = self._get(name, wanted)
+        if type(found) not in types:
+            self._refuse(name, f"is {wanted}, not {_shown(found)}")
+        return found
+
+    def _whole(self, name: str) -> int:
+        found: int = self._typed(name, "a whole number" if name == "client" else "a whole number of ns", int)
+        if found.bit_length() > 64:
+            self._refuse(name, f"has at most 64 bits, not {found.bit_length():,}")
+        return found
+
+    def _number(self, name: str) -> str:
+        found: int = self._typed(name, "a whole number", int)
+        return str(found)
+
+    def _text(self, name: str) -> str:
+        found: str = self._typed(name, "a string", str)
+        return found
+
+    def _text_or_null(self, name: str) -> str | None:
+        found: str | None = self._typed(name, "a string or null", str, type(None))
+        return found
+
+    def _boolean(self, name: str) -> bool:
+        found: bool = self._typed(name, "true or false", bool)
+        return found
+
+    def _one_of(self, name: str, allowed: tuple[str, ...]) -> str:
+        wanted = f"one of {', '.join(allowed)}"
+        found = self._get(name, wanted)
+        if found not in allowed:
+            self._refuse(name, f"is {wanted}, not {_shown(found)}")
+        return str(found)
+
+
+def _shown(value: Any) -> str:
+    text = json.dumps(value)
+    return text if len(text) <= 40 else text[:37] + "..."
+
+
+# -- writing ----------------------------------------------------------------------------------------------------------
+def encode_operation(operation: Operation) -> str:
+    """The line of an operation, without its end: ASCII, fields in the order of the module's description."""
+    fields = {"client": operation.client, **_about(operation)}
+    fields |= {"call": operation.call, "return": operation.returned, "status": operation.status}
+    return json.dumps(fields)
+
+
+def _about(operation: Operation) -> dict[str, Any]:
+    """What was asked and answered."""
+    if operation.key_range is not None:
+        return _about_range(operation.key_range, answered=operation.status == "ok")
+    fields: dict[str, Any] = {"op": operation.kind}
+    if operation.kind == "transact":
+        fields["compare"] = operation.compare
+        fields |= {"then": list(map(_about, operation.then)), "else": list(map(_about, operation.otherwise))}
+    else:
+        fields["key"] = operation.key
+    if operation.kind == "cas":
+        fields["expect"] = operation.expect
+    if operation.kind in ("put", "append", "cas", "increment"):
+        fields["value"] = operation.value
+    if operation.status == "ok" and operation.kind != "put":
+        fields["output"] = operation.output
+    if operation.kind == "increment":
+        fields |= {name: int(fields[name]) for name in ("value", "output") if name in fields}
+    if operation.revision is not None:
+        fields["revision"] = operation.revision
+    return fields
+
+
+def _about_range(key_range: KeyRange, *, answered: bool) -> dict[str, Any]:
+    fields: dict[str, Any] = {"op": key_range.kind, "prefix": key_range.prefix}
+    if key_range.kind == "list":
+        fields |= {"after": key_range.after, "limit": key_range.limit}
+    if answered:
+        fields["output"] = dict(key_range.pairs) if key_range.kind == "list" else key_range.size
+    return fields
+
+
+def write_history(stream: TextIO, operations: Iterable[Operation]) -> None:
+    for operation in operations:
+        stream.write(encode_operation(operation) + "\n")
+
+
+class Recorder:
+    """Collects operations while they happen, from any number of threads.
+
+    Times are made strictly increasing, so that the order in which `call` and the answers came in is kept even if the
+    clock stands still (a simulated one) or ticks slowly. That is sound: they come in one at a time, between the true
+    beginning and the true end of each operation.
+
+    Args:
+        stream: where every finished operation is written as a line at once; None: they are only kept in memory.
+        clock: ns, monotonic.
+    """
+
+    def __init__(self, stream: TextIO | None = None, clock: Callable[[], int] = time.monotonic_ns) -> None:
+        self._stream = stream
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._last_ns: int | None = None
+        self._finished: list[Operation] = []
+        self._open: dict[Call, None] = {}
+
+    def call(self, client: int, kind: Kind, key: str, *, value: str | None = None, expect: str | None = None) -> Call:
+        """An operation is about to be sent. Exactly one method of the result must tell how it ended."""
+        return self._begin(Operation(client, kind, key, 0, None, "unknown", value, expect))
+
+    def transaction(
+        self,
+        client: int,
+        compare: Sequence[Comparison],
+        then: Sequence[Operation],
+        otherwise: Sequence[Operation] = (),
+    ) -> Call:
+        """The same of a transaction; its operations are made by `part`."""
+        about = Operation(client, "transact", "", 0, None, "unknown", compare=tuple(compare))
+        return self._begin(replace(about, then=tuple(then), otherwise=tuple(otherwise)))
+
+    def _begin(self, asked: Operation) -> Call:
+        with self._lock:
+            started = Call(self, asked, self._now())
+            self._open[started] = None
+            return started
+
+    def operations(self) -> list[Operation]:
+        """All so far: the finished ones in the order of their ends, then those still open, as unknown."""
+        with self._lock:
+            return [*self._finished, *(self._unfinished(call) for call in self._open)]
+
+    def close(self) -> None:
+        """Write what is still open as unknown. The stream stays open: it is the caller's. Idempotent."""
+        with self._lock:
+            for call in self._open:
+                self._keep(self._unfinished(call))
+            self._open.clear()
+            if self._stream is not None:
+                self._stream.flush()
+
+    def __enter__(self) -> Recorder:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def finish(self, call: Call, status: Status, answer: Answer) -> None:
+        """What `Call` calls; a second end of the same operation, or one after `close`, counts for nothing."""
+        with self._lock:
+            if call in self._open:
+                del self._open[call]
+                self._keep(call.operation(self._now(), status, answer))
+
+    def _keep(self, operation: Operation) -> None:
+        self._finished.append(operation)
+        if self._stream is not None:
+            self._stream.write(encode_operation(operation) + "\n")
+
+    def _now(self) -> int:
+        now = self._clock()
+        if self._last_ns is not None and now <= self._last_ns:
+            now = self._last_ns + 1
+        self._last_ns = now
+        return now
+
+    @staticmethod
+    def _unfinished(call: Call) -> Operation:
+        return call.operation(None, "unknown", Answer())
+
+
+class Answer(NamedTuple):
+    """Of an operation. results: of the operations of a transaction that were applied, each with its own revision."""
+
+    output: Output = None
+    revision: int | None = None
+    results: Sequence[Answer] = ()
+
+
+class Call:
+    """An operation under way."""
+
+    def __init__(self, recorder: Recorder, asked: Operation, called_ns: int) -> None:
+        self._recorder = recorder
+        self._asked = asked
+        self._called_ns = called_ns
+
+    def ok(self, output: Output = None, revision: int | None = None, results: Sequence[Answer] = ()) -> None:
+        self._recorder.finish(self, "ok", Answer(output, revision, results))
+
+    def fail(self) -> None:
+        """It certainly had no effect, and never will."""
+        self._recorder.finish(self, "fail", Answer())
+
+    def unknown(self) -> None:
+        """It may have taken effect, or may still."""
+        self._recorder.finish(self, "unknown", Answer())
+
+    def operation(self, returned_ns: int | None, status: Status, answer: Answer) -> Operation:
+        asked = replace(self._asked, call=self._called_ns, returned=returned_ns, status=status)
+        branches = []
+        for parts, applied in ((asked.then, answer.output is True), (asked.otherwise, answer.output is False)):
+            answers = answer.results if applied else [Answer()] * len(parts)
+            known: Status = "ok" if applied else "fail" if status == "ok" else status
+            told = [
+                replace(part, client=asked.client, call=asked.call, returned=returned_ns, status=known)
+                for part in parts
+            ]
+            branches.append(
+                tuple(
+                    replace(part, output=found.output, revision=found.revision)
+                    for part, found in zip(told, answers, strict=True)
+                )
+            )
+        then, otherwise = branches
+        return replace(asked, output=answer.output, revision=answer.revision, then=then, otherwise=otherwise)
+
+
+def part(kind: Kind, key: str, value: str | None = None) -> Operation:
+    """An operation of a transaction that is about to be sent."""
+    return Operation(0, kind, key, 0, None, "unknown", value)
+
+
+# -- around a client --------------------------------------------------------------------------------------------------
+class Store(Protocol):
+    """What is needed of a client's `kv`."""
+
+    def put(self, key: str, value: bytes, *, timeout: float = 10) -> object: ...
+    @overload
+    def get(
+        self, key: str, *, meta: Literal[False] = ..., consistency: Strong = ..., timeout: float = ...
+    ) -> bytes | None: ...
+    @overload
+    def get(self, key: str, *, meta: Literal[True], consistency: Strong = ..., timeout: float = ...) -> Versioned: ...
+    def delete(self, key: str, *, timeout: float = 10) -> bool: ...
+    def cas(self, key: str, expected: bytes | None, new: bytes | None, *, timeout: float = 10) -> bool: ...
+    def append(self, key: str, data: bytes, *, timeout: float = 10) -> bytes: ...
+    def increment(self, key: str, by: int = 1, *, timeout: float = 10) -> int: ...
+    def transaction(self) -> Any: ...
+
+
+Change = tuple[Any, ...]
+"""An operation of a transaction: its kind, the key, and what is put, appended or added."""
+
+NO_EFFECT: Final = (InvalidInput, NoQuorum, Busy, NotSupported, TypeError)
+"""Errors after which an operation was certainly not applied. After any other it may have been."""
+
+
+class RecordedStore:
+    """A client's `kv` whose calls are recorded; errors are recorded and go on to the caller.
+
+    One for each thread, each with a number of its own. `prefix`: of the keys in the store; the history is without it.
+    """
+
+    def __init__(self, store: Store, recorder: Recorder, client: int, prefix: str = "") -> None:
+        self._store = store
+        self._recorder = recorder
+        self._client = client
+        self._prefix = prefix
+
+    def put(self, key: str, value: bytes, *, timeout: float = 10) -> None:
+        with self._recorded("put", key, value=_text(value)) as answer:
+            answer.revision = _revision(self._store.put(self._prefix + key, value, timeout=timeout))
+
+    def get(self, key: str, *, consistency: Strong = "linearizable", timeout: float = 10) -> bytes | None:
+        """`consistency`: "linearizable" or "lease". Others promise less than a history is judged by."""
+        with self._recorded("get", key) as answer:
+            found = self._store.get(self._prefix + key, consistency=consistency, timeout=timeout)
+            answer.output = _text(found)
+        return found
+
+    def get_versioned(self, key: str, *, consistency: Strong = "linearizable", timeout: float = 10) -> Versioned:
+        """The value with its revision."""
+        with self._recorded("get", key) as answer:
+            found = self._store.get(self._prefix + key, meta=True, consistency=consistency, timeout=timeout)
+            answer.output, answer.revision = _text(found.value), found.revision
+        return found
+
+    def delete(self, key: str, *, timeout: float = 10) -> bool:
+        with self._recorded("delete", key) as answer:
+            answer.output = existed = self._store.delete(self._prefix + key, timeout=timeout)
+        return existed
+
+    def cas(self, key: str, expected: bytes | None, new: bytes | None, *, timeout: float = 10) -> bool:
+        with self._recorded("cas", key, value=_text(new), expect=_text(expected)) as answer:
+            answer.output = swapped = self._store.cas(self._prefix + key, expected, new, timeout=timeout)
+        return swapped
+
+    def append(self, key: str, data: bytes, *, timeout: float = 10) -> bytes:
+        with self._recorded("append", key, value=_text(data)) as answer:
+            new = self._store.append(self._prefix + key, data, timeout=timeout)
+            answer.output = _text(new)
+        return new
+
+    def increment(self, key: str, by: int = 1, *, timeout: float = 10) -> int:
+        with self._recorded("increment", key, value=str(by)) as answer:
+            new = self._store.increment(self._prefix + key, by, timeout=timeout)
+            answer.output = str(new)
+        return new
+
+    def transact(
+        self,
+        compare: Sequence[tuple[str, bytes | int | None]],
+        then: Sequence[Change],
+        otherwise: Sequence[Change] = (),
+        *,
+        timeout: float = 10,
+    ) -> bool:
+        """A transaction. Its comparisons with a number are with the revision. Returns: whether all of them held."""
+        transaction = self._store.transaction()
+        for key, operand in compare:
+            if isinstance(operand, int):
+                transaction.compare_revision(self._prefix + key, operand)
+            else:
+                transaction.compare(self._prefix + key, operand)
+        for branch, changes in ((transaction, then), (transaction.otherwise, otherwise)):
+            for kind, key, *argument in changes:
+                getattr(branch, kind)(self._prefix + key, *argument)
+        compared = [(key, _text(o) if isinstance(o, bytes) else o) for key, o in compare]
+        parts = ([part(kind, key, *map(_argument, rest)) for kind, key, *rest in ops] for ops in (then, otherwise))
+        with _Answer(self._recorder.transaction(self._client, compared, *parts)) as answer:
+            done = transaction.commit(timeout=timeout)
+            answer.output = succeeded = bool(done)
+            applied = then if succeeded else otherwise
+            answer.results = [
+                _part_answer(change[0], found) for change, found in zip(applied, done.results, strict=True)
+            ]
+        return succeeded
+
+    def _recorded(self, kind: Kind, key: str, *, value: str | None = None, expect: str | None = None) -> _Answer:
+        return _Answer(self._recorder.call(self._client, kind, key, value=value, expect=expect))
+
+
+class _Answer:
+    """Ends a call by how the block ends."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self.output: Output = None
+        self.revision: int | None = None
+        self.results: Sequence[Answer] = ()
+
+    def __enter__(self) -> _Answer:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is None:
+            self._call.ok(self.output, self.revision, self.results)
+        elif isinstance(error, NO_EFFECT):
+            self._call.fail()
+        else:
+            self._call.unknown()
+
+
+def _text(value: bytes | None) -> str | None:
+    return None if value is None else value.decode("utf-8", "surrogateescape")
+
+
+def _argument(value: bytes | int) -> str | None:
+    return str(value) if isinstance(value, int) else _text(value)
+
+
+def _revision(answer: object) -> int | None:
+    return answer if type(answer) is int else None
+
+
+def _part_answer(kind: Kind, result: Any) -> Answer:
+    """What an operation of a transaction gave."""
+    if kind == "put":
+        return Answer(None, _revision(result))
+    return Answer(result if isinstance(result, bool) else None if result is None else _argument(result))
+
+
+def by_component(operations: Sequence[Operation]) -> list[tuple[tuple[str, ...], list[Operation]]]:
+    """The operations of keys that transactions join, directly or through others, with these keys; a key that is in no
+    transaction with another one is by itself. All in the order of their first operation."""
+    leads_to: dict[str, str] = {}  # a key -> another one of its component; the first one -> itself
+
+    def first(key: str) -> str:
+        while leads_to[key] != key:
+            leads_to[key] = key = leads_to[leads_to[key]]
+        return key
+
+    order: dict[str, None] = {}
+    for operation in operations:
+        for key in operation.keys:
+            order[key] = None
+            leads_to.setdefault(key, key)
+            leads_to[first(key)] = first(operation.keys[0])
+    keys: dict[str, list[str]] = {}
+    for key in order:
+        keys.setdefault(first(key), []).append(key)
+    groups: dict[str, list[Operation]] = {}
+    for operation in operations:
+        if operation.keys:
+            groups.setdefault(first(operation.keys[0]), []).append(operation)
+    return [(tuple(keys[name]), group) for name, group in groups.items()]

@@ -1,0 +1,676 @@
+"""The verdict on a whole history, and the *window*: the smallest part of it that no order explains. Keys are judged one
+by one, but for those that transactions join.
+
+It is made by steps each of which only weakens what is asked. If the window has no order, then neither has the history:
+
+* only operations called before the stuck one returned are kept; of those that had not returned by then, the outcome is
+  forgotten, and whether they took effect;
+* whatever came before the window is forgotten, and the key may have had any value at its beginning (unless the history
+  is wrong only because the key had none at first: then the window begins with the history);
+* operations are forgotten one after the other: those that change nothing altogether, of others the outcome, and
+  whether they took effect.
+
+Those left that only may have taken effect, and write what nothing in the window looks at, are counted, not shown.
+
+What does not live here: the search for an order (`linearize`), the picture of a window (`draw`).
+"""
+
+from __future__ import annotations
+
+import time
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import count
+from typing import Final, Literal
+
+from zcluster.checker.history import Comparison, KeyRange, Operation, by_component
+from zcluster.checker.joint import JointSearch, is_odd_number
+from zcluster.checker.linearize import OutOfTime, Search, SearchResult
+from zcluster.checker.prefixes import expand_prefixes
+from zcluster.checker.revisions import Contradiction, find_contradiction
+from zcluster.checker.timeline import NEVER, before_increment
+
+Result = Literal["linearizable", "not_linearizable", "undecided"]
+SHRINK_S_MAX: Final = 20.0
+WHOLE_PATIENCE: Final = 5_000
+JOINT_PATIENCE: Final = 500
+PART_PATIENCE: Final = 2_000
+"""Moves tried without getting further: in a key as a whole before parts of it are searched (twice as many
+each time), and in a part."""
+THRIFTS: Final = (10, 30, 3, 100)
+"""See `linearize`; which one gets through depends on the history."""
+NEIGHBOURS: Final = 60
+"""Operations in a part."""
+PARTS: Final = 16
+"""Parts that are searched before the whole is again."""
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """On a history. Keys are in the order of their first operation."""
+
+    result: Result
+    operations: int
+    clients: int
+    keys: int
+    seconds: float
+    failed_keys: list[str] = field(default_factory=list)
+    undecided_keys: list[str] = field(default_factory=list)
+    window: Window | None = None
+
+
+def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, explain: bool = True) -> Verdict:
+    """Decide within `timeout_s`, as far as that suffices.
+
+    Args:
+        explain: also find the window of a wrong history, which may take as long again, at most SHRINK_S_MAX.
+    """
+    began = time.monotonic()
+    deadline = began + timeout_s
+    operations = expand_prefixes(operations)
+    groups = dict(by_component(operations))
+    contradiction = find_contradiction(operations)
+    if contradiction is not None:
+        return _contradicted(operations, groups, contradiction, time.monotonic() - began)
+    failed: dict[tuple[str, ...], SearchResult] = {}
+    undecided: set[str] = set()
+    for keys, group in sorted(groups.items(), key=lambda item: len(item[1])):  # a large one shall not starve small ones
+        try:
+            found = _decide(group, deadline)
+        except OutOfTime:
+            undecided.update(keys)
+            continue
+        if not found.linearizable:
+            failed[keys] = found
+    window = None
+    if failed and explain:
+        keys = min(failed, key=lambda k: returned(failed[k].stuck))
+        window = find_window(groups[keys], failed[keys], time.monotonic() + min(max(timeout_s, 1.0), SHRINK_S_MAX))
+    return Verdict(
+        "not_linearizable" if failed else "undecided" if undecided else "linearizable",
+        len(operations),
+        len({operation.client for operation in operations}),
+        sum(map(len, groups)),
+        time.monotonic() - began,
+        [key for keys in groups if keys in failed for key in keys],
+        [key for keys in groups for key in keys if key in undecided],
+        window,
+    )
+
+
+def _contradicted(
+    operations: Sequence[Operation], groups: Iterable[tuple[str, ...]], found: Contradiction, seconds: float
+) -> Verdict:
+    window = _window_of(found)
+    clients, keys = len({operation.client for operation in operations}), sum(map(len, groups))
+    return Verdict("not_linearizable", len(operations), clients, keys, seconds, [*window.keys], [], window)
+
+
+def check_record(operations: Sequence[Operation], timeout_s: float = 60.0) -> Verdict:
+    """`check_history` of what clients of a running store saw. Where no operation succeeded nothing was checked: the
+    record fits any store, so it is undecided, without an undecided key."""
+    verdict = check_history(operations, timeout_s)
+    if any(operation.status == "ok" for operation in operations):
+        return verdict
+    return replace(verdict, result="undecided")
+
+
+def new_search(
+    operations: Sequence[Operation], deadline: float = float("inf"), *, look_ahead: bool = True
+) -> Search | JointSearch:
+    """The search that knows what these operations do; where both do, the faster one."""
+    if any(operation.kind == "transact" for operation in operations) or len({o.key for o in operations}) > 1:
+        return JointSearch(operations, deadline, look_ahead=look_ahead)
+    if any(operation.kind == "increment" for operation in operations) and not all(map(_is_plain, operations)):
+        return JointSearch(operations, deadline, look_ahead=look_ahead)
+    return Search(operations, deadline, look_ahead=look_ahead)
+
+
+def _is_plain(operation: Operation) -> bool:
+    """Whether it may stand beside increments in a `timeline`."""
+    return not is_odd_number(operation) and (operation.kind != "increment" or operation.status != "unknown")
+
+
+def _decide(operations: Sequence[Operation], deadline: float) -> SearchResult:
+    """Search the whole; if that takes long, look for a contradiction among neighbours, and so on. Raises: OutOfTime.
+
+    In a wrong history the search must try all that might have been done from the beginning on, while a few operations
+    suffice to show what is wrong, mostly near the furthest point that it came to.
+    """
+    search = new_search(operations, deadline)
+    parts: Iterator[Part] | None = None
+    for turn in count():
+        patience = (WHOLE_PATIENCE if isinstance(search, Search) else JOINT_PATIENCE) * 2**turn
+        try:
+            return search.run(thrift=THRIFTS[turn % len(THRIFTS)], patience=patience)
+        except OutOfTime as stopped:
+            if time.monotonic() > deadline:
+                raise
+            parts = parts or _parts(operations, stopped.near)
+        for _, part in zip(range(PARTS), parts, strict=False):
+            try:
+                found = any_order(part, False, deadline, patience=PART_PATIENCE)
+            except OutOfTime:
+                continue
+            if not found.linearizable:
+                return found
+    raise AssertionError("unreachable")
+
+
+def _parts(operations: Sequence[Operation], near: Sequence[Operation]) -> Iterator[Part]:
+    """Parts of a history, each half of the one before and half new, the nearest to some operations first."""
+    alive = sorted((o for o in operations if o.status != "fail"), key=lambda o: o.call)
+    certain = [o for o in alive if o.status == "ok"]
+    calls = [o.call for o in certain]
+    middles = [bisect_left(calls, o.call) for o in near]
+    begins = range(0, len(certain), NEIGHBOURS // 2)
+    for first in sorted(begins, key=lambda i: min(abs(i + NEIGHBOURS // 2 - middle) for middle in middles)):
+        end = returned(max(certain[first : first + NEIGHBOURS], key=returned))
+        yield since(until(alive, end), certain[first].call)
+
+
+# -- the window -------------------------------------------------------------------------------------------------------
+
+
+POSSIBLE_MAX: Final = 5
+Part = tuple[list[Operation], list[Operation]]
+"""(operations to be explained, in the order of their calls; operations that may have taken effect)"""
+
+
+@dataclass(frozen=True)
+class Window:
+    """A part of a history that no order explains. `keys`: those that it is about.
+
+    `operations` must all be explained, and any of `maybe` may have taken effect; both in the order of their calls.
+    `from_start`: it begins with the history, and the key is absent; otherwise the value at first may be any. `order` is
+    one of the longest orders that work and `values` the values (as text) before it and after each of its operations;
+    `stuck` fits nowhere, and `possible` are the values that it can have met. `hidden` operations do not help.
+    `why`: said instead, where no search was needed to see it.
+    """
+
+    keys: tuple[str, ...]
+    operations: list[Operation]
+    maybe: list[Operation]
+    from_start: bool
+    stuck: Operation
+    order: list[Operation]
+    values: list[str]
+    possible: list[str]
+    hidden: int = 0
+    why: str = ""
+
+    @property
+    def key(self) -> str:
+        return ", ".join(self.keys)
+
+    def describe(self, operation: Operation) -> str:
+        """What was asked and answered."""
+        return describe(operation, named=len(self.keys) > 1)
+
+
+def returned(operation: Operation | None) -> int:
+    assert operation is not None and operation.returned is not None
+    return operation.returned
+
+
+def forget(operation: Operation) -> Operation | None:
+    """The operation without its outcome, which may or may not have taken effect; None if it changes nothing anyway."""
+    if operation.kind == "transact":
+        return _forget_transaction(operation)
+    same = operation.kind == "cas" and operation.expect == operation.value
+    unchanging = (
+        same
+        or operation.kind == "get"
+        or (operation.status == "ok" and operation.output is False and operation.kind in ("cas", "delete"))
+    )
+    return None if unchanging else replace(operation, status="unknown", output=None)
+
+
+def _forget_transaction(operation: Operation) -> Operation | None:
+    if operation.status == "ok" and all(part.kind == "get" for part in operation.applied):
+        return None
+    then, otherwise = (
+        tuple(replace(part, status="unknown", output=None) for part in branch)
+        for branch in (operation.then, operation.otherwise)
+    )
+    return replace(operation, status="unknown", output=None, then=then, otherwise=otherwise)
+
+
+def forget_all(operations: Sequence[Operation]) -> list[Operation]:
+    return [forgotten for operation in operations if (forgotten := forget(operation)) is not None]
+
+
+def any_order(
+    part: Part, from_start: bool, deadline: float, *, look_ahead: bool = True, patience: int = NEVER
+) -> SearchResult:
+    """Search a part for an order; see `Search`. Raises: OutOfTime."""
+    certain, maybe = part
+    search = new_search([*certain, *helpful(certain, maybe)], deadline, look_ahead=look_ahead)
+    return search.run(from_start=from_start, patience=patience)
+
+
+def helpful(certain: Sequence[Operation], maybe: Sequence[Operation]) -> Sequence[Operation]:
+    """Those of `maybe` that suffice: if there is an order with all of them, there is one with these.
+
+    Between two of `certain` nothing that may have taken effect is needed but to lead from one value to another one that
+    is looked at, on a way that meets no value twice. So of those with the same effect no more are needed than there are
+    in `certain`, and all values that lead nowhere are alike. (Not so with appends, increments and
+    several keys; then all are kept.)
+    """
+    if any(operation.kind in ("append", "increment", "transact") for operation in (*certain, *maybe)):
+        return maybe
+    looked_at = {operation.expect if operation.kind == "cas" else operation.output for operation in certain}
+    leads_to: dict[object, set[str | None]] = {}  # new value -> what a cas expects before it
+    for operation in maybe:
+        if operation.kind == "cas":
+            leads_to.setdefault(operation.value, set()).add(operation.expect)
+    ways = [None, *looked_at]
+    useful: set[object] = set()
+    while ways:
+        value = ways.pop()
+        if value not in useful:
+            useful.add(value)
+            ways += leads_to.get(value, ())
+    kept: list[Operation] = []
+    alike: Counter[object] = Counter()
+    for operation in sorted(maybe, key=lambda o: o.call):
+        result = operation.value if operation.value in useful else _Elsewhere
+        effect = (operation.kind == "cas", operation.expect, result)
+        alike[effect] += 1
+        if alike[effect] <= len(certain) and (operation.kind != "cas" or operation.expect in useful):
+            kept.append(operation)
+    return kept
+
+
+class _Elsewhere:
+    """A value that nothing looks at."""
+
+
+def _fails(part: Part, from_start: bool, deadline: float) -> bool:
+    """Whether there is certainly no order."""
+    try:
+        return not any_order(part, from_start, deadline).linearizable
+    except OutOfTime:
+        return False
+
+
+def find_window(operations: Sequence[Operation], found: SearchResult, deadline: float) -> Window:
+    """Shrink the history of a key that has no order; when time is up, what has been reached by then counts."""
+    alive = [operation for operation in operations if operation.status != "fail"]
+    from_start, certain, maybe = _cut(*_end(alive, returned(found.stuck), deadline), deadline)
+    thin, maybe = _thin(certain, maybe, from_start, deadline)
+    # What was forgotten of operations that matter is remembered for the reader: that only asks more.
+    matter = {_name(o) for o in maybe if _concerns(o, thin, certain[-1])}
+    thin = [o for o in certain if o in thin or _name(o) in matter]
+    maybe = [o for o in maybe if o.status != "ok" and _name(o) not in {_name(kept) for kept in thin}]
+    try:
+        small = any_order((thin, maybe), from_start, max(deadline, time.monotonic() + 5.0), look_ahead=False)
+    except OutOfTime:
+        small = found
+    return _window(thin, maybe, from_start, found if small.linearizable else small)
+
+
+def _name(operation: Operation) -> tuple[int, int, int]:
+    return operation.line, operation.client, operation.call
+
+
+def until(operations: Sequence[Operation], end: int) -> Part:
+    """What is known at a moment: the outcome of what has returned, and that the rest may have taken effect."""
+    certain: list[Operation] = []
+    rest: list[Operation] = []
+    for operation in operations:
+        if operation.call <= end:
+            (certain if operation.status == "ok" and returned(operation) <= end else rest).append(operation)
+    return sorted(certain, key=lambda o: o.call), forget_all(rest)
+
+
+def since(part: Part, begin: int) -> Part:
+    """What is known if nothing is before a moment: what was called before it and had not returned may take effect."""
+    certain, maybe = part
+    running = [o for o in certain if o.call < begin <= returned(o)]
+    return [o for o in certain if o.call >= begin], [*maybe, *forget_all(running)]
+
+
+def _first(true: Callable[[int], bool], low: int, high: int) -> int | None:
+    """The smallest number from `low` to `high` for which a monotone condition is true, near `low` preferably."""
+    step, false = 1, low - 1
+    while not true(min(false + step, high)):
+        if false + step >= high:
+            return None
+        false, step = false + step, 2 * step
+    found = min(false + step, high)
+    while false + 1 < found:
+        middle = (false + found) // 2
+        false, found = (false, middle) if true(middle) else (middle, found)
+    return found
+
+
+NEAR: Final = 200
+"""Operations before the furthest point the search came to, among which a contradiction is looked for first."""
+
+
+def _end(alive: Sequence[Operation], reached: int, deadline: float) -> Part:
+    """The part up to the first return after which there is no order.
+
+    The search looks ahead, so this may be later than where it stopped (`reached`), never earlier.
+    """
+    returns = sorted(returned(o) for o in alive if o.status == "ok")
+    low = returns.index(reached)
+    begin = returns[max(0, low - NEAR)]
+
+    def fails_near(index: int) -> bool:
+        certain, maybe = since(until(alive, returns[index]), begin)
+        return _fails((certain, maybe), False, deadline)
+
+    def fails(index: int) -> bool:
+        certain, maybe = until(alive, returns[index])
+        return _fails((certain, maybe), True, deadline)
+
+    index = _first(fails_near, low, min(low + NEAR, len(returns) - 1))
+    if index is not None:
+        return since(until(alive, returns[index]), begin)
+    index = _first(fails, low, len(returns) - 1)
+    return until(alive, returns[-1 if index is None else index])
+
+
+def _cut(
+    certain: list[Operation], maybe: list[Operation], deadline: float
+) -> tuple[bool, list[Operation], list[Operation]]:
+    """The latest beginning from which there is still no order: (from the start, operations, those that may be)."""
+
+    def fails(count: int) -> bool:
+        kept, possible = since((certain, maybe), certain[-count].call)
+        return _fails((kept, possible), False, deadline)
+
+    count = _first(fails, 1, len(certain))
+    if count is None:
+        return True, certain, maybe
+    return False, *since((certain, maybe), certain[-count].call)
+
+
+def _thin(
+    certain: list[Operation], maybe: list[Operation], from_start: bool, deadline: float
+) -> tuple[list[Operation], list[Operation]]:
+    """Forget operations as long as there is no order: halves first, then smaller pieces, then single ones."""
+    size = max(1, len(certain) // 2)
+    while True:
+        position, changed = 0, False
+        while position < len(certain) and time.monotonic() < deadline:
+            piece = certain[position : position + size]
+            rest = certain[:position] + certain[position + size :]
+            weaker = [*maybe, *forget_all(piece)]
+            if rest and _fails((rest, weaker), from_start, deadline):
+                certain, maybe, changed = rest, weaker, True
+            else:
+                position += size
+        if (size == 1 and not changed) or time.monotonic() >= deadline:
+            return certain, maybe
+        size = max(1, size // 2)
+
+
+def _window_of(found: Contradiction) -> Window:
+    operations = sorted({found.first.call: found.first, found.second.call: found.second}.values(), key=lambda o: o.call)
+    keys = tuple(dict.fromkeys(key for o in operations for key in o.keys))
+    return Window(keys, operations, [], False, found.second, [], [quoted(ANY)], [], why=found.why)
+
+
+def _window(certain: list[Operation], maybe: list[Operation], from_start: bool, found: SearchResult) -> Window:
+    assert found.stuck is not None
+    shown = [o for o in maybe if o in found.order or _concerns(o, certain, found.stuck)]
+    keys = tuple(dict.fromkeys(key for o in (*certain, *shown, found.stuck) for key in o.keys))
+    first = None if from_start else ANY
+    ends = [values_of(order, first, keys, found.stuck.keys)[-1] for order in found.orders]
+    return Window(
+        keys,
+        sorted(certain, key=lambda o: o.call),
+        sorted(shown, key=lambda o: o.call),
+        from_start,
+        found.stuck,
+        found.order,
+        values_of(found.order, first, keys),
+        sorted(set(ends))[:POSSIBLE_MAX],
+        len(maybe) - len(shown),
+    )
+
+
+def _concerns(operation: Operation, certain: Sequence[Operation], stuck: Operation) -> bool:
+    """Whether what the operation writes is what one of the others looks at (absence: what `stuck` looks at)."""
+    if operation.kind == "transact":
+        return any(_concerns(part, certain, stuck) for part in (*operation.then, *operation.otherwise))
+    key = operation.key
+    looked_at = [text for other in (*certain, stuck) for text in _looks_at(other, key)]
+    if operation.kind == "append":
+        return any(text is not None and operation.value is not None and operation.value in text for text in looked_at)
+    if operation.kind == "increment":
+        return any(text is not None for text in looked_at)
+    written = None if operation.kind == "delete" else operation.value
+    if written is None:
+        return None in _looks_at(stuck, key) and (stuck.kind in ("get", "cas", "transact") or stuck.output is False)
+    return written in looked_at
+
+
+def _looks_at(operation: Operation, key: str) -> list[str | None]:
+    """Values of a key that the operation's outcome depends on, or that it tells."""
+    if operation.kind == "transact":
+        compared = [value for at, value in operation.compare if at == key and not isinstance(value, int)]
+        return compared + [text for part in operation.applied for text in _looks_at(part, key)]
+    if operation.key != key:
+        return []
+    if operation.kind == "cas":
+        return [operation.expect]
+    return [operation.output if isinstance(operation.output, str) else None]
+
+
+def explanation(window: Window) -> list[str]:
+    """Sentences: what is known before, the longest order that works, what does not fit."""
+    if window.why:
+        return [f"Whatever the order: {window.why}."]
+    absent = "the key is absent" if len(window.keys) == 1 else "all keys are absent"
+    first = f"At first {absent}" if window.from_start else "Whatever the value before"
+    stuck = window.stuck
+    possible = " or ".join(window.possible)
+    lines = []
+    if window.order:
+        steps = ", ".join(f"{window.describe(o)} (client {o.client})" for o in window.order)
+        lines.append(f"{first}, the longest order that works is: {steps}.")
+    else:
+        lines.append(f"{first}, nothing can be placed before it.")
+    met = "the key could only be absent" if possible == "absent" else f"the value could only be {possible}"
+    if len(window.keys) > 1:
+        met = f"there could only be {possible}"
+    if window.possible == ["any value"]:
+        met = "nothing gives it that"
+    lines.append(
+        f"No place is left for {window.describe(stuck)} (client {stuck.client}): it {needs(stuck)}, and {met}."
+    )
+    if window.hidden:
+        noun, verb = ("operation", "makes") if window.hidden == 1 else ("operations", "make")
+        lines.append(f"{window.hidden:,} more {noun} that ran before or meanwhile {verb} no difference.")
+    return lines
+
+
+# -- operations, values and times as people read them -----------------------------------------------------------------
+
+
+class _Any:
+    """Of a value: nothing is known about it."""
+
+
+ANY: Final = _Any()
+TEXT_MAX: Final = 32
+
+
+def quoted(value: str | _Any | None, size_max: int = TEXT_MAX) -> str:
+    """A value as people read it; a long one without its middle.
+
+    >>> quoted("a"), quoted(None), quoted("0123456789" * 9, 20)
+    ('"a"', 'absent', '"01234567…123456789"')
+    """
+    if isinstance(value, _Any):
+        return "any value"
+    if value is None:
+        return "absent"
+    plain = "".join(c if c.isprintable() else repr(c)[1:-1] for c in value)
+    if len(plain) > size_max - 2:
+        half = (size_max - 3) // 2
+        plain = plain[:half] + "…" + plain[-(size_max - 3 - half) :]
+    return f'"{plain}"'
+
+
+def values_of(
+    order: Sequence[Operation], first: str | _Any | None, keys: Sequence[str], told: Sequence[str] | None = None
+) -> list[str]:
+    """The values before an order and after each of its operations, as text. Of several keys: before it those that are
+    `told` (None: all), then those that an operation has changed, or all that are told."""
+    values: dict[str, str | _Any | None] = defaultdict(lambda: first, dict.fromkeys(keys, first))
+    texts = [_texts(values, told or keys, len(keys) > 1)]
+    for operation in order:
+        before = values.copy()
+        for one in _executed(operation, values):
+            values[one.key] = _after(one, values[one.key])
+        changed = [key for key in keys if values[key] is not before[key]]
+        texts.append(_texts(values, told or changed or keys, len(keys) > 1))
+    return texts
+
+
+def _texts(values: Mapping[str, str | _Any | None], keys: Sequence[str], named: bool) -> str:
+    if not named:
+        return quoted(values[keys[0]])
+    if all(isinstance(values[key], _Any) for key in keys):
+        return quoted(ANY)
+    return ", ".join(f"{key} = {quoted(values[key])}" for key in keys)
+
+
+def _executed(operation: Operation, values: dict[str, str | _Any | None]) -> Sequence[Operation]:
+    """What an operation does, one by one."""
+    if operation.kind != "transact":
+        return (operation,)
+    if operation.status == "ok":
+        return operation.applied
+    held = all(isinstance(values[key], _Any) or isinstance(v, int) or values[key] == v for key, v in operation.compare)
+    return operation.then if held else operation.otherwise
+
+
+def _after(operation: Operation, before: str | _Any | None) -> str | _Any | None:
+    known = operation.status == "ok"
+    match operation.kind:
+        case "transact" | "list" | "count" | "delete_prefix":
+            raise AssertionError("its operations are executed one by one")
+        case "get":
+            assert not isinstance(operation.output, bool)
+            return operation.output if known else before
+        case "put":
+            return operation.value
+        case "delete":
+            return None
+        case "cas":
+            return before if known and operation.output is False else operation.value
+        case "append":
+            if known and isinstance(operation.output, str):
+                return operation.output
+            return ANY if isinstance(before, _Any) else (before or "") + (operation.value or "")
+        case "increment":
+            if known and isinstance(operation.output, str):
+                return operation.output
+            return ANY if isinstance(before, _Any) else str(int(before or "0") + int(operation.value or "0"))
+
+
+def describe(operation: Operation, *, named: bool = False) -> str:
+    """What was asked and answered: `cas "1" → "2": true`. `named`: with the key."""
+    if operation.key_range is not None:
+        return _describe_range(operation.key_range, answered=operation.status == "ok")
+    if operation.kind == "transact":
+        return _describe_transaction(operation)
+    text: str = f"{operation.kind} {operation.key}" if named else operation.kind
+    if operation.kind == "cas":
+        text += f" {quoted(operation.expect)} → {quoted(operation.value)}"
+    elif operation.kind == "increment":
+        return f"{text} by {operation.value}" + (f": {operation.output}" if operation.status == "ok" else "")
+    elif operation.value is not None:
+        text += f" {quoted(operation.value)}"
+    if operation.status != "ok" or operation.kind == "put":
+        return text
+    if isinstance(operation.output, bool):
+        return f"{text}: {str(operation.output).lower()}"
+    if operation.output is None and operation.kind in ("append", "delete"):
+        return text
+    return f"{text}: {quoted(operation.output)}"
+
+
+def _describe_range(key_range: KeyRange, *, answered: bool) -> str:
+    """`list "a/": a/1 = "x"`, `count "a/": 1`."""
+    text = f"{key_range.kind} {quoted(key_range.prefix)}"
+    text += "" if key_range.after is None else f" after {quoted(key_range.after)}"
+    text += "" if key_range.limit is None else f" limit {key_range.limit}"
+    if not answered:
+        return text
+    listed = ", ".join(f"{key} = {quoted(value)}" for key, value in key_range.pairs) or "nothing"
+    return f"{text}: {listed if key_range.kind == 'list' else key_range.size}"
+
+
+def _describe_transaction(operation: Operation) -> str:
+    """`if a = "1": put a "2", get b: "3"`; of one with an outcome the branch that was applied."""
+    compared = " and ".join(map(_comparison_text, operation.compare))
+    then = ", ".join(describe(part, named=True) for part in operation.then) or "nothing"
+    otherwise = ", ".join(describe(part, named=True) for part in operation.otherwise) or "nothing"
+    if not compared:
+        return f"together {then}"
+    if operation.status == "ok":
+        return f"if {compared}: {then}" if operation.output else f"unless {compared}: {otherwise}"
+    return f"if {compared}: {then}" + (f", else {otherwise}" if operation.otherwise else "")
+
+
+def _comparison_text(comparison: Comparison) -> str:
+    key, value = comparison
+    value = None if value == 0 else value
+    return f"{key} is of revision {value}" if isinstance(value, int) else f"{key} = {quoted(value)}"
+
+
+def needs(operation: Operation) -> str:
+    """What an operation's outcome says about the value that it met."""
+    if operation.status == "ok" and operation.key_range is not None and operation.key_range.size is not None:
+        return f"needs exactly {operation.key_range.size} of its keys to exist"
+    if operation.kind == "transact":
+        compared = " and ".join(map(_comparison_text, operation.compare))
+        told = [f"{part.key}: {needs(part)}" for part in operation.applied if part.output is not None]
+        wanted = [f"needs {compared}" if operation.output else f"needs that not {compared}"] if compared else []
+        return "; ".join(wanted + told) or "must take effect"
+    if operation.kind == "get":
+        assert not isinstance(operation.output, bool)
+        return f"needs {quoted(operation.output)}"
+    if operation.kind == "cas":
+        return f"needs {quoted(operation.expect)}" if operation.output else f"needs any but {quoted(operation.expect)}"
+    if operation.kind == "delete" and operation.output is not None:
+        return "needs a value" if operation.output else "needs no value"
+    if operation.kind == "append" and isinstance(operation.output, str):
+        data = operation.value or ""
+        if not operation.output.endswith(data):
+            return f"cannot give a value that does not end with {quoted(data)}"
+        before = operation.output[: -len(data) or None]
+        return f"needs {quoted(before)}" + (" or no value" if not before else "")
+    if operation.kind == "increment" and operation.status == "ok":
+        before = before_increment(operation)
+        return f"needs {quoted(before)}" + (" or no value" if before == "0" else "")
+    return "must take effect"
+
+
+def duration_text(ns: int) -> str:
+    """About three figures.
+
+    >>> duration_text(0), duration_text(12), duration_text(34_500), duration_text(2_500_000_000)
+    ('0', '12ns', '34.5µs', '2.5s')
+    """
+    if ns == 0:
+        return "0"
+    for unit, size in (("s", 1_000_000_000), ("ms", 1_000_000), ("µs", 1_000)):
+        if ns >= size:
+            return f"{ns / size:.3g}{unit}" if ns < 1000 * size else f"{ns / size:,.0f}{unit}"
+    return f"{ns}ns"
+
+
+def span_text(operation: Operation, begin: int) -> str:
+    """When an operation ran, counted from `begin`."""
+    end = duration_text(operation.returned - begin) if operation.returned is not None else "…"
+    return f"{duration_text(operation.call - begin)} – {end}"
