@@ -61,7 +61,7 @@ def etcd(stack: ExitStack, count: int) -> dict[str, Callable[[], float]]:
     import grpc
     from peers.etcd import EtcdCluster
 
-    from zcluster.engines.etcd.messages import PUT, PutRequest
+    from zcluster.adapters.etcd.messages import PUT, PutRequest
 
     nodes = stack.enter_context(EtcdCluster(load=False))
     where = [url.removeprefix("http://") for url in nodes.endpoints.split(",")]

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 TYPE_CHECKING = False  # checkers take it for true; `typing` takes longer to import than all the rest of this
 if TYPE_CHECKING:  # what `__getattr__` finds, for editors and type checkers
-    from zcluster.admin.executor import Executor
     from zcluster.admin.local import LocalCluster
     from zcluster.api import Client, connect
     from zcluster.client.kv.blocking import bounded
@@ -51,6 +50,7 @@ if TYPE_CHECKING:  # what `__getattr__` finds, for editors and type checkers
         WrongCluster,
         WrongType,
     )
+    from zcluster.executor import Executor
     from zcluster.tasks.client.futures import TaskFuture
     from zcluster.tasks.client.progress import progress
     from zcluster.tasks.worker.startup import worker_number
@@ -104,7 +104,7 @@ __version__ = "0.1.0"
 _MODULES = {
     "Change": "zcluster.client.kv.watch",
     "Client": "zcluster.api",
-    "Executor": "zcluster.admin.executor",
+    "Executor": "zcluster.executor",
     "Lease": "zcluster.client.kv.lease",
     "LocalCluster": "zcluster.admin.local",
     "TaskFuture": "zcluster.tasks.client.futures",

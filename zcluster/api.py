@@ -494,7 +494,7 @@ def connect(name: str | os.PathLike[str] | None = None, *, kv: str | os.PathLike
     """
     address = os.environ.get(NAME_VARIABLE) if name is None and not os.environ.get(DIRECTORY_VARIABLE) else name
     if isinstance(address, str) and "://" in address:
-        from zcluster.engines.client import connect_engine
+        from zcluster.adapters.client import connect_engine
 
         return connect_engine(address, kv)
     if kv is not None:

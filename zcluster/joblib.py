@@ -25,10 +25,10 @@ from typing import Any, Final, NamedTuple
 from joblib import cpu_count, parallel_config
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, register_parallel_backend
 
-from zcluster.admin.executor import Executor, count_workers
 from zcluster.api import connect
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput
+from zcluster.executor import Executor, count_workers
 from zcluster.tasks.client.futures import TaskFuture, cancel_calls
 from zcluster.tasks.client.repeated_arrays import RepeatedArrays
 from zcluster.tasks.protocol import CHUNK

@@ -25,7 +25,7 @@ import zcluster
 HERE = Path(__file__).resolve().parent
 RUN_SECONDS_MAX = 120
 STANDARD_MODULES = "concurrent.futures.process multiprocessing.synchronize multiprocessing.popen_fork textwrap"
-OUR_MODULES = "multiprocessing textwrap zcluster.admin.executor"
+OUR_MODULES = "multiprocessing textwrap zcluster.executor"
 
 
 class Launcher:

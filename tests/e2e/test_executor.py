@@ -21,8 +21,8 @@ from typing import Any
 import pytest
 
 from zcluster import Executor, InvalidInput, LocalCluster, NotRunning, TaskTimeout, WorkerDied
-from zcluster.admin.executor import _worker_count
 from zcluster.config import WORKERS_MAX
+from zcluster.executor import _worker_count
 
 pytestmark = pytest.mark.slow
 

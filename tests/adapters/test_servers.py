@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.engines.conftest import forked_dask_workers, missing
-from tests.engines.etcd_nodes import free_ports
-from tests.engines.promises import PROMISES
+from tests.adapters.conftest import forked_dask_workers, missing
+from tests.adapters.etcd_nodes import free_ports
+from tests.adapters.promises import PROMISES
 
 ROOT = Path(__file__).parents[2]
 DASK_SAMPLE = ("submit", "scatter", "nested")
@@ -28,7 +28,7 @@ DASK_SAMPLE = ("submit", "scatter", "nested")
 def dask_server(port: int) -> Iterator[None]:
     from distributed import LocalCluster
 
-    from zcluster.engines.dask import LOOPBACK_CLUSTER
+    from zcluster.adapters.dask import LOOPBACK_CLUSTER
 
     with forked_dask_workers(), LocalCluster(n_workers=2, scheduler_port=port, **LOOPBACK_CLUSTER):
         yield
@@ -47,7 +47,7 @@ def ray_server(port: int) -> Iterator[None]:
 
 
 def run(*arguments: str) -> None:
-    command = [sys.executable, "-m", "tests.engines.test_servers", *arguments]
+    command = [sys.executable, "-m", "tests.adapters.test_servers", *arguments]
     subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True, timeout=300)  # for the workers too
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 import zcluster
-from zcluster.engines.etcd import attempts
-from zcluster.engines.etcd.address import parse
-from zcluster.engines.etcd.attempts import READ, REPEATABLE, WRITE, Attempts
+from zcluster.adapters.etcd import attempts
+from zcluster.adapters.etcd.address import parse
+from zcluster.adapters.etcd.attempts import READ, REPEATABLE, WRITE, Attempts
 
 
 def test_etcd_address_has_nodes_login_and_files() -> None:

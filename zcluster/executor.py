@@ -39,7 +39,7 @@ from zcluster.tasks.worker import runner
 from zcluster.tasks.worker.fork_server import ForkServer, wants_fork
 
 if TYPE_CHECKING:
-    from zcluster.engines.tasks import EnginePool
+    from zcluster.adapters.tasks import EnginePool
 
 P = ParamSpec("P")
 T = TypeVar("T")

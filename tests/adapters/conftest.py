@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import zcluster
-from tests.engines.etcd_nodes import ETCD, EtcdNodes
+from tests.adapters.etcd_nodes import ETCD, EtcdNodes
 
 PACKAGES = {"zcluster": "zmq", "dask": "distributed", "ray": "ray", "etcd": "grpc"}
 

@@ -22,8 +22,8 @@ from typing import Any, Final
 import ray
 from ray import exceptions
 
-from zcluster.engines.calls import run_call
-from zcluster.engines.tasks import Call, Engine, Outcome
+from zcluster.adapters.calls import run_call
+from zcluster.adapters.tasks import Call, Engine, Outcome
 from zcluster.errors import Conflict, Error, NotRunning, NotSupported, OverMemory, WorkerDied
 
 Done = Callable[[Outcome], None]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.engines.promises import POOLS, PROMISES, STORES, Promise, table
+from tests.adapters.promises import POOLS, PROMISES, STORES, Promise, table
 
 CASES = sorted(((engine, promise) for promise in PROMISES for engine in promise.engines), key=lambda case: case[0])
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.engines.conftest import missing
-from tests.engines.promises import hold_while_exists
+from tests.adapters.conftest import missing
+from tests.adapters.promises import hold_while_exists
 
 ROOT = Path(__file__).parents[2]
 
@@ -37,7 +37,7 @@ def share_ray() -> None:
 def test_closing_one_client_leaves_the_others_alive() -> None:
     if reason := missing("ray"):
         pytest.skip(reason)
-    command = [sys.executable, "-m", "tests.engines.test_ray"]
+    command = [sys.executable, "-m", "tests.adapters.test_ray"]
     subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True, timeout=280)
 
 

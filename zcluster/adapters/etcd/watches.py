@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import grpc
 import grpc.aio
 
+from zcluster.adapters.etcd import calls
+from zcluster.adapters.etcd.attempts import CLOSED, StaleToken, refusal
+from zcluster.adapters.etcd.progress import PROGRESS_REQUEST, WatchProgress, ask_interval
 from zcluster.client.kv.watch import AsyncWatch, Reader, Watch
-from zcluster.engines.etcd import calls
-from zcluster.engines.etcd.attempts import CLOSED, StaleToken, refusal
-from zcluster.engines.etcd.progress import PROGRESS_REQUEST, WatchProgress, ask_interval
 from zcluster.errors import Closed, Compacted, Error, Timeout
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.engines.etcd.loops import AsyncEtcdKV, LoopConnection
-    from zcluster.engines.etcd.threads import Connection, EtcdKV
+    from zcluster.adapters.etcd.loops import AsyncEtcdKV, LoopConnection
+    from zcluster.adapters.etcd.threads import Connection, EtcdKV
 
 REOPEN_S: Final = 0.25
 REVISION_S: Final = 10.0

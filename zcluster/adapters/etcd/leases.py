@@ -15,9 +15,9 @@ from collections.abc import Callable
 from typing import Any, Final
 from weakref import WeakSet
 
+from zcluster.adapters.etcd.calls import is_key_lease
 from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 from zcluster.client.lookup import random_number
-from zcluster.engines.etcd.calls import is_key_lease
 from zcluster.transport import liveness
 from zcluster.types import MS, Nanoseconds
 

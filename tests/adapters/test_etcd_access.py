@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 import zcluster
-from tests.engines.conftest import missing
-from tests.engines.etcd_nodes import EtcdNodes
+from tests.adapters.conftest import missing
+from tests.adapters.etcd_nodes import EtcdNodes
 from zcluster.coordination import Lock
 
 if reason := missing("etcd"):

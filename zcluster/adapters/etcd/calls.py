@@ -21,10 +21,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster import wire
+from zcluster.adapters.etcd import messages as m
+from zcluster.adapters.etcd.attempts import LOCAL, READ, REPEATABLE, WRITE, LeaseExists, LeaseGone
 from zcluster.client.lookup import random_number
 from zcluster.client.requests import OP_BYTES, Op, Ops
-from zcluster.engines.etcd import messages as m
-from zcluster.engines.etcd.attempts import LOCAL, READ, REPEATABLE, WRITE, LeaseExists, LeaseGone
 from zcluster.errors import (
     Busy,
     Compacted,

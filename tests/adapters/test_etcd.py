@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.engines.etcd_nodes import ETCD, EtcdNodes
+from tests.adapters.etcd_nodes import ETCD, EtcdNodes
 
 if importlib.util.find_spec("grpc") is None or ETCD is None:
     pytest.skip("etcd is not installed: bin/test --engines", allow_module_level=True)

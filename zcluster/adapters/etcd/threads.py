@@ -11,6 +11,24 @@ from typing import Any, Final, Literal, NoReturn, TypeVar, overload
 
 import grpc
 
+from zcluster.adapters.etcd import calls
+from zcluster.adapters.etcd import messages as m
+from zcluster.adapters.etcd.address import CHANNEL_OPTIONS, EtcdAddress
+from zcluster.adapters.etcd.attempts import (
+    CLOSED,
+    LOCAL,
+    NO_LOGIN,
+    READ,
+    UNREACHABLE,
+    Attempts,
+    StaleToken,
+    backoff,
+    refusal,
+)
+from zcluster.adapters.etcd.leases import EtcdLease, RemoteLease, Renewals, boot_ns
+from zcluster.adapters.etcd.store import BUILDER, CHANCE, check_fork, is_serializable
+from zcluster.adapters.etcd.updates import GRACE_S, INTERRUPTED, Batch, Update, UpdateQueues
+from zcluster.adapters.etcd.watches import EtcdWatch, Feed
 from zcluster.client.kv.lease import HeldLease, Lease
 from zcluster.client.kv.pipeline import Pipeline
 from zcluster.client.kv.transaction import Transaction
@@ -25,24 +43,6 @@ from zcluster.client.requests import (
     timeout_ns,
     versioned,
 )
-from zcluster.engines.etcd import calls
-from zcluster.engines.etcd import messages as m
-from zcluster.engines.etcd.address import CHANNEL_OPTIONS, EtcdAddress
-from zcluster.engines.etcd.attempts import (
-    CLOSED,
-    LOCAL,
-    NO_LOGIN,
-    READ,
-    UNREACHABLE,
-    Attempts,
-    StaleToken,
-    backoff,
-    refusal,
-)
-from zcluster.engines.etcd.leases import EtcdLease, RemoteLease, Renewals, boot_ns
-from zcluster.engines.etcd.store import BUILDER, CHANCE, check_fork, is_serializable
-from zcluster.engines.etcd.updates import GRACE_S, INTERRUPTED, Batch, Update, UpdateQueues
-from zcluster.engines.etcd.watches import EtcdWatch, Feed
 from zcluster.errors import Closed, Error, NotRunning, Timeout, Unknown
 from zcluster.transport import liveness
 

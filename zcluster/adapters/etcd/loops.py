@@ -12,6 +12,25 @@ from typing import Any, Literal, TypeVar, overload
 import grpc
 import grpc.aio
 
+from zcluster.adapters.etcd import calls
+from zcluster.adapters.etcd import messages as m
+from zcluster.adapters.etcd.address import CHANNEL_OPTIONS, EtcdAddress
+from zcluster.adapters.etcd.attempts import (
+    CLOSED,
+    LOCAL,
+    NO_LOGIN,
+    READ,
+    UNREACHABLE,
+    Attempts,
+    StaleToken,
+    backoff,
+    refusal,
+)
+from zcluster.adapters.etcd.leases import AsyncEtcdLease, RemoteLease, Renewals, boot_ns
+from zcluster.adapters.etcd.store import BUILDER, CHANCE, check_fork, is_serializable
+from zcluster.adapters.etcd.threads import LEADER, LOGIN_S, REACH_S
+from zcluster.adapters.etcd.updates import GRACE_S, INTERRUPTED, Target, Update, UpdateQueues
+from zcluster.adapters.etcd.watches import AsyncEtcdWatch, Feed
 from zcluster.client.kv.lease import AsyncLease, HeldLease
 from zcluster.client.kv.pipeline import AsyncPipeline
 from zcluster.client.kv.transaction import AsyncTransaction
@@ -26,25 +45,6 @@ from zcluster.client.requests import (
     timeout_ns,
     versioned,
 )
-from zcluster.engines.etcd import calls
-from zcluster.engines.etcd import messages as m
-from zcluster.engines.etcd.address import CHANNEL_OPTIONS, EtcdAddress
-from zcluster.engines.etcd.attempts import (
-    CLOSED,
-    LOCAL,
-    NO_LOGIN,
-    READ,
-    UNREACHABLE,
-    Attempts,
-    StaleToken,
-    backoff,
-    refusal,
-)
-from zcluster.engines.etcd.leases import AsyncEtcdLease, RemoteLease, Renewals, boot_ns
-from zcluster.engines.etcd.store import BUILDER, CHANCE, check_fork, is_serializable
-from zcluster.engines.etcd.threads import LEADER, LOGIN_S, REACH_S
-from zcluster.engines.etcd.updates import GRACE_S, INTERRUPTED, Target, Update, UpdateQueues
-from zcluster.engines.etcd.watches import AsyncEtcdWatch, Feed
 from zcluster.errors import Closed, Error, Timeout, Unknown
 
 T = TypeVar("T")

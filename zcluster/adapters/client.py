@@ -11,16 +11,16 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
+from zcluster.adapters import ENGINES, engine_of, needs
+from zcluster.adapters.etcd.address import parse
 from zcluster.api import AsyncClient, Client, connect
-from zcluster.engines import ENGINES, engine_of, needs
-from zcluster.engines.etcd.address import parse
 from zcluster.errors import InvalidInput, NotSupported
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
+    from zcluster.adapters.tasks import EnginePool
     from zcluster.client.kv.aio import AsyncKV
     from zcluster.client.kv.blocking import KV
-    from zcluster.engines.tasks import EnginePool
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.pool import TaskPool
 
@@ -51,15 +51,15 @@ def connect_engine(address: str, kv: Where | None = None) -> Client:
 def _open_pool(address: str) -> EnginePool:
     engine = engine_of(address)
     with needs(engine):
-        from zcluster.engines.tasks import Engine, EnginePool
+        from zcluster.adapters.tasks import Engine, EnginePool
 
         opened: Engine
         if engine.name == "Dask":
-            from zcluster.engines.dask import DaskEngine
+            from zcluster.adapters.dask import DaskEngine
 
             opened = DaskEngine(address)
         else:
-            from zcluster.engines.ray import RayEngine
+            from zcluster.adapters.ray import RayEngine
 
             opened = RayEngine(address)
     return EnginePool(opened)
@@ -96,7 +96,7 @@ class StoreClient(EngineClient):
         super().__init__(address)
         self._parsed = parse(address)
         with needs(self._engine):
-            from zcluster.engines.etcd.threads import EtcdKV
+            from zcluster.adapters.etcd.threads import EtcdKV
         store = EtcdKV(self._parsed)
         try:
             store.check_running()
@@ -109,7 +109,7 @@ class StoreClient(EngineClient):
     def kv(self) -> KV:
         self._check_open()
         if self._kv is None:  # in a forked child
-            from zcluster.engines.etcd.threads import EtcdKV
+            from zcluster.adapters.etcd.threads import EtcdKV
 
             self._kv = cast("KV", EtcdKV(self._parsed))
         return self._kv
@@ -118,7 +118,7 @@ class StoreClient(EngineClient):
     def aio(self) -> AsyncClient:
         self._check_open()
         if self._aio is None:
-            from zcluster.engines.etcd.loops import AsyncEtcdKV
+            from zcluster.adapters.etcd.loops import AsyncEtcdKV
 
             self._aio = AsyncEngineClient(cast("AsyncKV", AsyncEtcdKV(self._parsed)), None, self._engine.name)
         return self._aio
@@ -154,7 +154,7 @@ class TaskClient(EngineClient):
     def aio(self) -> AsyncClient:
         self._check_open()
         if self._aio is None:
-            from zcluster.engines.tasks import AsyncEngineTasks
+            from zcluster.adapters.tasks import AsyncEngineTasks
 
             tasks = cast("AsyncTasks", AsyncEngineTasks(cast("EnginePool", self.pool)))
             self._aio = AsyncEngineClient(None if self._store is None else self._store.aio.kv, tasks, self._engine.name)

@@ -12,17 +12,17 @@ from typing import Any
 import pytest
 
 import zcluster
-from tests.engines.conftest import missing
-from tests.engines.etcd_nodes import EtcdNodes
-from tests.engines.promises import fresh
-from tests.engines.relay import Relay
+from tests.adapters.conftest import missing
+from tests.adapters.etcd_nodes import EtcdNodes
+from tests.adapters.promises import fresh
+from tests.adapters.relay import Relay
 
 if reason := missing("etcd"):
     pytest.skip(reason, allow_module_level=True)
 
-from zcluster.engines.etcd import calls, leases, progress, threads
-from zcluster.engines.etcd import messages as m
-from zcluster.engines.etcd.address import CHANNEL_OPTIONS
+from zcluster.adapters.etcd import calls, leases, progress, threads
+from zcluster.adapters.etcd import messages as m
+from zcluster.adapters.etcd.address import CHANNEL_OPTIONS
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,8 @@ from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
 from zcluster import wire
+from zcluster.adapters.etcd import calls
 from zcluster.client.requests import Op, timeout_ns
-from zcluster.engines.etcd import calls
 from zcluster.errors import Busy, Unknown
 
 GRACE_S: Final = 1.0

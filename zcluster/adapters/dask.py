@@ -29,8 +29,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from distributed import Client, KilledWorker, LocalCluster, get_worker
 from distributed.client import FutureCancelledError
 
-from zcluster.engines.calls import dump_value, run_call
-from zcluster.engines.tasks import Call, Engine, Outcome
+from zcluster.adapters.calls import dump_value, run_call
+from zcluster.adapters.tasks import Call, Engine, Outcome
 from zcluster.errors import Closed, Error, NotRunning, NotSupported, WorkerDied
 
 CONNECT_S: Final = 10

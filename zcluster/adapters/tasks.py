@@ -21,7 +21,7 @@ from itertools import islice
 from typing import Any, ClassVar, Final, ParamSpec, TypeVar, cast
 from weakref import WeakSet
 
-from zcluster.engines.calls import Packed, Scattered, pack, unpack
+from zcluster.adapters.calls import Packed, Scattered, pack, unpack
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
 from zcluster.tasks.client.map import check_arguments
 from zcluster.tasks.client.pool import change_options

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from zcluster.engines.etcd import messages as m
-from zcluster.engines.etcd.attempts import StaleToken, needs_login, refusal
-from zcluster.engines.etcd.calls import key_text, prefix_range
+from zcluster.adapters.etcd import messages as m
+from zcluster.adapters.etcd.attempts import StaleToken, needs_login, refusal
+from zcluster.adapters.etcd.calls import key_text, prefix_range
 from zcluster.errors import Compacted, Unknown
 
 ASK_S: Final = 1.0
