@@ -12,7 +12,7 @@ from typing import Any
 
 import zmq
 
-from tests.unit.tasks.processes import TIMEOUT_S, raw_dealer
+from tests.integration.tasks.processes import TIMEOUT_S, raw_dealer
 from zcluster.config import WORKER, ClusterSpec
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.connection import Link

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.tasks.processes import TIMEOUT_S, Processes
-from tests.unit.tasks.test_processes import square, touch_and_wait, wait_for
+from tests.integration.tasks.processes import TIMEOUT_S, Processes
+from tests.integration.tasks.test_processes import square, touch_and_wait, wait_for
 from zcluster.errors import Unpicklable
 from zcluster.tasks.client import futures
 from zcluster.tasks.client.pool import TaskPool

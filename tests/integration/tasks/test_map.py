@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.tasks.processes import TIMEOUT_S, Processes
-from tests.unit.tasks.test_processes import square, wait_for
+from tests.integration.tasks.processes import TIMEOUT_S, Processes
+from tests.integration.tasks.test_processes import square, wait_for
 from zcluster.errors import InvalidInput
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.map import CHUNKS_PER_WORKER, UNREAD, Chunk, Map

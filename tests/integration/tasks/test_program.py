@@ -18,7 +18,7 @@ import pytest
 from zcluster.tasks.shipping.program import TARGETS_BYTES_MAX, Program
 
 ROOT = Path(__file__).parents[3]
-HEAD = "import sys; from tests.unit.tasks.homes import Runner; runner = Runner(); run = runner.run"
+HEAD = "import sys; from tests.integration.tasks.runners import Runner; runner = Runner(); run = runner.run"
 
 
 def script(directory: Path, text: str, *command: str, stdin: str | None = None) -> str:

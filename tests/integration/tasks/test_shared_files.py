@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.tasks.processes import TIMEOUT_S, Processes
+from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster.config import load_spec, shared_directories
 from zcluster.tasks import shared_files
 from zcluster.tasks.client.aio import AsyncTasks

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.tasks.processes import TIMEOUT_S, Processes
+from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster.config import ClusterSpec, NodeSpec, make_settings
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.pool import TaskPool

@@ -22,7 +22,7 @@ import msgspec
 import pytest
 import zmq
 
-from tests.unit.tasks.processes import TIMEOUT_S, Processes, raw_dealer
+from tests.integration.tasks.processes import TIMEOUT_S, Processes, raw_dealer
 from zcluster import wire
 from zcluster.config import CLIENT, WORKER, save_spec
 from zcluster.errors import Closed, Conflict, Unpicklable, WorkerDied

@@ -45,7 +45,7 @@ class Runner:
     def status(self, ready: Ready, data: bytes, segments: Any, flags: int) -> tuple[int, bytes, Any]:
         scope = ready.context
         if self._process is None:
-            command = [sys.executable, "-c", "from tests.unit.tasks.homes import serve; serve()"]
+            command = [sys.executable, "-c", "from tests.integration.tasks.runners import serve; serve()"]
             self._process = subprocess.Popen(
                 command,
                 stdin=subprocess.PIPE,

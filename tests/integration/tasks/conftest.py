@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.tasks.processes import Processes
+from tests.integration.tasks.processes import Processes
 
 
 @pytest.fixture(scope="session")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.tasks.processes import TIMEOUT_S, Processes
+from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster.errors import WorkerDied
 from zcluster.tasks.client import connection as link
 from zcluster.tasks.client.loan import socket_path

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import zcluster.tasks.client.connection as links
-from tests.unit.tasks.processes import Processes
+from tests.integration.tasks.processes import Processes
 from zcluster.errors import Timeout
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.pool import TaskPool

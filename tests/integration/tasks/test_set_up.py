@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.unit.tasks.test_program import script
+from tests.integration.tasks.test_program import script
 
 
 def test_tasks_run_the_code_that_the_program_loaded(tmp_path: Path) -> None:
@@ -180,7 +180,7 @@ def test_a_fork_gets_only_what_changes_after_it(tmp_path: Path) -> None:
         import os, threading, rules
         from zcluster.tasks.shipping import payload
         from zcluster.tasks.shipping.namespace import Namespace
-        from tests.unit.tasks.homes import read, write
+        from tests.integration.tasks.runners import read, write
         table, step, state = bytearray(1 << 20), 1, {"lines": (line for line in "ab"), "n": 0}
         class Config:
             lines = (line for line in "cd")

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.tasks.processes import TIMEOUT_S, Processes
-from tests.unit.tasks.wire_peers import PROGRAM, HandCall, HandWorker, make_ready, run, wait
+from tests.integration.tasks.processes import TIMEOUT_S, Processes
+from tests.integration.tasks.wire_peers import PROGRAM, HandCall, HandWorker, make_ready, run, wait
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.connection import LARGE_BYTES, Known, Link
 from zcluster.tasks.running import RunningTask, record_path

@@ -17,7 +17,7 @@ import psutil
 import pytest
 import zmq
 
-from tests.unit.tasks.processes import TIMEOUT_S, Processes
+from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster.config import WORKER
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import FINISH, flags_of_running
@@ -128,7 +128,7 @@ def processes(tmp_path: Path, short_directory: str) -> Iterator[Processes]:
 def router(processes: Processes) -> Iterator[FakeRouter]:
     """With a worker that has reported."""
     found = FakeRouter(processes.spec.endpoint("router", WORKER))
-    processes.start_worker("n1.w1", "tests.unit.tasks.hasty_worker")
+    processes.start_worker("n1.w1", "tests.integration.tasks.hasty_worker")
     found.greet()
     yield found
     found.close()
@@ -338,7 +338,7 @@ def test_what_a_worker_has_finished_waits_for_a_router_that_is_being_restarted(
 ) -> None:
     endpoint = processes.spec.endpoint("router", WORKER)
     router = FakeRouter(endpoint)
-    processes.start_worker("n1.w1", "tests.unit.tasks.hasty_worker")
+    processes.start_worker("n1.w1", "tests.integration.tasks.hasty_worker")
     worker = processes.workers["n1.w1"]
     started, release = tmp_path / "started", tmp_path / "release"
     router.greet()

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.tasks.processes import TIMEOUT_S, Processes
+from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster import syscalls
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
