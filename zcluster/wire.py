@@ -89,7 +89,8 @@ OP_PUT_LEASE: Final = 22  # [22, key, value, lease] -> revision
 OP_PUT_TTL: Final = 23  # [23, key, value, ttl_ms]  -> revision
 OP_EXPIRE: Final = 24  # [24, lease | key, serial]  -> bool: existed. `serial`: see `machines.kv.leases`
 OP_SCAN: Final = 25  # [25, prefix, after, limit, id, revision, values?] -> [[key, value, ...] or their number, cursor,
-#                                                      revision]. A page of the keys at one revision (`machines.kv.scans`):
+#                                                      revision]. A page of the keys at one revision
+# (`machines.kv.scans`):
 #                                                      nil in the first request, which pins it on the answering replica.
 #                                                      The next page is the one after `cursor`; nil: there is none
 OP_COUNT: Final = 26  # [26, prefix]                -> int, at most PREFIX_KEYS_MAX

@@ -21,7 +21,8 @@ A snapshot is a stream of chunks. Each chunk is
     kind 5  changes   [revision before them, key, value, key, value, ...]                   the last (machines.history)
     kind 3  end       [number of pairs, number of sessions]                 always last
 
-Since cluster version 3 there are kinds 4 and 5, and a value begins with the revision that made it (`machines.kv.store`).
+Since cluster version 3 there are kinds 4 and 5, and a value begins with the revision that made it
+(`machines.kv.store`).
 Since version 4 the header goes on with [quota in bytes, ttl clock in ms, last serial], and rows of kind 4 may end with
 a deadline.
 """

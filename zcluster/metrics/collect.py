@@ -175,7 +175,7 @@ def _home_of(spec: ClusterSpec, worker: Map) -> int:
     record = read_record(spec.path / "run", worker["name"], worker["pid"])
     if record is None:
         return 0
-    home = record.home()
+    home = record.runner()
     record.close()
     return home
 

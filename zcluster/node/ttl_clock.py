@@ -1,6 +1,7 @@
 """Records in the log how much time has passed, so that the next leader need not start every ttl again. Pure.
 
-The replicated *ttl clock* (`machines.kv.leases`) counts milliseconds of service. A leader continues it from the value that
+The replicated *ttl clock* (`machines.kv.leases`) counts milliseconds of service. A leader continues it from the value
+that
 it finds, by its own monotonic clock, and writes its reading as OP_TICK. Wall time is never used, and time without a
 leader is not counted.
 

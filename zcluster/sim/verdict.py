@@ -1,5 +1,3 @@
 """A released import path of `zcluster.checker.verdict`."""
 
-from zcluster.checker.verdict import Verdict, Window, check_history
-
-__all__ = ["Verdict", "Window", "check_history"]
+from zcluster.checker.verdict import *  # noqa: F403

@@ -1,6 +1,6 @@
 """What tasks see of their program: each test is a script of its own, whose functions run in another process.
 
-`run(function, *args)` submits a call and waits; `home.submit` and `home.call` do it in two steps.
+`run(function, *args)` submits a call and waits; `runner.submit` and `runner.call` do it in two steps.
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ def test_a_lock_is_released_when_its_holder_dies(tmp_path: Path) -> None:
         def take(): return lock.acquire()
         assert run(take)
         assert not lock.acquire(False)
-        home.close()
+        runner.close()
         assert lock.acquire(timeout=20)
         """,
     )
@@ -178,7 +178,7 @@ def test_functions_made_by_exec_do_not_pile_up(tmp_path: Path) -> None:
         for number in range(3 * byvalue.OWN_MADE_MAX):
             assert run(make(number), 1) == number + 1
             assert run(first, 1) == 1001
-        assert len(home.program._variables.modules) <= byvalue.OWN_MADE_MAX + 2
+        assert len(runner.program._variables.modules) <= byvalue.OWN_MADE_MAX + 2
         """,
     )
 
@@ -193,9 +193,9 @@ def test_a_big_global_changed_in_place_is_seen(tmp_path: Path) -> None:
         rows = [[i, i] for i in range(50_000)]
         def look(i): return table.get(i), numbers[i], rows[i][1]
         assert run(look, 7) == ("7", 0.0, 7)
-        sent = home.sent_bytes
+        sent = runner.sent_bytes
         assert run(look, 8) == ("8", 0.0, 8)
-        assert home.sent_bytes - sent < 1000, "sent once"
+        assert runner.sent_bytes - sent < 1000, "sent once"
         table[7] = "seven"; numbers[7] = 7.5; rows[7][1] = "r"
         assert run(look, 7) == ("seven", 7.5, "r")
         del table[7]; table[7.0] = "7"
@@ -237,12 +237,12 @@ def test_a_late_task_gets_the_state_of_its_submit(tmp_path: Path) -> None:
         step, log = 1, ["a"]
         class Config: rate = 1
         def see(): return step, list(log), Config.rate
-        first = home.submit(see)
+        first = runner.submit(see)
         step = 2; log.append("b"); Config.rate = 2
-        second = home.submit(see)
-        assert home.call(*second) == (2, ["a", "b"], 2)
-        assert home.call(*first) == (1, ["a"], 1)
-        assert home.call(*second) == (2, ["a", "b"], 2)
+        second = runner.submit(see)
+        assert runner.call(*second) == (2, ["a", "b"], 2)
+        assert runner.call(*first) == (1, ["a"], 1)
+        assert runner.call(*second) == (2, ["a", "b"], 2)
         """,
     )
 
@@ -613,7 +613,7 @@ def test_the_surroundings_are_the_program_s(tmp_path: Path) -> None:
         assert theirs() == (mine(), "<INFO x>")
         del os.environ["FROM_PROGRAM"]
         assert theirs() == (mine(), "<INFO x>")
-        ready, *_ = home.submit(look)
+        ready, *_ = runner.submit(look)
         shown = f"{ready!r} {ready.context.definitions!r} {runner.program!r}"
         assert "nowhere" not in shown and repr(bytes(multiprocessing.current_process().authkey))[2:10] not in shown
         os.environ["ZCLUSTER_NAME"] = "the program's"
@@ -687,7 +687,7 @@ import traceback
 def broken(): return {{}}["missing"]
 try: run(broken)
 except KeyError as error: text = "".join(traceback.format_exception(error.__cause__))
-home.close()
+runner.close()
 print("with source" if 'return {{}}["missing"]' in text else "without source")
 print("done")
 """
@@ -730,7 +730,7 @@ def test_a_spawned_or_forked_child_is_a_program_of_its_own(tmp_path: Path) -> No
             amount += 1
             return n + amount, Box()
         def child(queue):
-            with Home() as mine:
+            with Runner() as mine:
                 queue.put((mine.run(add, 1)[0], mine.run(add, 1)[0], type(mine.run(add, 1)[1]) is Box))
         if __name__ == "__main__":
             for how in ("spawn", "fork"):
@@ -740,10 +740,10 @@ def test_a_spawned_or_forked_child_is_a_program_of_its_own(tmp_path: Path) -> No
                 process.start()
                 assert queue.get(timeout=20) == (3, 4, True)
                 process.join()
-            keys = home.submit(add)[0].context.wire.program
+            keys = runner.submit(add)[0].context.wire.program
             read, write = os.pipe()
             if os.fork() == 0:
-                os.write(write, home.submit(add)[0].context.wire.program)
+                os.write(write, runner.submit(add)[0].context.wire.program)
                 os._exit(0)
             assert os.read(read, 100) != keys
         """,
@@ -863,7 +863,7 @@ def test_many_threads_submit_at_once(tmp_path: Path) -> None:
         def read(n): return n + values["n"]
         ready, failures = [], []
         def submit():
-            try: ready.extend(home.submit(read, i) for i in range(100))
+            try: ready.extend(runner.submit(read, i) for i in range(100))
             except BaseException as error: failures.append(error)
         threads = [threading.Thread(target=submit) for _ in range(4)]
         for thread in threads: thread.start()
@@ -883,17 +883,17 @@ def test_scattered_data_is_sent_once_and_dropped_with_its_handle(tmp_path: Path)
         tmp_path,
         """
         import weakref
-        table = home.program.scatter({n: str(n) for n in range(100_000)})
+        table = runner.program.scatter({n: str(n) for n in range(100_000)})
         def look(data, n): return data[n], id(data)
         def look_global(n): return table[n], id(table)
         first = run(look, table, 5)
-        sent = home.sent_bytes
+        sent = runner.sent_bytes
         assert first[0] == "5" and run(look, table, 5) == first, "always the same object"
         closure = (lambda data: lambda n: data[n])(table)
         assert run(closure, 6) == "6"
         assert run(look, data=table, n=7)[0] == "7"
-        assert home.sent_bytes - sent < 10_000
-        definition = home.submit(look, table, 1)[0].context.definitions[-1]
+        assert runner.sent_bytes - sent < 10_000
+        definition = runner.submit(look, table, 1)[0].context.definitions[-1]
         assert definition is table.definition
         gone = weakref.ref(table)
         del table, closure
@@ -955,7 +955,7 @@ def test_a_task_that_submits_tasks_passes_its_program_on(tmp_path: Path) -> None
             def value(self): return self.n * factor
         def load(data): return pickle.loads(data).value()
         def nested(data):
-            with Home() as inner:
+            with Runner() as inner:
                 return inner.run(load, data), inner.run(lambda: Item(2)).value()
         assert run(nested, pickle.dumps(Item(1))) == (3, 6)
         factor = 4
@@ -1009,7 +1009,7 @@ def test_a_slow_comparison_is_told_once(tmp_path: Path) -> None:
         logging.getLogger("zcluster").setLevel(logging.INFO)
         table = [[number] for number in range(100_000)]
         def look(): return table[0]
-        for _ in range(3): home.submit(look)
+        for _ in range(3): runner.submit(look)
         assert len(told) == 1 and "table" in told[0] and "scatter" in told[0]
         """,
     )
@@ -1038,9 +1038,9 @@ def test_a_map_compares_once(tmp_path: Path) -> None:
                 return Counted, (dict(self),)
         table = Counted(a=1)
         def look(n): return table["a"] + n
-        ready = home.program.prepare(look)
+        ready = runner.program.prepare(look)
         before = Counted.compared
-        for n in range(100): home.program.add_arguments(ready, ([(n,)],), {})
+        for n in range(100): runner.program.add_arguments(ready, ([(n,)],), {})
         assert Counted.compared == before
         """,
     )

@@ -297,7 +297,8 @@ class LeaseKeeper:
 
 
 class EtcdKV:
-    """The keys of an etcd cluster. The calls and their promises are those of `zcluster.client.kv.blocking.KV`; docs/engines.md
+    """The keys of an etcd cluster. The calls and their promises are those of `zcluster.client.kv.blocking.KV`;
+    docs/engines.md
     has what differs."""
 
     queued_waiters_max = 16

@@ -65,7 +65,8 @@ _running_loop = asyncio.get_running_loop
 
 
 class AsyncKV:
-    """The key-value store of one cluster, in any event loop, also in several. See zcluster.client.kv.blocking.KV for what the
+    """The key-value store of one cluster, in any event loop, also in several. See zcluster.client.kv.blocking.KV for
+    what the
     calls promise; they are the same.
 
     Cancelling a task that waits for a write does not take the write back: it goes on, and whether it was applied is as

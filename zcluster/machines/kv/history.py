@@ -3,7 +3,8 @@
     blocks   changes  [key, stored, key, stored, ...]    oldest first; the store writes to the newest one
              replaced [stored, stored, ...]              the value before each change
 
-A change's place gives its revision. `stored` is what the map holds (see `machines.kv.store`), and empty where there is no
+A change's place gives its revision. `stored` is what the map holds (see `machines.kv.store`), and empty where there
+is no
 such key: so the history costs three references a change as long as the map, or another change, has the value too. None
 stands for a value that is not known: checkpoints before cluster version 4 have no replaced values.
 """

@@ -1,4 +1,5 @@
-"""`python -m zcluster.tasks.worker.zygote`: the process of a node that homes are forked from, in a millisecond or two each.
+"""`python -m zcluster.tasks.worker.zygote`: the process of a node that homes are forked from, in a millisecond or two
+each.
 
     zygote    clean and single-threaded: only what every home needs is imported
       `- template     one a program: it has imported the third-party modules that the program uses
