@@ -24,7 +24,7 @@ HEAD = "import sys; from tests.integration.tasks.runners import Runner; runner =
 def script(directory: Path, text: str, *command: str, stdin: str | None = None) -> str:
     """Run it as a file of its own, or as `command` says. Returns: what it wrote."""
     file = directory / "script.py"
-    file.write_text(f"{HEAD}\n{textwrap.dedent(text)}\nhome.close()\n")
+    file.write_text(f"{HEAD}\n{textwrap.dedent(text)}\nrunner.close()\n")
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{directory}"}
     done = subprocess.run(
         [sys.executable, *(command or [str(file)])],
@@ -705,7 +705,7 @@ def test_programs_without_a_plain_file(tmp_path: Path, how: str) -> None:
         (tmp_path / "package/other.py").write_text("answer = 42\n")
         (tmp_path / "package/__main__.py").write_text(
             f"{PLAIN}\ndef relative():\n    from .other import answer\n    return answer\n"
-            "assert run(relative) == 42\nhome.close()\n"
+            "assert run(relative) == 42\nrunner.close()\n"
         )
         shown = script(tmp_path, "", "-m", "package")
     else:
@@ -912,11 +912,11 @@ def test_an_initializer_runs_once_in_each_runner(tmp_path: Path) -> None:
         started = []
         def prepare(value): started.append(value)
         def look(): return started
-        with Home(Program(initializer=prepare, initargs=(7,))) as other:
+        with Runner(Program(initializer=prepare, initargs=(7,))) as other:
             assert [other.run(look), other.run(look)] == [[7], [7]]
         assert run(look) == []
         def fail(): raise ValueError("not today")
-        with Home(Program(initializer=fail)) as other:
+        with Runner(Program(initializer=fail)) as other:
             status, text, _ = other.status(*other.submit(look))
             assert status == UNPREPARED and b"not today" in text
         """,

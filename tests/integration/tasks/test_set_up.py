@@ -19,9 +19,9 @@ def test_tasks_run_the_code_that_the_program_loaded(tmp_path: Path) -> None:
         import importlib, pathlib, early, late
         pathlib.Path("early.py").write_text("LIMIT = 22\\ndef get(): return 'edited before', LIMIT\\n")
         def both(): return early.get(), late.get()
-        first = home.submit(both)
+        first = runner.submit(both)
         pathlib.Path("late.py").write_text("LIMIT = 333\\ndef get(): return 'reloaded', LIMIT\\n")
-        assert home.call(*first) == run(both) == (("loaded", 1), ("loaded", 1))
+        assert runner.call(*first) == run(both) == (("loaded", 1), ("loaded", 1))
         importlib.reload(late)
         assert run(both) == (("loaded", 1), ("reloaded", 333))
         """,
@@ -44,7 +44,7 @@ def test_later_changes_of_modules_and_settings_are_seen(tmp_path: Path) -> None:
         assert run(dump) == ("patched 1", 28)
         json.dumps = plain
         decimal.getcontext().prec = 3
-        home.program.definition()  # as a new executor does
+        runner.program.definition()  # as a new executor does
         assert run(dump) == ("1", 3)
         """,
     )
@@ -101,7 +101,7 @@ def test_generators_without_a_seed_differ_between_processes(tmp_path: Path) -> N
             from random import random
             return lambda: random()
         first = *run(draw), run(closure())
-        home.close()
+        runner.close()
         assert [a == b for a, b in zip(first, (*run(draw), run(closure())))] == [False, False, True, False]
         """,
     )
@@ -122,7 +122,7 @@ def test_shared_objects_stay_shared_when_globals_change(tmp_path: Path) -> None:
         right[0].append(1)
         first = "another"
         assert run(look) == (True, [1], False, [1, 2])
-        home.close()
+        runner.close()
         assert run(look) == (True, [1], False, [1, 2])
         """,
     )
@@ -186,7 +186,7 @@ def test_a_fork_gets_only_what_changes_after_it(tmp_path: Path) -> None:
             lines = (line for line in "cd")
             rate = 1
         def look(): return table[500_000], step, state["n"], Config.rate, rules.RATE, Config()
-        home.program.before_fork("here")
+        runner.program.before_fork("here")
         (inbox, requests), (answers, outbox) = [(open(r, "rb"), open(w, "wb")) for r, w in (os.pipe(), os.pipe())]
         if not os.fork():
             requests.close()
@@ -197,9 +197,9 @@ def test_a_fork_gets_only_what_changes_after_it(tmp_path: Path) -> None:
                 namespace.add_context(context)
                 write(outbox, namespace.run(function, context.key, payload.NO_ARGUMENTS, None, 0))
             os._exit(0)
-        write(requests, home.program.definition().blob)
+        write(requests, runner.program.definition().blob)
         def forked(function):
-            ready = home.program.prepare(function)
+            ready = runner.program.prepare(function)
             write(requests, ([*ready.context.definitions[1:], ready.function], ready.context.wire, ready.function.key))
             result, error = payload.outcome(*read(answers))
             assert error is None, error
