@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent.parent
-MUTANTS = tomllib.loads((ROOT / "tests" / "mutants.toml").read_text())["mutant"]
+MUTANTS = [
+    entry for path in (ROOT / "tests" / "mutants").glob("*.toml") for entry in tomllib.loads(path.read_text())["mutant"]
+]
 WATCHDOG_S = 400
 
 
