@@ -118,11 +118,6 @@ class Connections:
         others = {n.replica_id: n.name for n in spec.nodes if n.replica_id != self._me.sender}
         self.peers.connect({replica: spec.endpoint(name, PEER) for replica, name in others.items()})
 
-    def datagram_descriptors(self) -> tuple[int, int]:
-        """Those of peers, those of clients; -1: there are none, as with tcp."""
-        peers, clients = self.peers.datagrams, self.clients.datagrams
-        return peers.fileno() if peers is not None else -1, clients.fileno() if clients is not None else -1
-
     def counters(self) -> dict[str, int]:
         """Messages that came to nothing."""
         return {

@@ -177,7 +177,8 @@ class Server:
         self._persisted_seq = self._submitted_seq = 0
         self._stuck_since: Nanoseconds = NEVER  # nothing submitted has become durable since
         self._stopping = False
-        self._peer_datagrams, self._client_datagrams = connections.datagram_descriptors()
+        datagrams = self._clients.datagrams
+        self._client_datagrams = -1 if datagrams is None else datagrams.fileno()
         self._poller = Poller(self._sources)
         self._process_fds: set[int] = set()  # readable when a peer has exited
         self._death_seen = False
@@ -257,9 +258,7 @@ class Server:
     def _receive(self, ready: Collection[int]) -> tuple[Any, Any]:
         """What has come from peers and from clients, by the descriptors that tell of it."""
         peers, clients = self._peers, self._clients
-        messages = peers.receive_datagrams(PEERS_A_TURN) if self._peer_datagrams in ready else []
-        if peers.inbox.fd in ready:
-            messages += peers.receive(PEERS_A_TURN)
+        messages = peers.receive(PEERS_A_TURN) if peers.inbox.fd in ready else []
         requests = clients.receive_datagrams(CLIENTS_A_TURN) if self._client_datagrams in ready else []
         if clients.inbox.fd in ready:
             requests += clients.receive(CLIENTS_A_TURN)
@@ -446,7 +445,7 @@ class Server:
         """What the loop may be woken by, from now on."""
         self._process_fds = {*self._deaths.descriptors(), *self._network.descriptors()}
         inboxes = [self._peers.inbox, self._clients.inbox, self._receiver.inbox, *self._senders.inboxes()]
-        datagrams = [fd for fd in (self._peer_datagrams, self._client_datagrams) if fd >= 0]
+        datagrams = [self._client_datagrams] if self._client_datagrams >= 0 else []
         return inboxes, [self._wakeup.fd, *datagrams, *self._process_fds]
 
     # -- checkpoints and digests, beside service ----------------------------------------------------------------------

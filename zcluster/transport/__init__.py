@@ -1,16 +1,16 @@
-"""Bytes between processes, over ZeroMQ and little else.
+"""Moving bytes between processes.
 
-    sockets     ZeroMQ sockets with sane options, and whole messages over them
-    links       among replicas, and to their clients
-    faults      what a replica does to its own links, on request
-    datagrams   small messages without a connection, where ZeroMQ would cost too much
+    sockets     ZeroMQ sockets with safe options, and non-blocking calls for whole messages
+    links       a replica's links to its peers, and its socket for clients
+    faults      network faults that a replica injects into its own links on request
+    datagrams   the short cut for small messages from and to clients
     liveness    proof that another process has exited
-    limits      open files and threads, and how we stay clear of the system's limits
-    waiting     how an event loop sleeps, and is woken
+    limits      staying within the system's limits on open files and threads
+    waiting     how an event loop sleeps and is woken
 
-Not here: what the messages mean. Consensus hands in its decoder; bodies of clients are opaque.
+This package does not interpret messages: consensus supplies its decoder, and the bodies of client requests are opaque.
 
-Trade-offs. Replicas use PUSH -> PULL pairs: one direction each, nothing to route, and a full or missing connection
-drops the message at once (consensus expects loss; waiting would be worse). Clients use DEALER -> ROUTER, since answers
-must find their way back. All sockets of a process are owned by its one event loop.
+Replicas talk to each other over ZeroMQ alone, in PUSH -> PULL pairs. Nothing needs routing, and a message to a full or
+missing connection is dropped at once: consensus tolerates loss, and blocking would be worse. Clients use DEALER ->
+ROUTER, because replies must find their way back. A process's one event loop owns all its sockets.
 """

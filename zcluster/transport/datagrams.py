@@ -1,18 +1,17 @@
-"""Single small messages between processes of this machine without a connection: Unix datagram sockets.
+"""Unix datagram sockets, for small messages between a client and the processes that serve it.
 
-Whoever receives accepts nobody, so strangers cost it no descriptors: one is enough, however many send. ZeroMQ would
-accept a connection from each, and ends the whole program when it finds no descriptor for the next one.
+A datagram goes straight from one event loop to the other, whereas a ZeroMQ message passes through an I/O thread at
+each end. A round trip takes about a sixth of the time and CPU. Replicas do not use datagrams among themselves.
 
-Beside a ZeroMQ connection they are its short cut: ZeroMQ's own threads take a hop at both ends, while a datagram goes
-from one event loop to the other, there and back in a sixth of the time and of the processor's.
+    store   `DatagramLink` --offer, over the connection--> `links.ClientSocket` --accepted--> both sides may use it
+    tasks   `DatagramSender` --> `DatagramReceiver`: direct results and loans
 
-    replicas   each sends to the others as it likes (`links.PeerLinks`)
-    clients    `DatagramLink` --offer, over the connection--> `links.ClientSocket` --accepted--> both sides may use it
+A receiver needs one descriptor for any number of senders. ZeroMQ would accept a connection from each, and aborts the
+program when it runs out of descriptors.
 
-Nothing is promised: a message that cannot be taken at once is not sent. Names are ZeroMQ's, `ipc://PATH`.
-
-Who drops one of these without closing it loses its descriptor silently, as with ZeroMQ's sockets. The name stays: a
-forked child drops what its parent still uses.
+Delivery is not guaranteed: a message that the receiver cannot take at once is not sent. Addresses have ZeroMQ's form,
+`ipc://PATH`. Garbage collection closes the descriptor silently, as with ZeroMQ's sockets, but leaves the socket file:
+a forked child may drop an object that its parent still uses.
 """
 
 from __future__ import annotations
@@ -29,20 +28,16 @@ from zcluster import wire
 from zcluster.types import MS, Nanoseconds
 
 DATAGRAM_BYTES_MAX: Final = 64 << 10
-"""What can be received."""
+"""The largest datagram that can be received."""
 SMALL_BYTES_MAX: Final = 60 << 10
-"""What is sent, besides an envelope."""
-BATCH_BYTES_MAX: Final = 384 << 10
-"""The same among replicas that say so: room for the entries that were held back from a follower."""
-BATCHES_UNREAD: Final = 8
-"""So many must fit into their sender's buffer."""
+"""The largest message that is sent as a datagram."""
 UNREAD_BYTES: Final = 2 << 20
-"""Datagrams count against their sender's buffer until they are read, and the usual one has room for three large ones.
-The system may grant less (net.core.wmem_max); who finds no room changes to the connection."""
+"""The size of the send buffer. Datagrams count against it until they are read, and the default holds only three large
+ones. The system may grant less (net.core.wmem_max); a sender with a full buffer falls back to its connection."""
 KEEP_ORDER: Final[Nanoseconds] = 20 * MS
-"""So long messages follow one that had to take the connection, and do not overtake it."""
+"""After a message had to take the connection, later ones take it too for this long, so that they do not overtake it."""
 DIRECT: Final = ".direct"
-"""What a process adds to the endpoint of a ZeroMQ socket for the one that takes datagrams beside it."""
+"""The suffix that turns the endpoint of a ZeroMQ socket into that of its datagram socket."""
 OFFER: Final = (1 << 64) - 1
 """The request number of an offer."""
 ACCEPTED: Final = wire.pack_head(wire.RESULT, OFFER)
@@ -61,7 +56,7 @@ class _Datagrams:
 
 
 class DatagramReceiver(_Datagrams):
-    """Takes messages at an endpoint. `fileno` is readable, level-triggered, while there are any.
+    """A socket that receives datagrams at an endpoint. `fileno` is readable (level-triggered) while any wait.
 
     Raises: OSError (no descriptor, the name is in use).
     """
@@ -79,22 +74,15 @@ class DatagramReceiver(_Datagrams):
         return self._socket.fileno()
 
     def receive(self) -> bytes | None:
-        """One message that is already here, or None."""
+        """Return one waiting message, or None."""
         try:
             return self._socket.recv(DATAGRAM_BYTES_MAX)
         except OSError:
             return None
 
-    def receive_into(self, buffer: memoryview) -> memoryview | None:
-        """The same, as the first part of `buffer`."""
-        try:
-            return buffer[: self._socket.recv_into(buffer)]
-        except OSError:
-            return None
-
     # -- with clients that have a `DatagramLink` ----------------------------------------------------------------------
     def receive_request(self) -> tuple[bytes, str] | None:
-        """One message that is already here, and whom to answer."""
+        """Return one waiting message and the address of its sender, or None."""
         try:
             message, client = self._socket.recvfrom(DATAGRAM_BYTES_MAX)
         except OSError:
@@ -102,7 +90,7 @@ class DatagramReceiver(_Datagrams):
         return message, client if type(client) is str else ""
 
     def answer(self, client: str, message: bytes) -> bool:
-        """False: not sent."""
+        """Send a reply, and return whether it was sent."""
         if len(message) > SMALL_BYTES_MAX:
             return False
         try:
@@ -112,11 +100,11 @@ class DatagramReceiver(_Datagrams):
         return True
 
     def client_path(self, name: bytes) -> str | None:
-        """Where the client of this name takes answers; None: that is no name."""
+        """Return the address of the client with this name, or None if the name is malformed."""
         return _client_path(self._path, name.decode()) if _NAME.fullmatch(name) else None
 
     def close(self) -> None:
-        """Also removes the name. Idempotent."""
+        """Close the socket and remove its file. Idempotent."""
         if self._socket.fileno() >= 0:
             self._socket.close()
             with suppress(OSError):
@@ -128,7 +116,7 @@ def _client_path(server: str, name: str) -> str:
 
 
 class DatagramLink(DatagramReceiver):
-    """A client's datagrams to one server, and the answers; nobody else is heard.
+    """A client's datagram socket, connected to one server: it receives from no other sender.
 
     Attributes:
         accepted: the server has got the `offer`, and answered here.
@@ -149,11 +137,11 @@ class DatagramLink(DatagramReceiver):
             raise
 
     def offer(self) -> tuple[bytes, bytes]:
-        """What the server is to be told over the connection."""
+        """Return the message that registers this socket, to be sent over the connection."""
         return wire.pack_head(wire.DATAGRAMS, OFFER), self._name.encode()
 
     def send(self, parts: Sequence[bytes | bytearray | memoryview]) -> bool | None:
-        """False: it is to take the connection. None: nobody receives there any more."""
+        """Return True if the message was sent, False if it must take the connection, None if the server is gone."""
         now = time.monotonic_ns()
         if sum(map(len, parts)) <= SMALL_BYTES_MAX:
             if now < self._keep_until:
@@ -169,8 +157,10 @@ class DatagramLink(DatagramReceiver):
         return False
 
     def receive_answers(self, limit: int) -> list[list[bytes]]:
-        """At most `limit` messages that are already here: [head, body]. An empty head: the server knows this client no
-        more."""
+        """Return at most `limit` waiting messages as [head, body].
+
+        An empty head means that the server has forgotten this client.
+        """
         messages: list[list[bytes]] = []
         while len(messages) < limit and (message := self.receive()) is not None:
             messages.append([message[: wire.HEAD_BYTES], message[wire.HEAD_BYTES :]])
@@ -178,8 +168,10 @@ class DatagramLink(DatagramReceiver):
 
 
 def open_receiver(endpoint: str) -> DatagramReceiver | None:
-    """Take the name over from a process that was killed. None where datagrams are not possible: tcp, a name that is
-    too long, no descriptor."""
+    """Bind to `endpoint`, replacing the socket file of a killed process.
+
+    Return None where datagrams are not possible: with tcp, with a path that is too long, or without a free descriptor.
+    """
     if not endpoint.startswith(_SCHEME):
         return None
     with suppress(OSError):
@@ -193,12 +185,8 @@ def open_receiver(endpoint: str) -> DatagramReceiver | None:
 class DatagramSender(_Datagrams):
     """Sends to any number of endpoints. Raises: OSError (no descriptor)."""
 
-    def batch_bytes_max(self) -> int:
-        """How large messages may be, by the buffer that the system has granted."""
-        return max(SMALL_BYTES_MAX, self._socket.getsockopt(SOL_SOCKET, SO_SNDBUF) // BATCHES_UNREAD)
-
     def send(self, endpoint: str, message: bytes) -> bool:
-        """False: not sent. Nobody receives there, or has room for it."""
+        """Return whether the message was sent. It is not if the receiver is missing or its queue is full."""
         try:
             self._socket.sendto(message, endpoint.removeprefix(_SCHEME))
         except OSError:

@@ -1,41 +1,29 @@
-"""The sockets of a replica: links to its peers, and the one that it offers to clients.
+"""The sockets of a replica: the links to its peers, and the socket that serves clients.
 
-    peers     PUSH -> PULL, one direction each: one socket to receive on, one to each peer
+    peers     ZeroMQ PUSH -> PULL: one socket to receive on, and one to each peer
               frame 1   envelope: msgpack, the fields of `Envelope` as an array
               frame 2   body: the message, encoded by consensus
-              beside it datagrams, if both are reached by ipc: [bytes of the envelope u16][envelope][body]
-    clients   DEALER -> ROUTER: [kind, request][body], which stays opaque; or both as one datagram
+    clients   ZeroMQ DEALER -> ROUTER: [kind, request][body], where the body stays opaque;
+              a small request or reply may be one datagram instead (see `datagrams`)
 
-Nobody is waited for. To a peer, what cannot leave at once is dropped. A client that does not read its answers loses
-them and asks again, for its requests carry ids. Everything malformed is dropped. All of it is counted.
-
-ZeroMQ's own threads take a hop at both ends of a connection. A datagram goes from one loop to the other: there and back
-in a sixth of the time, for a sixth of the processor's. What has no room as one takes the connection.
+Sending never blocks. A message to a peer is dropped if it cannot leave at once. A client that does not read its replies
+loses them, and retries under the same request id. Malformed messages are dropped. Every drop is counted.
 """
 
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 import zmq
 
 from zcluster import wire
-from zcluster.transport.datagrams import (
-    BATCH_BYTES_MAX,
-    DIRECT,
-    KEEP_ORDER,
-    SMALL_BYTES_MAX,
-    DatagramSender,
-    open_receiver,
-)
+from zcluster.transport.datagrams import DIRECT, open_receiver
 from zcluster.transport.limits import Admission
 from zcluster.transport.sockets import Inbox, Security, make_socket, send_multipart
-from zcluster.types import Nanoseconds
 
 MessageT = TypeVar("MessageT")
 
@@ -49,8 +37,11 @@ ClientRequest = tuple[bytes, int, int, bytes]
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True):
-    """Who speaks to whom. That of a link never changes: the sender encodes it once, and the receiver looks it up by its
-    bytes, one dictionary access a message."""
+    """The sender and receiver of a peer message.
+
+    A link's envelope never changes, so the sender encodes it once and the receiver looks it up by its bytes. Decoding
+    ignores further fields; releases of cluster version 3 send a ninth, so a new field must be the tenth.
+    """
 
     protocol: int
     cluster_id: str
@@ -60,38 +51,18 @@ class Envelope(msgspec.Struct, frozen=True, array_like=True):
     pid: int
     start_ticks: int
     version: int = 1
-    """The newest cluster version that the sender knows; those who do not say know the first."""
-    datagram_bytes: int = SMALL_BYTES_MAX
-    """The largest body that the sender can receive as a datagram."""
+    """The newest cluster version that the sender supports. Releases that omit the field support version 1."""
 
     def is_for(self, me: Envelope) -> bool:
-        """Whether it names the protocol, the cluster and the replica of `me`."""
+        """Return whether the envelope names the protocol, the cluster and the replica of `me`."""
         return (self.protocol, self.cluster_id, self.receiver) == (me.protocol, me.cluster_id, me.sender)
 
 
-class _PeerLink:
-    """The way to one peer. `envelope`: encoded."""
+class _PeerLink(NamedTuple):
+    """The socket to one peer, and the encoded envelope of its messages."""
 
-    __slots__ = ("_datagrams", "_endpoint", "_head", "_keep_until", "envelope", "socket")
-
-    def __init__(
-        self, socket: zmq.Socket[bytes], envelope: bytes, endpoint: str, datagrams: DatagramSender | None
-    ) -> None:
-        self.socket = socket
-        self.envelope = envelope
-        self._endpoint = endpoint + DIRECT
-        self._head = len(envelope).to_bytes(2, "little") + envelope
-        self._datagrams = datagrams
-        self._keep_until: Nanoseconds = 0
-
-    def send(self, body: bytes, datagram_bytes: int) -> None:
-        """As a datagram, up to that size. Raises: zmq.Again."""
-        if self._datagrams is not None and (not self._keep_until or time.monotonic_ns() >= self._keep_until):
-            if len(body) <= datagram_bytes and self._datagrams.send(self._endpoint, self._head + body):
-                self._keep_until = 0
-                return
-            self._keep_until = time.monotonic_ns() + KEEP_ORDER
-        send_multipart(self.socket, (self.envelope, body))
+    socket: zmq.Socket[bytes]
+    envelope: bytes
 
 
 class PeerLinks(Generic[MessageT]):
@@ -103,24 +74,19 @@ class PeerLinks(Generic[MessageT]):
         *,
         bind: str,
         me: Envelope,
-        decode: Callable[[bytes | memoryview], MessageT],
+        decode: Callable[[bytes], MessageT],
         security: Security | None = None,
     ) -> None:
-        """`decode`: copies what it keeps."""
         self._context = context
-        self._me = msgspec.structs.replace(me, datagram_bytes=BATCH_BYTES_MAX)
+        self._me = me
         self._decode = decode
         self._security = security
         self.inbound = make_socket(context, zmq.PULL, bind=bind, security=security, high_water=PEER_MESSAGES_MAX)
         self.inbox = Inbox(self.inbound)
-        self.datagrams = open_receiver(bind + DIRECT)
-        self._sender = DatagramSender() if self.datagrams is not None else None
-        self._buffer = memoryview(bytearray(2 + ENVELOPE_BYTES_MAX + BATCH_BYTES_MAX))
-        self._datagram_bytes: dict[int, int] = {}  # by replica, as the last process heard of it has said
         self._outbound: dict[int, _PeerLink] = {}
         self._known: dict[bytes, Envelope | None] = {}
-        self.dropped = 0  # received, refused
-        self.unsent = 0  # sent to nobody: no connection, or its queue is full
+        self.dropped = 0  # received, but refused
+        self.unsent = 0  # not sent: the peer is not connected, or its queue is full
 
     def connect(self, peers: Mapping[int, str]) -> None:
         """Make the set of links equal to `peers` (replica id -> endpoint)."""
@@ -132,52 +98,39 @@ class PeerLinks(Generic[MessageT]):
                     self._context, zmq.PUSH, connect=endpoint, security=self._security, high_water=PEER_MESSAGES_MAX
                 )
                 envelope = wire.encode(msgspec.structs.replace(self._me, receiver=replica))
-                self._outbound[replica] = _PeerLink(socket, envelope, endpoint, self._sender)
+                self._outbound[replica] = _PeerLink(socket, envelope)
 
     def send(self, replica: int, body: bytes) -> bool:
         link = self._outbound.get(replica)
         if link is None:
             return False
         try:
-            link.send(body, self._datagram_bytes.get(replica, SMALL_BYTES_MAX))
+            send_multipart(link.socket, (link.envelope, body))
         except zmq.Again:
             self.unsent += 1
             return False
         return True
 
     def receive(self, limit: int) -> list[tuple[Envelope, MessageT]]:
-        """At most `limit` messages that are already here, in order of arrival."""
+        """Return at most `limit` messages that have already arrived, in order."""
         received: list[tuple[Envelope, MessageT]] = []
         for parts in self.inbox.receive(limit):
-            if len(parts) != 2:
+            if len(parts) == 2 and (opened := self._open(*parts)):
+                received.append(opened)
+            else:
                 self.dropped += 1
-            elif opened := self._open(*parts):
-                received.append(opened)
         return received
 
-    def receive_datagrams(self, limit: int) -> list[tuple[Envelope, MessageT]]:
-        """The same for those that came as datagrams."""
-        received: list[tuple[Envelope, MessageT]] = []
-        while limit and self.datagrams is not None and (message := self.datagrams.receive_into(self._buffer)):
-            limit -= 1
-            end = 2 + int.from_bytes(message[:2], "little")
-            if opened := self._open(message[2:end].tobytes(), message[end:]):
-                received.append(opened)
-        return received
-
-    def _open(self, raw: bytes, body: bytes | memoryview) -> tuple[Envelope, MessageT] | None:
-        """None: it is dropped."""
+    def _open(self, raw: bytes, body: bytes) -> tuple[Envelope, MessageT] | None:
+        """Decode a message. Return None if it is malformed or meant for another replica."""
         envelope = self._known[raw] if raw in self._known else self._admit(raw)
         try:
-            if envelope is not None:
-                return envelope, self._decode(body)
+            return None if envelope is None else (envelope, self._decode(body))
         except wire.DecodeError:
-            pass
-        self.dropped += 1
-        return None
+            return None
 
     def _admit(self, raw: bytes) -> Envelope | None:
-        """Judge an envelope seen for the first time and remember the verdict."""
+        """Validate an envelope that is seen for the first time, and cache the result."""
         envelope: Envelope | None
         try:
             envelope = msgspec.msgpack.decode(raw, type=Envelope)
@@ -187,9 +140,6 @@ class PeerLinks(Generic[MessageT]):
             envelope = None
         if len(self._known) >= ENVELOPES_MAX:
             self._known.clear()
-            self._datagram_bytes.clear()
-        if envelope is not None and self._sender is not None:
-            self._datagram_bytes[envelope.sender] = min(envelope.datagram_bytes, self._sender.batch_bytes_max())
         if len(raw) <= ENVELOPE_BYTES_MAX:
             self._known[raw] = envelope
         return envelope
@@ -199,17 +149,13 @@ class PeerLinks(Generic[MessageT]):
         for link in self._outbound.values():
             link.socket.close()
         self._outbound.clear()
-        if self.datagrams is not None:
-            self.datagrams.close()
-        if self._sender is not None:
-            self._sender.close()
 
 
 class ClientSocket:
     """The socket that clients connect to. Owned by the event loop's thread.
 
-    A client that has told its name may send datagrams, and is answered by them where they suffice. It is known by its
-    connection all the same, so nobody else has to tell the two ways apart.
+    A client that has registered a datagram address may send datagrams, and gets its small replies as datagrams. Its
+    identity is still that of its connection, so the rest of the replica does not distinguish the two paths.
     """
 
     def __init__(
@@ -223,21 +169,21 @@ class ClientSocket:
         self.socket = make_socket(context, zmq.ROUTER, bind=bind, security=security)
         self.inbox = Inbox(self.socket)
         self.datagrams = open_receiver(bind + DIRECT)
-        self.known: dict[bytes, None] = {}  # clients to tell about a change of leader; oldest first
+        self.known: dict[bytes, None] = {}  # the clients to notify of a new leader, oldest first
         self.dropped = 0
         self.unsent = 0
         self._met = 0
         self._admission = admission
         self._unpack = wire.HEAD.unpack
-        self._paths: dict[bytes, str] = {}  # where clients take datagrams
-        self._clients: dict[str, bytes] = {}  # the same, the other way round
+        self._paths: dict[bytes, str] = {}  # client identity -> datagram address
+        self._clients: dict[str, bytes] = {}  # datagram address -> client identity
 
     def receive(self, limit: int) -> list[ClientRequest]:
-        """At most `limit` requests that are already here, in order of arrival."""
+        """Return at most `limit` requests that have already arrived over connections, in order."""
         requests: list[ClientRequest] = []
         unpack, known = self._unpack, self.known
         for parts in self.inbox.receive(limit):
-            if len(parts) == 2 and not parts[1]:  # a client's probe: it has just connected, and waits for news
+            if len(parts) == 2 and not parts[1]:  # the probe of a client that has just connected
                 self._remember(parts[0])
                 continue
             if len(parts) != 3 or len(parts[1]) != wire.HEAD_BYTES or len(parts[2]) > wire.FRAME_BYTES_MAX:
@@ -254,7 +200,7 @@ class ClientSocket:
         return requests
 
     def receive_datagrams(self, limit: int) -> list[ClientRequest]:
-        """The same for those that came as datagrams."""
+        """Return at most `limit` requests that have already arrived as datagrams, in order."""
         requests: list[ClientRequest] = []
         while self.datagrams is not None and len(requests) < limit:
             received = self.datagrams.receive_request()
@@ -264,7 +210,7 @@ class ClientSocket:
             client = self._clients.get(path)
             if client is None or len(message) < wire.HEAD_BYTES:
                 self.dropped += 1
-                self.datagrams.answer(path, b"")  # it is to use its connection
+                self.datagrams.answer(path, b"")  # make the client fall back to its connection
                 continue
             kind, request = self._unpack(message[: wire.HEAD_BYTES])
             requests.append((client, kind, request, message[wire.HEAD_BYTES :]))
@@ -288,7 +234,7 @@ class ClientSocket:
             self._admission.look(self._met)
 
     def _forget(self, client: bytes) -> str:
-        """Returns: where it took datagrams, if it did."""
+        """Forget a client. Return its datagram address, or "" if it had none."""
         self.known.pop(client, None)
         path = self._paths.pop(client, "")
         self._clients.pop(path, None)
@@ -296,7 +242,7 @@ class ClientSocket:
 
     def send(self, client: bytes, head: bytes, body: bytes) -> None:
         if not client:
-            return  # the replica asked itself
+            return  # the request came from the replica itself
         path = self._paths.get(client)
         if path is not None and self.datagrams is not None and self.datagrams.answer(path, head + body):
             return
@@ -310,12 +256,12 @@ class ClientSocket:
                 raise
             self.unsent += 1
             path = self._forget(client)
-            if path:  # a client that was killed leaves it behind
+            if path:  # a killed client leaves its socket file behind
                 with suppress(OSError):
                     os.unlink(path)
 
     def announce(self, head: bytes, body: bytes) -> None:
-        """Tell every client that has ever written to us and is still connected."""
+        """Send a message to every known client that is still connected."""
         for client in list(self.known):
             self.send(client, head, body)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,8 +14,7 @@ import zmq
 from zcluster import wire
 from zcluster.config import ipc_endpoint
 from zcluster.errors import PathTooLong
-from zcluster.transport.datagrams import BATCH_BYTES_MAX, DATAGRAM_BYTES_MAX, DIRECT, DatagramSender
-from zcluster.transport.links import KEEP_ORDER, ClientSocket, Envelope, PeerLinks
+from zcluster.transport.links import ClientSocket, Envelope, PeerLinks
 from zcluster.transport.liveness import start_ticks
 from zcluster.transport.sockets import make_socket
 
@@ -56,49 +54,8 @@ def send_when_connected(link: PeerLinks[int], replica: int, body: bytes) -> None
     assert link.send(replica, body)
 
 
-def readable(descriptor: int) -> bool:
-    return bool(select.select([descriptor], [], [], WATCHDOG_MS / 1000)[0])
-
-
 def test_messages_arrive_with_their_sender(context: zmq.Context[zmq.Socket[bytes]], tmp_path: Path) -> None:
     a, b = links(context, tmp_path, 1), links(context, tmp_path, 2)
-    assert b.datagrams is not None
-    a.connect({2: f"ipc://{tmp_path}/p2"})
-    assert a.send(2, wire.encode(42))
-    assert readable(b.datagrams.fileno())
-    [(who, message)] = b.receive_datagrams(10)
-    assert (who.sender, who.incarnation, who.receiver, message) == (1, 1, 2, 42)
-
-
-def test_batches_are_datagrams_only_for_peers_that_take_them(
-    context: zmq.Context[zmq.Socket[bytes]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """An older peer would cut them off, each time that they are sent again."""
-    monkeypatch.setattr(DatagramSender, "batch_bytes_max", lambda _: BATCH_BYTES_MAX)
-    a, b = (PeerLinks(context, bind=f"ipc://{tmp_path}/p{me}", me=envelope(me), decode=bytes) for me in (1, 2))
-    opened.extend((a, b))
-    a.connect({2: f"ipc://{tmp_path}/p2"})
-    b.connect({1: f"ipc://{tmp_path}/p1"})
-    assert b.send(1, b"here") and a.receive_datagrams(1)
-    batches = [os.urandom(size) for size in (100, BATCH_BYTES_MAX)]
-    assert all(a.send(2, batch) for batch in batches)
-    assert [message for _, message in b.receive_datagrams(10)] == batches
-
-    older = wire.encode(msgspec.structs.astuple(envelope(2, receiver=1))[:8])
-    assert DatagramSender().send(f"ipc://{tmp_path}/p1{DIRECT}", len(older).to_bytes(2, "little") + older + b"here")
-    assert a.receive_datagrams(1)
-    send_when_connected(a, 2, batches[1])
-    assert b.receive_datagrams(10) == [] and b.inbound.poll(WATCHDOG_MS)
-    assert [message for _, message in b.receive(10)] == batches[1:]
-
-
-def test_peer_without_datagrams_is_sent_to_over_connection(
-    context: zmq.Context[zmq.Socket[bytes]], tmp_path: Path
-) -> None:
-    """As one of older code is."""
-    a, b = links(context, tmp_path, 1), links(context, tmp_path, 2)
-    assert b.datagrams is not None
-    b.datagrams.close()
     a.connect({2: f"ipc://{tmp_path}/p2"})
     send_when_connected(a, 2, wire.encode(42))
     assert b.inbound.poll(WATCHDOG_MS)
@@ -106,34 +63,20 @@ def test_peer_without_datagrams_is_sent_to_over_connection(
     assert (who.sender, who.incarnation, who.receiver, message) == (1, 1, 2, 42)
 
 
-def test_messages_follow_a_large_one_over_the_connection(
-    context: zmq.Context[zmq.Socket[bytes]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    a, b = links(context, tmp_path, 1), links(context, tmp_path, 2)
-    a.connect({2: f"ipc://{tmp_path}/p2"})
-    monkeypatch.setattr(time, "monotonic_ns", lambda: 1)
-    send_when_connected(a, 2, b"x" * DATAGRAM_BYTES_MAX)
-    assert a.send(2, wire.encode(42))
-    received: list[int] = []
-    while not received:
-        assert b.inbound.poll(WATCHDOG_MS)
-        received += [message for _, message in b.receive(10)]
-    assert received == [42]
-    monkeypatch.setattr(time, "monotonic_ns", lambda: 1 + KEEP_ORDER)
-    assert a.send(2, wire.encode(43))
-    assert [message for _, message in b.receive_datagrams(10)] == [43]
+def test_a_replica_listens_to_its_peers_on_one_zeromq_socket(context, tmp_path):
+    """A peer of cluster version 3 first tries a datagram socket beside it, and uses ZeroMQ if there is none."""
+    links(context, tmp_path, 1)
+    assert os.listdir(tmp_path) == ["p1"]
 
 
-@pytest.mark.parametrize("message", [b"x", b"\xff\xff", b"\0\0", b"\x01\0garbage"])
-def test_foreign_datagrams_are_dropped_and_counted(
-    context: zmq.Context[zmq.Socket[bytes]], tmp_path: Path, message: bytes
-) -> None:
+def test_the_longer_envelope_of_version_3_is_accepted(context, tmp_path):
     b = links(context, tmp_path, 2)
-    stranger = DatagramSender()
-    assert stranger.send(f"ipc://{tmp_path}/p2{DIRECT}", message)
-    stranger.close()
-    assert b.receive_datagrams(10) == []
-    assert b.dropped == 1
+    older = make_socket(context, zmq.PUSH, connect=f"ipc://{tmp_path}/p2")
+    assert older.poll(WATCHDOG_MS, zmq.POLLOUT)
+    older.send_multipart([wire.encode([*msgspec.structs.astuple(envelope(1, receiver=2)), 384 << 10]), wire.encode(7)])
+    assert b.inbound.poll(WATCHDOG_MS)
+    assert b.receive(10) == [(envelope(1, receiver=2), 7)]
+    older.close()
 
 
 @pytest.mark.shows(mistake="a ROUTER drops silently what it cannot route")
