@@ -43,6 +43,7 @@ from zcluster.errors import FormatTooNew
 from zcluster.machines.api import Figures
 from zcluster.machines.kv.history import BYTES_MAX, BYTES_MIN, History
 from zcluster.machines.kv.leases import Leases
+from zcluster.machines.kv.operations import OPERATIONS
 from zcluster.machines.kv.quota import Quota, total_size
 from zcluster.machines.kv.store import (
     DEFAULT_LIMITS,
@@ -60,7 +61,6 @@ from zcluster.machines.sessions import Session, Sessions, refusal, session_rows
 from zcluster.wire import (
     E_BAD_REQUEST,
     FRAME_BYTES_MAX,
-    LEADER_OPS,
     OP_HASH,
     OP_INDEX,
     OP_MARK,
@@ -174,7 +174,7 @@ class SessionMachine:
                 return encode([self.index])
             if ops == [[OP_REGISTER]]:
                 return encode([self.sessions.register(frame.session)])
-            if ops and all(op and LEADER_OPS.get(op[0], VERSION + 1) <= self.version for op in ops):
+            if ops and all(op and self._is_by_leader(op[0]) for op in ops):
                 return encode(self._apply_operations(ops))
             return _BAD_REGISTRATION
         verdict = self.sessions.admit(frame.session, frame_id, frame.floor)
@@ -184,6 +184,10 @@ class SessionMachine:
         body = encode(self._apply_operations(ops))
         self.sessions.record(verdict, frame_id, body)
         return body
+
+    def _is_by_leader(self, code: Any) -> bool:
+        row = OPERATIONS.rows.get(code)
+        return row is not None and row.by_leader and row.version <= self.version
 
     def upgrade(self, version: int) -> None:
         """See Machine.upgrade."""

@@ -19,6 +19,7 @@ from typing import Any, Final
 from zcluster import wire
 from zcluster.histogram import Histogram
 from zcluster.machines.api import Machine
+from zcluster.operations import TABLE
 from zcluster.types import Nanoseconds
 
 ASKED_MAX: Final = 20_000
@@ -32,28 +33,6 @@ READS: Final = {
 }
 """Kinds of reads by the second byte of the request, which is its consistency."""
 REFUSALS: Final = {wire.NOT_LEADER: "not_leader", wire.BUSY: "busy", wire.FAILED: "failed"}
-NAMES: Final = {
-    wire.OP_PUT: "put",
-    wire.OP_PUT_LEASE: "put",
-    wire.OP_PUT_TTL: "put",
-    wire.OP_GET: "get",
-    wire.OP_GET_META: "get",
-    wire.OP_DELETE: "delete",
-    wire.OP_CAS: "cas",
-    wire.OP_APPEND: "append",
-    wire.OP_INCREMENT: "increment",
-    wire.OP_INCREMENT_TTL: "increment",
-    wire.OP_LIST: "list",
-    wire.OP_SCAN: "list",
-    wire.OP_COUNT: "count",
-    wire.OP_DELETE_PREFIX: "delete_prefix",
-    wire.OP_TTL: "ttl",
-    wire.OP_RENEW: "renew",
-    wire.OP_TRANSACT: "transaction",
-    wire.OP_GRANT: "grant",
-    wire.OP_REVOKE: "revoke",
-    wire.OP_EXPIRE: "expire",
-}
 
 _unpack: Final = wire.HEAD.unpack
 
@@ -119,8 +98,8 @@ class Meter:
         self._queried = machine, queried
         operations: Counter[str] = Counter()
         for code, count in self._served.items():
-            if code in NAMES:
-                operations[NAMES[code]] += count
+            if code in TABLE and TABLE[code].in_metrics:
+                operations[TABLE[code].name] += count
         requests = {READS[byte]: found.describe() for byte, found in self._reads.items()}
         return {
             "requests": {"write": self._writes.describe(), "keep_alive": self._keep_alives.describe(), **requests},

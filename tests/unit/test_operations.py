@@ -1,0 +1,30 @@
+"""The table of operations refuses declarations that would make two services share a code."""
+
+import pytest
+
+from zcluster import wire
+from zcluster.machines.kv.operations import OPERATIONS
+from zcluster.operations import TABLE, Operation, declare
+
+
+@pytest.mark.parametrize(
+    ("codes", "rows", "reason"),
+    [
+        (range(80, 85), [], "10 to 89 belong to service 'kv'"),
+        (range(99, 105), [], "90 to 99 belong to the host"),
+        (range(900, 900), [], "consecutive"),
+        (range(900, 910), [Operation(900, "a"), Operation(910, "b")], "'b' has the code 910"),
+        (range(900, 910), [Operation(900, "a"), Operation(900, "b")], "'b' has the code 900"),
+        (range(900, 910), [Operation(900, "a", version=wire.VERSION + 1)], "raise wire.VERSION"),
+    ],
+)
+def test_bad_declaration_is_refused_and_changes_nothing(codes: range, rows: list[Operation], reason: str) -> None:
+    before = dict(TABLE)
+    with pytest.raises(ValueError, match=reason):
+        declare("other", codes, rows)
+    assert before == TABLE
+
+
+def test_every_code_of_the_wire_format_has_a_row_or_belongs_to_the_host() -> None:
+    codes = {value for name, value in vars(wire).items() if name.startswith("OP_")}
+    assert codes - set(OPERATIONS.rows) == {wire.OP_REGISTER, wire.OP_HASH, wire.OP_INDEX, wire.OP_MARK}
