@@ -6,7 +6,6 @@ Not here: any logic that a Python program might want as well; that lives in the 
     mistakes    mistyped options and commands
     app         what every verb is handed: the chosen cluster, and how to speak
     arguments   "10s", "5%", selectors, files of results
-    table       rows, sizes and ages as text
     clusters    up, down, stop, start, restart, scale, transfer, ls, wait
     foreground  up --foreground
     signals     SIGTERM and SIGHUP as Ctrl-C

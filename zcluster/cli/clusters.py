@@ -14,7 +14,7 @@ from zcluster.cli.app import App, pass_app
 from zcluster.cli.arguments import DURATION, complete_selector, nodes_argument, quota_option
 from zcluster.cli.foreground import run_in_foreground
 from zcluster.cli.main import verb
-from zcluster.cli.table import plain_table, plural, size_text
+from zcluster.formatting import plain_table, plural, size_text
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster

@@ -19,7 +19,7 @@ import click
 from zcluster.cli.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.main import verb
 from zcluster.cli.signals import on_termination
-from zcluster.cli.table import size_text
+from zcluster.formatting import size_text
 
 if TYPE_CHECKING:
     from zcluster.config import Settings

@@ -17,8 +17,8 @@ from zcluster import engine_words as words
 from zcluster.cli.app import CHECK_FAILED, DEGRADED, App, pass_app
 from zcluster.cli.arguments import DURATION, complete_selector
 from zcluster.cli.main import verb
-from zcluster.cli.table import count_text, plain_table, plural, size_text
 from zcluster.escaping import escape
+from zcluster.formatting import count_text, plain_table, plural, size_text
 from zcluster.status import age_text
 
 if TYPE_CHECKING:

@@ -19,9 +19,8 @@ from zcluster.cli.app import INTERRUPTED as EXIT_INTERRUPTED
 from zcluster.cli.arguments import DURATION, STREAM, seconds_text, take_output, write_text
 from zcluster.cli.main import verb
 from zcluster.cli.signals import on_termination
-from zcluster.cli.table import plural
 from zcluster.config import ENGINES
-from zcluster.escaping import escape
+from zcluster.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.chaos.run import Done
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
 SEEDS: Final = 100
 BAR: Final = 24
 RECENT_SHOWN: Final = 15
-PICTURE_COLUMNS_MAX: Final = 120
 FAULTS: Final = (
     "network,crash,disk,pause,clock,membership,restore"  # said here too: help must not wait for the simulator
 )
@@ -338,6 +336,8 @@ def _window_fields(window: Window) -> dict[str, Any]:
 
 # -- for people -------------------------------------------------------------------------------------------------------
 def verdict_lines(verdict: Verdict) -> list[str]:
+    from zcluster.checker.text import key_list, window_lines
+
     facts = (
         f"{verdict.operations:,} operations · {verdict.clients} clients · "
         f"{verdict.keys} {'key' if verdict.keys == 1 else 'keys'} · "
@@ -348,60 +348,20 @@ def verdict_lines(verdict: Verdict) -> list[str]:
     if verdict.result == "undecided":
         why = "Nothing was checked: no operation succeeded."
         if verdict.undecided_keys:
-            why = f"Not decided in time: {_names(verdict.undecided_keys)}. Give it more with --timeout."
+            why = f"Not decided in time: {key_list(verdict.undecided_keys)}. Give it more with --timeout."
         return [styled("undecided", "yellow", bold=True) + f"   {facts}", why]
     lines: list[str] = [styled("NOT linearizable", "red", bold=True) + f"   {facts}", ""]
     assert verdict.window is not None
     lines += window_lines(verdict.window)
     others = [key for key in verdict.failed_keys if key not in verdict.window.keys]
     if others:
-        lines += ["", f"Also not linearizable: {_names(others)}."]
+        lines += ["", f"Also not linearizable: {key_list(others)}."]
     if verdict.undecided_keys:
-        lines += ["", f"Not decided in time: {_names(verdict.undecided_keys)}."]
+        lines += ["", f"Not decided in time: {key_list(verdict.undecided_keys)}."]
     return lines
 
 
-def _names(keys: list[str], most: int = 8) -> str:
-    text = ", ".join(f"{key!r}" for key in keys[:most])
-    return text + (f" and {len(keys) - most} more" if len(keys) > most else "")
-
-
-def window_lines(window: Window) -> list[str]:
-    """The window as a picture and a table, the longest order that works, and why there is no longer one."""
-    from zcluster.checker.draw import draw_lanes
-    from zcluster.checker.verdict import explanation, span_text
-    from zcluster.cli.table import plain_table
-
-    count = len(window.operations)
-    lines = [
-        f"{'Key' if len(window.keys) == 1 else 'Keys'} {_names([*window.keys])}: no order explains "
-        f"{'this operation' if count == 1 else f'these {count} operations'}."
-    ]
-    picture = draw_lanes(window)
-    if max(map(len, picture)) <= PICTURE_COLUMNS_MAX:
-        lines += ["", *picture]
-    shown = sorted([*window.operations, *window.maybe], key=lambda o: o.call)
-    begin = shown[0].call
-    place = {operation.line: number for number, operation in enumerate(window.order, 1)}
-    rows = []
-    for operation in shown:
-        stuck = operation.line == window.stuck.line
-        rows.append(
-            [
-                "✗" if stuck else str(place.get(operation.line, "")),
-                str(operation.line),
-                str(operation.client),
-                span_text(operation, begin),
-                window.describe(operation) + ("   (may have taken effect)" if operation.status != "ok" else ""),
-            ]
-        )
-    lines += ["", *plain_table(["ORDER", "LINE", "CLIENT", "TIME", "OPERATION"], rows), ""]
-    return [escape(line) for line in (*lines, *explanation(window))]
-
-
 # -- chaos ------------------------------------------------------------------------------------------------------------
-
-
 @verb("chaos")
 @click.option("--every", type=DURATION, default=5.0, metavar="TIME", help="A fault so often (default 5s).")
 @click.option("--for", "span", type=DURATION, default=60.0, metavar="TIME", help="How long (default 1m).")

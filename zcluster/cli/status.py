@@ -21,8 +21,8 @@ import click
 from zcluster import engine_words as words
 from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
-from zcluster.cli.table import count_text, plain_table, plural, size_text, width
 from zcluster.escaping import escape
+from zcluster.formatting import count_text, plain_table, plural, size_text, width
 from zcluster.status import ClusterStatus, age_text, text
 
 if TYPE_CHECKING:

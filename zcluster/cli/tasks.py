@@ -25,8 +25,8 @@ from zcluster.cli.app import TASK_RAISED, App, pass_app
 from zcluster.cli.arguments import DURATION
 from zcluster.cli.main import LITERAL, VerbGroup, verb
 from zcluster.cli.programs import Program
-from zcluster.cli.table import plain_table, plural
 from zcluster.escaping import escape
+from zcluster.formatting import plain_table, plural
 from zcluster.status import age_text
 from zcluster.tasks.protocol import LISTED_MAX
 

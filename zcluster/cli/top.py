@@ -24,7 +24,7 @@ from zcluster import engine_words as words
 from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
 from zcluster.cli.status import colored, draw_live, labelled, make_console, plain
-from zcluster.cli.table import plain_table
+from zcluster.formatting import plain_table
 from zcluster.status import age_text
 
 if TYPE_CHECKING:

@@ -1,13 +1,13 @@
-"""A running cluster as a page in the browser: who leads, who is cut off, what happens, and buttons for faults.
+"""The dashboard: a web page that shows a running cluster's leader, network faults and events, and injects faults.
 
-    view      pure: what the page shows, from a status and events
-    replay    pure: the last events again, with how things were after each
-    sampler   asks the router what workers have run, and replicas for the end of their logs, while a page is open
-    pulse     a client of its own that keeps asking: how many writes, how fast an answer
-    work      tasks to look at, if somebody wants some
-    server    HTTP on 127.0.0.1, behind a token
-    page/     the page: its scripts and style go out with it, and nothing comes from outside
+    view      pure: turns a status and events into the data that the page draws
+    replay    pure: the recent events, each with the cluster's state after it
+    sampler   polls the router for task runs and the replicas for the ends of their logs, while a page is open
+    pulse     a client that polls the cluster to measure the write rate and the response time
+    work      sample tasks for the "Send tasks" button
+    server    HTTP on 127.0.0.1, protected by a token
+    page/     the page with its scripts and style; it loads nothing from other hosts
 
-Not here: `admin`. Whoever starts the server hands it the cluster, as `view.Cluster` describes it, so that what starts
-processes and what shows them do not know each other.
+This package does not import `admin`. The caller passes the server an object that implements `view.ClusterControls`, so
+the code that starts processes and the code that shows them stay independent.
 """

@@ -30,7 +30,7 @@ from zcluster import events
 from zcluster.dashboard.pulse import Pulse
 from zcluster.dashboard.replay import replay
 from zcluster.dashboard.sampler import LogSampler, TaskSampler
-from zcluster.dashboard.view import ACTIONS, Cluster, Language, Map, describe, tell
+from zcluster.dashboard.view import ACTIONS, ClusterControls, Language, Map, describe, tell
 from zcluster.dashboard.work import Work
 from zcluster.errors import Error, InvalidInput
 from zcluster.metrics import serve as metrics
@@ -78,7 +78,7 @@ class Dashboard(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, cluster: Cluster, language: Language, port: int = 0) -> None:
+    def __init__(self, cluster: ClusterControls, language: Language, port: int = 0) -> None:
         self.cluster = cluster
         self.language = language
         self.token = secrets.token_urlsafe(24)

@@ -13,7 +13,7 @@ from zcluster.status import ClusterStatus, Fix, text
 Map = dict[str, Any]
 
 
-class Cluster(Protocol):
+class ClusterControls(Protocol):
     """The part of `admin.cluster.Cluster` that is needed here."""
 
     directory: Path
@@ -48,7 +48,7 @@ class Action(NamedTuple):
     """A button: the arguments of the command that does the same, and what it does."""
 
     arguments: str
-    do: Callable[[Cluster, str], object]
+    do: Callable[[ClusterControls, str], object]
 
 
 ACTIONS: Final[Mapping[str, Action]] = {

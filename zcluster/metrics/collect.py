@@ -35,7 +35,7 @@ PARTS: Final = {"log": "wal", "checkpoints": "checkpoints"}
 """Directories of a node's data."""
 
 
-class Cluster(Protocol):
+class StatusSource(Protocol):
     """The part of `admin.cluster.Cluster` that is needed here."""
 
     directory: Path
@@ -51,7 +51,7 @@ class Sample(NamedTuple):
     value: Any
 
 
-def collect(cluster: Cluster) -> Iterator[Sample]:
+def collect(cluster: StatusSource) -> Iterator[Sample]:
     """Everything that can be learnt of a cluster now. `labels` are in the order of the catalog, without the cluster.
 
     Raises: NotRunning (there is none).
@@ -187,7 +187,7 @@ class Collector:
     prometheus_client.REGISTRY.register(Collector(cluster))
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: StatusSource) -> None:
         self._cluster = cluster
 
     def collect(self) -> Iterable[Family]:

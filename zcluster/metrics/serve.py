@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from zcluster.errors import Error
-from zcluster.metrics.collect import Cluster, Collector
+from zcluster.metrics.collect import Collector, StatusSource
 
 SECRET_FILE: Final = "metrics-secret"
 SECRET_BYTES_MIN: Final = 16
@@ -26,7 +26,7 @@ _PLAIN: Final = "text/plain; charset=utf-8"
 _SCHEME: Final = "bearer "
 
 
-def expose(cluster: Cluster, accept: str = "") -> tuple[bytes, str]:
+def expose(cluster: StatusSource, accept: str = "") -> tuple[bytes, str]:
     """(text, its content type): OpenMetrics for who accepts it, else Prometheus' own form."""
     from prometheus_client import CollectorRegistry
     from prometheus_client.exposition import choose_encoder
@@ -37,13 +37,13 @@ def expose(cluster: Cluster, accept: str = "") -> tuple[bytes, str]:
     return encode(registry), kind
 
 
-def samples(cluster: Cluster) -> list[dict[str, Any]]:
+def samples(cluster: StatusSource) -> list[dict[str, Any]]:
     """The same as data: `name`, `labels` and `value` of each line."""
     found = (sample for family in Collector(cluster).collect() for sample in family.samples)
     return [{"name": sample.name, "labels": sample.labels, "value": sample.value} for sample in found]
 
 
-def answer(cluster: Cluster, authorization: str, accept: str) -> tuple[HTTPStatus, bytes, str]:
+def answer(cluster: StatusSource, authorization: str, accept: str) -> tuple[HTTPStatus, bytes, str]:
     """To a GET /metrics with these headers: status, body, content type."""
     try:
         secret = read_secret(cluster.directory)

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Final
 
 from zcluster import wire
 from zcluster.checker.history import Operation
+from zcluster.checker.text import window_lines
 from zcluster.checker.verdict import Verdict, describe, quoted
 from zcluster.cli.history import Line, log_files, recent, sentence, who
-from zcluster.cli.proof import window_lines
-from zcluster.cli.table import plain_table, plural
 from zcluster.escaping import escape_lines
 from zcluster.events import Event
+from zcluster.formatting import plain_table, plural
 from zcluster.testing.ranges import join_scans
 from zcluster.testing.recording import WATCHED, Entry, history, text
 

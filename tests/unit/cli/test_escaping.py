@@ -8,8 +8,8 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status
 from zcluster import events
-from zcluster.cli.table import plain_table
 from zcluster.escaping import escape
+from zcluster.formatting import plain_table
 from zcluster.metrics.collect import _of_tasks
 from zcluster.notebook import future_form
 
