@@ -102,7 +102,7 @@ def segments(disk: FaultyDisk) -> list[Path]:
 
 
 def damaged(disk: FaultyDisk) -> list[str]:
-    return [path.name for path in disk.current if path.name.endswith(".damaged")]
+    return [name.rpartition("/")[2] for name in disk.current if name.endswith(".damaged")]
 
 
 def indices(recovered: RecoveredStore) -> list[int]:

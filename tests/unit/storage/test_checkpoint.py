@@ -82,12 +82,12 @@ def test_power_cut_at_any_point_leaves_whole_file_or_none(keep: str) -> None:
     write(clean)
     for stop_at in range(1, clean.operations + 2):
         disk = new_disk()
-        disk.stop_at = stop_at
+        disk.crash_after = stop_at - disk.operations
         finished = True
         try:
             write(disk)
         except BaseException as cut:
-            assert type(cut).__name__ == "PowerCut"
+            assert type(cut).__name__ == "Crashed"
             finished = False
         disk.power_cut(keep)
         found = list_checkpoints(disk, CHECKPOINTS)

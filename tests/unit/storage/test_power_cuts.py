@@ -111,12 +111,12 @@ def test_log_reaches_back_to_older_of_two_checkpoints() -> None:
 
 class NoDirectorySync(FaultyDisk):
     def fsync_directory(self, directory: Path) -> None:
-        self.operations += 1
+        self.log.append("nothing")
 
 
 class NoSync(FaultyDisk):
     def fdatasync(self, handle: int) -> None:
-        self.operations += 1
+        self.log.append("nothing")
 
 
 @pytest.mark.parametrize("kind", [NoDirectorySync, NoSync])
