@@ -2,7 +2,7 @@
 
 python benchmarks/adapters.py [--rounds 5] [--quick] [--json FILE] [dask ray etcd]
 
-It needs the engines: `bin/test --engines` installs them, for `.venv.engines/bin/python`.
+It needs Dask, Ray and etcd: `bin/test --adapters` installs them, for `.venv.adapters/bin/python`.
 """
 
 from __future__ import annotations

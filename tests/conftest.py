@@ -12,7 +12,7 @@ from threading import get_native_id
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.skips"]
+pytest_plugins = ["tests.depth", "tests.skips"]
 
 # The background jobs of a shell ignore SIGINT, and so would every process that the tests start and interrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -20,9 +20,11 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # Whoever runs the tests may want colours. What commands print is compared as plain text.
 os.environ.pop("FORCE_COLOR", None)
 
-# No test is judged by how fast the machine is.
-settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("patient")
+# No test is judged by the speed of the machine, and each run draws the same examples.
+settings.register_profile(
+    "repeatable", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True, database=None
+)
+settings.load_profile("repeatable")
 
 COMPUTING = [Path(__file__).parent / name for name in ("crash", "sim")]
 """Of these tests, none depends on the time of day."""

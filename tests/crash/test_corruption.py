@@ -39,6 +39,7 @@ def test_sample_of_all_single_faults_is_detected(name: str) -> None:
 @pytest.mark.shows(mistake="damage is taken for a torn tail")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["checkpoints", "truncations", "installs", "stops"])
+@pytest.mark.deep(keep=["installs"])
 def test_every_fault_of_log_and_checkpoints_is_detected(name: str) -> None:
     tally = inject(name, truncation_step=16, stride=4)
     assert_none_silent(tally, 3000)

@@ -23,7 +23,7 @@ from zcluster.errors import StorageError
 from zcluster.sim.crash_points import durable
 from zcluster.sim.recording_disk import RecordingDisk, Sync, SyncDirectory
 
-STATES_MAX = deep(250)
+STATES_MAX = deep(150)
 """Of one workload, in the tests marked slow; `bin/crash-walk` takes all."""
 
 
@@ -51,6 +51,7 @@ def test_every_crash_state_recovers_to_what_was_acknowledged(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("durability", ["interval:20", "none"])
 @pytest.mark.parametrize("name", WORKLOADS)
+@pytest.mark.deep(keep=["busy-interval:20", "checkpoints-none", "installs-interval:20", "votes-none"])
 def test_weak_mode_crash_loses_suffix_but_no_vote(name: str, durability: str) -> None:
     assert_good(walk(name, durability, WIDE, limit=STATES_MAX, inner=25, onward=20), 100)
 

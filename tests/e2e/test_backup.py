@@ -60,6 +60,7 @@ def test_a_backup_under_writes_holds_everything_acknowledged_before_it(tmp_path:
 
 
 @pytest.mark.parametrize("nodes", [1, 5])
+@pytest.mark.deep(keep=["1"])
 def test_a_restored_cluster_of_another_size_goes_on_from_a_higher_revision(tmp_path: Path, nodes: int) -> None:
     file = tmp_path / "b"
     with zcluster.LocalCluster(nodes=3, workers=0, value_bytes_max=4096) as cluster, cluster.connect() as client:

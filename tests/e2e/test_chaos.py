@@ -88,6 +88,7 @@ def test_a_kill_of_all_nodes_loses_nothing(named: Cluster) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 5])
+@pytest.mark.deep(keep=["1"])
 def test_other_sizes(nodes: int) -> None:
     with zcluster.LocalCluster(nodes=nodes, workers=0) as cluster:
         outcome = run_chaos(cluster, seed=nodes, every_s=2, for_s=6)

@@ -46,6 +46,7 @@ def stalled(cluster: zcluster.LocalCluster, node: str) -> Iterator[None]:
             path.unlink()
 
 
+@pytest.mark.deep(keep=["raft"])
 def test_a_stalled_disk_of_a_follower_stops_neither_heartbeats_nor_the_cluster(cluster: zcluster.LocalCluster) -> None:
     with cluster.connect() as client:
         client.kv.put("k", b"0")
@@ -64,6 +65,7 @@ def test_a_stalled_disk_of_a_follower_stops_neither_heartbeats_nor_the_cluster(c
         assert state(cluster, leader)["term"] == term
 
 
+@pytest.mark.deep(keep=["paxos"])
 def test_a_leader_whose_disk_is_stuck_hands_over_and_writes_go_on(cluster: zcluster.LocalCluster) -> None:
     """Within a bounded time, without an election timeout, and with nothing lost; it follows while it is stuck."""
     with cluster.connect() as client:
@@ -93,6 +95,7 @@ def test_a_leader_whose_disk_is_stuck_hands_over_and_writes_go_on(cluster: zclus
 
 
 @pytest.mark.shows(mistake="a failed sync is tried again")
+@pytest.mark.deep(keep=["raft"])
 def test_a_failed_sync_stops_the_node_which_says_so_and_nothing_is_lost(cluster: zcluster.LocalCluster) -> None:
     with cluster.connect() as client:
         client.kv.put("before", b"x")
@@ -109,6 +112,7 @@ def test_a_failed_sync_stops_the_node_which_says_so_and_nothing_is_lost(cluster:
 
 
 @pytest.mark.parametrize("full", [1, 3])
+@pytest.mark.deep(keep=["3-raft"])
 def test_nodes_on_a_full_disk_serve_again_by_themselves_when_there_is_room(
     cluster: zcluster.LocalCluster, full: int
 ) -> None:
@@ -134,6 +138,7 @@ def test_nodes_on_a_full_disk_serve_again_by_themselves_when_there_is_room(
 
 @pytest.mark.shows(mistake="damage is taken for a torn tail")
 @pytest.mark.parametrize("fault", ["flipped", "shortened", "missing"])
+@pytest.mark.deep(keep=["flipped-raft", "missing-paxos"])
 def test_a_damaged_log_is_repaired_from_the_peers(cluster: zcluster.LocalCluster, fault: str) -> None:
     """A bit in the middle, the end of the newest segment, all of it: no vote is lost, the peers have the entries."""
     with cluster.connect() as client:
@@ -166,6 +171,7 @@ def test_a_damaged_log_is_repaired_from_the_peers(cluster: zcluster.LocalCluster
         assert len(client.kv.list("k")) == 200
 
 
+@pytest.mark.deep(keep=["paxos"])
 def test_a_damaged_log_of_a_lone_node_is_refused_not_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     with zcluster.LocalCluster(nodes=1, workers=0) as cluster:
         with cluster.connect() as client:
@@ -179,6 +185,7 @@ def test_a_damaged_log_of_a_lone_node_is_refused_not_truncated(monkeypatch: pyte
 
 
 @pytest.mark.shows(mistake="the log was trimmed up to a checkpoint that is damaged")
+@pytest.mark.deep(keep=["raft"])
 def test_a_damaged_checkpoint_falls_back_to_the_older_one_and_the_log(cluster: zcluster.LocalCluster) -> None:
     with cluster.connect() as client:
         for generation in range(3):
@@ -200,6 +207,7 @@ def test_a_damaged_checkpoint_falls_back_to_the_older_one_and_the_log(cluster: z
 
 
 @pytest.mark.shows(mistake="a replica with amnesia votes")
+@pytest.mark.deep(keep=["raft"])
 def test_missing_data_of_a_known_node_are_refused(cluster: zcluster.LocalCluster) -> None:
     import shutil
 

@@ -15,6 +15,7 @@ OTHER = {"raft": "paxos", "paxos": "raft"}
 
 
 @pytest.mark.parametrize(("engine", "nodes", "then"), [("raft", 3, 5), ("paxos", 5, 3)])
+@pytest.mark.deep(keep=["paxos-5-3"])
 def test_a_backup_is_restored_into_the_other_engine(tmp_path: Path, engine: str, nodes: int, then: int) -> None:
     """The order of the keys' revisions goes on; so does the service, whoever is killed."""
     file, data = tmp_path / "b", tmp_path / "data"
@@ -73,6 +74,7 @@ def test_a_backup_is_restored_with_an_accept_quorum_of_its_own(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
+@pytest.mark.deep(keep=["raft"])
 def test_data_of_one_engine_are_refused_by_the_other(engine: str) -> None:
     """Asked for by `up`, or put under another cluster by hand: in both cases it is said what to do."""
     other = OTHER[engine]

@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.depth import SEED
 from tests.e2e.judging import (
     BOTH,
     STEADY_MS,
@@ -40,9 +41,7 @@ ORDINARY = (0, 1)
 
 @pytest.fixture
 def seed() -> int:
-    drawn = random.randrange(1 << 32)
-    print(f"seed {drawn}")
-    return drawn
+    return SEED
 
 
 @pytest.fixture

@@ -178,6 +178,7 @@ def check_client(cluster: zcluster.LocalCluster) -> None:
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
 @pytest.mark.parametrize("process", ["supervisor", "n2"])
+@pytest.mark.deep(keep=["supervisor-raft", "n2-paxos"])
 def test_a_node_comes(engine: str, process: str, home: Path, dying: Dying) -> None:
     with zcluster.LocalCluster(engine=engine, nodes=1, workers=0, checkpoint_bytes=20_000) as cluster:
         fill(cluster)
@@ -191,6 +192,7 @@ def test_a_node_goes(home: Path, dying: Dying) -> None:
 
 
 @pytest.mark.parametrize("process", ["supervisor", "n2"])
+@pytest.mark.deep(keep=["supervisor"])
 def test_a_node_is_wiped(process: str, home: Path, dying: Dying) -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster:
         fill(cluster)

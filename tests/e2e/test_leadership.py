@@ -19,6 +19,7 @@ FAULTY = str(Path(__file__).with_name("faulty_node.py"))
 
 
 @both_engines
+@pytest.mark.deep(keep=["paxos"])
 def test_transfer_moves_leadership_without_losing_or_repeating_a_write() -> None:
     counts = [0, 0]
     stop = threading.Event()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.depth import SEED
 from tests.e2e.judging import BOTH, assert_linearizable, everywhere, wait_answers, wait_applied, wait_other_leader
 from tests.e2e.links import Links
 from zcluster.chaos.traffic import Traffic
@@ -53,11 +53,9 @@ class Net:
 def net(private_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Net]:
     """Three nodes, one ordinary client and one for each node that knows only that; two callers each."""
     monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (LINKED,)})
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
     private_home.mkdir()
     with (
-        Links(private_home / "linked", nodes=3, seed=seed) as links,
+        Links(private_home / "linked", nodes=3, seed=SEED) as links,
         zcluster.LocalCluster(
             workers=0,
             data_dir=private_home / "linked",
@@ -66,7 +64,7 @@ def net(private_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
             checkpoint_bytes=20_000,
             segment_bytes=65_536,
         ) as cluster,
-        Traffic(everywhere(cluster), clients=4, seed=seed, consistency=BOTH, timeout_s=3.0) as traffic,
+        Traffic(everywhere(cluster), clients=4, seed=SEED, consistency=BOTH, timeout_s=3.0) as traffic,
     ):
         traffic.wait_progress(5, callers=ORDINARY)
         yield Net(cluster, links, traffic, tmp_path)
@@ -95,6 +93,7 @@ def test_messages_that_take_longer_than_an_election(net: Net) -> None:
 
 
 @pytest.mark.parametrize("direction", ["out", "in", "both"])
+@pytest.mark.deep(keep=["in"])
 def test_a_leader_that_is_cut_off_one_way_or_both_is_replaced(net: Net, direction: str) -> None:
     """Who does not hear it, elects another; whom it does not hear, cannot make it believe that it still leads."""
     cut = {"out": net.links.cut_out, "in": net.links.cut_in, "both": net.links.isolate}[direction]

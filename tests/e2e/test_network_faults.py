@@ -137,6 +137,7 @@ def test_without_any_majority_nothing_is_written_and_healing_brings_it_back() ->
 
 
 @pytest.mark.parametrize("direction", ["in", "out"])
+@pytest.mark.deep(keep=["out"])
 def test_one_way_cuts_cost_at_most_two_terms(direction: Any) -> None:
     with zcluster.LocalCluster(nodes=3, **SETTINGS) as cluster, load(cluster) as traffic:
         before = term(cluster)
@@ -151,6 +152,7 @@ def test_one_way_cuts_cost_at_most_two_terms(direction: Any) -> None:
 
 
 @pytest.mark.parametrize("leads", ["bridge", "side"])
+@pytest.mark.deep(keep=["side"])
 def test_a_bridge_costs_at_most_two_terms(leads: str) -> None:
     with zcluster.LocalCluster(nodes=5, **SETTINGS) as cluster, load(cluster) as traffic:
         leader = cluster.wait_leader().name

@@ -16,6 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.depth import SEED, deep
 from zcluster.admin.directory import ephemeral_directory
 
 pytestmark = pytest.mark.slow
@@ -121,6 +122,7 @@ def start(program: str) -> subprocess.Popen[bytes]:
 @pytest.mark.parametrize(
     ("program", "number"), [*(("script", number) for number in SIGNALS), ("executor", signal.SIGINT)]
 )
+@pytest.mark.deep(keep=["script-9", "script-2", "executor-2"])
 def test_when_it_is_at_work(program: str, number: signal.Signals, place: Path) -> None:
     with start(program) as process:
         assert process.stdout is not None
@@ -133,7 +135,7 @@ def test_when_it_is_at_work(program: str, number: signal.Signals, place: Path) -
 @pytest.mark.parametrize(("program", "number"), [*(("demo", number) for number in SIGNALS), ("script", signal.SIGTERM)])
 def test_at_any_moment(program: str, number: signal.Signals, place: Path) -> None:
     """While it starts, most of all."""
-    moment = random.uniform(0.05, 1.5)
+    moment = random.Random(f"{SEED}/{program}/{number}").uniform(0.05, 1.5)
     print(f"{number.name} after {moment:.3f} s")
     with start(program) as process:
         try:
@@ -147,24 +149,26 @@ def test_at_any_moment(program: str, number: signal.Signals, place: Path) -> Non
 
 
 @pytest.mark.parametrize("program", ["script", "demo"])
+@pytest.mark.deep(keep=["script"])
 def test_when_the_terminal_is_closed(program: str, place: Path) -> None:
     pid, terminal = pty.fork()
     if pid == 0:
         os.execv(sys.executable, [sys.executable, "-P", *PROGRAMS[program]])
     assert os.read(terminal, 1)
-    time.sleep(random.uniform(0, 1))  # at any moment
+    time.sleep(random.Random(SEED).uniform(0, 1))  # at any moment
     os.close(terminal)
     os.waitpid(pid, 0)
     assert_swept_by_the_next(place)
 
 
 def test_when_owner_and_supervisor_are_killed_while_everything_starts(place: Path) -> None:
-    for _ in range(3):
+    draw = random.Random(SEED)
+    for attempt in range(deep(3)):
         with start("script") as process:
             give_up = time.monotonic() + GONE_S
             while not (supervisors := supervisors_of(process.pid)):
                 assert time.monotonic() < give_up
-            time.sleep(random.choice([0, random.uniform(0, 0.4)]))  # at any moment
+            time.sleep(draw.uniform(0, 0.4) if attempt % 3 else 0)  # at any moment
             process.kill()
             for supervisor in supervisors:
                 supervisor.kill()

@@ -44,6 +44,7 @@ def test_a_stop_lets_the_running_task_end_and_moves_what_was_not_started(tmp_pat
 
 
 @pytest.mark.parametrize("hears", [True, False])
+@pytest.mark.deep(keep=["False"])
 def test_a_task_that_takes_too_long_for_a_stop_runs_again_elsewhere_and_is_not_charged(
     hears: bool, tmp_path: Path
 ) -> None:

@@ -3,12 +3,12 @@ order."""
 
 from __future__ import annotations
 
-import random
 from pathlib import Path
 
 import pytest
 
 import zcluster
+from tests.depth import SEED
 from tests.e2e.judging import assert_linearizable
 from zcluster.chaos.traffic import Traffic
 
@@ -19,11 +19,9 @@ def square(number: int) -> int:
 
 @pytest.mark.slow
 def test_what_clients_see_has_an_order_whoever_dies(tmp_path: Path) -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
     directory = tmp_path / "data"
     with zcluster.LocalCluster(engine="paxos", workers=1, data_dir=directory, checkpoint_bytes=50_000) as cluster:
-        with Traffic(cluster.connect, seed=seed, consistency=("linearizable", "lease"), prefix="first-") as traffic:
+        with Traffic(cluster.connect, seed=SEED, consistency=("linearizable", "lease"), prefix="first-") as traffic:
             for _ in range(3):
                 proposer = cluster.wait_leader()
                 proposer.kill()
@@ -52,6 +50,6 @@ def test_what_clients_see_has_an_order_whoever_dies(tmp_path: Path) -> None:
     ):
         assert len(cluster.nodes) == 3
         assert client.kv.get("kept") == b"x"
-        with Traffic(cluster.connect, seed=seed + 1, prefix="second-") as traffic:
+        with Traffic(cluster.connect, seed=SEED + 1, prefix="second-") as traffic:
             traffic.wait_progress(10)
         assert_linearizable(traffic, tmp_path, answers_min=20)

@@ -222,6 +222,7 @@ def test(zcluster_cluster, zcluster_shared):
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT], ids=lambda number: number.name)
+@pytest.mark.deep(keep=["SIGKILL"])
 def test_nothing_is_left_of_a_run_that_is_ended(number: signal.Signals, private_home: Path, tmp_path: Path) -> None:
     with start_pytest(tmp_path, test_it=DYING) as run:
         while not (tmp_path / "ready").exists():

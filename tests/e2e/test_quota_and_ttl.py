@@ -38,6 +38,7 @@ def test_full_store_serves_and_can_be_enlarged(tmp_path: Path, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
+@pytest.mark.deep(keep=["raft"])
 def test_ttl_goes_on_under_the_next_leader(engine: zcluster.config.Engine) -> None:
     with zcluster.LocalCluster(workers=0, engine=engine) as cluster, cluster.connect() as client:
         client.kv.put("session", b"", ttl=TTL_S)

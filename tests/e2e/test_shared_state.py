@@ -39,6 +39,7 @@ time.sleep(60)
 
 
 @both_engines
+@pytest.mark.deep(keep=["raft"])
 def test_watches_tell_every_change_once_while_leaders_die() -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as client:
         watches = [client.kv.watch("k" if i % 2 else "") for i in range(20)]
@@ -66,6 +67,7 @@ def test_watches_tell_every_change_once_while_leaders_die() -> None:
 
 
 @both_engines
+@pytest.mark.deep(keep=["paxos"])
 def test_leases_outlive_leaders_and_not_their_holders() -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as client:
         environment = os.environ | {"ZCLUSTER_DIRECTORY": str(cluster.directory)}

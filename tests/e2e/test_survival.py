@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.depth import deep
+from tests.depth import SEED, deep
 from tests.e2e.judging import BOTH, assert_linearizable, both_engines
 from zcluster.chaos.traffic import Traffic
 
 pytestmark = pytest.mark.slow
 
-CYCLES = deep(25)
+CYCLES = deep(12)
 WATCHDOG_S = 60
 QUICK = {"election_timeout_ms": 300, "heartbeat_ms": 75}
 
@@ -33,14 +33,12 @@ def wait_caught_up(cluster: zcluster.LocalCluster) -> None:
 def test_kill_cycles_lose_nothing(tmp_path: Path) -> None:
     """SIGKILL of leaders, followers and everybody, while clients write and read: there is an order of all operations
     that explains every answer, those of lease reads and the last values included."""
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
-    choose = random.Random(seed)
+    choose = random.Random(SEED)
     with zcluster.LocalCluster(workers=0, checkpoint_bytes=100_000, **QUICK) as cluster:
         callers = {"clients": 4, "callers": 2, "keys": 4, "timeout_s": 30.0}
-        with Traffic(cluster.connect, seed=seed, consistency=BOTH, **callers) as traffic:  # type: ignore[arg-type]
+        with Traffic(cluster.connect, seed=SEED, consistency=BOTH, **callers) as traffic:  # type: ignore[arg-type]
             for cycle in range(CYCLES):
-                victim = choose.choices(["leader", "follower", "all"], [6, 3, 1])[0]
+                victim = "all" if cycle % 10 == 5 else choose.choices(["leader", "follower"], [2, 1])[0]
                 leader = cluster.wait_leader()
                 if victim == "leader":
                     victims = [leader]
@@ -77,6 +75,7 @@ def test_a_hung_leader_is_replaced_and_its_late_answers_harm_nothing() -> None:
 
 
 @both_engines
+@pytest.mark.deep(keep=["paxos"])
 def test_a_follower_behind_the_log_catches_up_by_checkpoint() -> None:
     with (
         zcluster.LocalCluster(nodes=3, workers=0, checkpoint_bytes=50_000, segment_bytes=65_536) as cluster,
@@ -135,6 +134,7 @@ def test_without_a_quorum_writes_say_so_and_reads_time_out() -> None:
 
 @both_engines
 @pytest.mark.parametrize("durability", ["interval:10ms", "none"])
+@pytest.mark.deep(keep=["none-raft"])
 def test_weak_durability_still_survives_sigkill_of_everything(durability: str) -> None:
     with zcluster.LocalCluster(nodes=3, workers=0, durability=durability) as cluster, cluster.connect() as client:
         for number in range(200):

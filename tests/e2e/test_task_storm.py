@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 import zcluster
-from tests.depth import deep
+from tests.depth import SEED, deep
 from zcluster.admin.cluster import Cluster
 from zcluster.tasks.running import read_record
 
@@ -124,9 +124,7 @@ def strike(cluster: Cluster, kind: str, choose: random.Random) -> None:
 
 
 def test_every_task_ends_as_it_should_whatever_is_killed(tmp_path: Path) -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
-    choose = random.Random(seed)
+    choose = random.Random(SEED)
     kinds = choose.choices(["worker", "home", "template", "zygote"], [4, 4, 1, 1], k=KILLS)
     kinds += ["router"] * ROUTER_KILLS
     kinds += choose.choices(["stop worker", "stop home", "stop template", "stop zygote"], k=STOPS)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.depth import SEED
 
 pytestmark = pytest.mark.slow
 
@@ -25,9 +26,7 @@ def square(number: int) -> int:
 
 @pytest.mark.shows(mistake="the router dies and clients wait for ever")
 def test_a_thousand_tasks_survive_the_death_of_workers_and_router() -> None:
-    seed = random.randrange(1 << 32)
-    print(f"seed {seed}")
-    choose = random.Random(seed)
+    choose = random.Random(SEED)
     with zcluster.LocalCluster(nodes=3, workers=1) as cluster, cluster.connect() as client:
         done = threading.Semaphore(0)
         futures = [client.submit(square, number) for number in range(1_000)]

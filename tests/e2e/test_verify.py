@@ -63,6 +63,7 @@ def test_equal_replicas_are_equal_under_load_checkpoints_and_restarts(cluster: z
 
 
 @pytest.mark.parametrize("victim", ["leader", "follower"])
+@pytest.mark.deep(keep=["follower"])
 def test_a_replica_with_another_state_is_found(cluster: zcluster.LocalCluster, victim: str) -> None:
     with cluster.connect() as client:
         client.kv.put("k", b"value")

@@ -59,6 +59,7 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
+@pytest.mark.deep(keep=["paxos"])
 def test_upgrade_node_by_node(engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Under writes; the states are equal at each step, and old code cannot come back."""
     monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (OLDER,)})

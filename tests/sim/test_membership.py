@@ -113,6 +113,7 @@ def test_members_change_under_faults() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", [Raft, Paxos])
 @pytest.mark.parametrize("first", range(3000, 3000 + deep(8), 4))
+@pytest.mark.deep(keep=["3004-Raft", "3004-Paxos"])
 def test_many_changes_break_no_promise(first: int, engine: type[Raft] | type[Paxos]) -> None:
     groups = (NETWORK, CRASH, PAUSE, DISK, MEMBERSHIP) if first % 8 else (MEMBERSHIP,)
     report = run_many(seeds_from(Case(seed=first, groups=groups, core_class=engine), 4))

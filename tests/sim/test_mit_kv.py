@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.depth import deep
 from tests.sim.test_runs import complaint
 from zcluster import wire
 from zcluster.sim.clients import Ask, Load, SimulatedClient
@@ -179,7 +180,7 @@ FAST = ("one client", "many clients", "restarts, many clients", *list(TABLE)[-2:
     [
         pytest.param(name, seed, marks=[] if name in FAST and seed == 1 else [pytest.mark.slow])
         for name in TABLE
-        for seed in (1, 2)
+        for seed in range(1, 1 + deep(1))
     ],
 )
 def test_generic(name: str, seed: int) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.depth import deep
 from tests.sim.lab import TIMEOUT, UNRELIABLE, Lab, with_leader
 from zcluster.types import MS
 
@@ -78,7 +79,7 @@ def test_reelection() -> None:
     lab.check_one_leader()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(deep(3)))
 def test_many_elections(seed: int) -> None:
     lab = Lab(7, seed=seed)
     lab.check_one_leader()
@@ -335,7 +336,7 @@ def figure_8(lab: Lab, rounds: int, hurt: Callable[[int], None], mend: Callable[
         mend()
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 7))])
+@pytest.mark.parametrize("seed", range(1, 1 + deep(2)))
 def test_figure_8(seed: int) -> None:
     """Leaders crash soon after they got a command; a majority is always up."""
     lab = SlowLab(5, seed=seed, pidfds=True)
@@ -367,7 +368,7 @@ def test_unreliable_agreement() -> None:
     assert set(expected) <= set(lab.committed_data())
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 7))])
+@pytest.mark.parametrize("seed", range(1, 1 + deep(2)))
 def test_figure_8_unreliable(seed: int) -> None:
     """Leaders are cut off, messages are lost, late and out of order; some take longer than an election."""
     lab = SlowLab(5, seed=seed, unreliable=True)
@@ -384,7 +385,7 @@ def test_figure_8_unreliable(seed: int) -> None:
     lab.one(b"last", 5)
 
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 7))])
+@pytest.mark.parametrize("seed", range(1, 1 + deep(2)))
 @pytest.mark.parametrize("unreliable", [False, True], ids=["reliable", "unreliable"])
 def test_churn(seed: int, unreliable: bool) -> None:
     """Clients ask all the time while servers are cut off, crash and come back: what was acknowledged stays."""

@@ -26,6 +26,7 @@ from zcluster.types import MS, PAXOS
 
 
 @pytest.mark.parametrize("first", (1, 130))
+@pytest.mark.deep(keep=["130"])
 def test_no_seed_breaks_a_promise(first: int) -> None:
     for seed in range(first, first + 6):
         outcome = run_case(Case(seed=seed, span=2_000_000_000, core_class=Paxos))
@@ -35,6 +36,7 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 1000 + deep(16), 8))
+@pytest.mark.deep(keep=["1000"])
 def test_many_seeds_break_no_promise(first: int) -> None:
     report = run_many(seeds_from(Case(seed=first, core_class=Paxos), 8))
     assert not report.violations, report.violations

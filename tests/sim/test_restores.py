@@ -52,6 +52,7 @@ def holds(run: Run) -> Outcome:
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", CORES)
 @pytest.mark.parametrize("first", (1, 40))
+@pytest.mark.deep(keep=["1-raft", "40-paxos"])
 def test_clusters_are_restored_under_faults(engine: Engine, first: int) -> None:
     restores = 0
     for seed in range(first, first + 5):
@@ -63,6 +64,7 @@ def test_clusters_are_restored_under_faults(engine: Engine, first: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", CORES)
 @pytest.mark.parametrize("first", range(5000, 5000 + deep(20), 10))
+@pytest.mark.deep
 def test_many_restores_break_no_promise(engine: Engine, first: int) -> None:
     groups = (*MIX, DISK) if first % 20 else MIX
     seeds = 10 if DISK in groups else 4  # a world without failing disks takes far longer

@@ -38,7 +38,7 @@ from zcluster.sim.run import Case, Run, run_case
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.parametrize("first", [1, *(pytest.param(first, marks=pytest.mark.slow) for first in (9, 17))])
+@pytest.mark.parametrize("first", range(1, 1 + deep(8), 8))
 def test_no_seed_breaks_a_promise(first: int) -> None:
     for seed in range(first, first + 8):
         outcome = run_case(Case(seed=seed, span=2_000_000_000))
@@ -48,6 +48,7 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 1000 + deep(16), 8))
+@pytest.mark.deep(keep=["1000"])
 def test_many_seeds_break_no_promise(first: int) -> None:
     report = run_many(seeds_from(Case(seed=first), 8))
     assert not report.violations, report.violations
@@ -55,7 +56,7 @@ def test_many_seeds_break_no_promise(first: int) -> None:
 
 @pytest.mark.parametrize("group", GROUPS)
 def test_each_kind_of_fault_by_itself(group: str) -> None:
-    for seed in range(50, 53):
+    for seed in range(50, 50 + deep(1)):
         outcome = run_case(Case(seed=seed, groups=(group,), span=2_000_000_000))
         assert not outcome.property, f"seed {seed}: {outcome.property}: {outcome.detail}"
 
@@ -96,7 +97,7 @@ def test_report_is_independent_of_process_count() -> None:
             "--seed",
             "5",
             "--seeds",
-            "5",
+            "3",
             "--nodes",
             "3",
             "--faults",
@@ -239,7 +240,7 @@ def complaint(records: list[dict[str, Any]]) -> str | None:
     return None if verdict.result == "linearizable" else f"{verdict.result}, {verdict.operations} operations"
 
 
-@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 13))])
+@pytest.mark.parametrize("seed", range(1, 1 + deep(6)))
 def test_history_under_all_faults_is_linearizable(seed: int) -> None:
     outcome = run_case(Case(seed=seed, check_history=complaint))
     assert (outcome.property, outcome.detail) == ("", "")

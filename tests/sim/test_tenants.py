@@ -33,6 +33,7 @@ Patch = pytest.MonkeyPatch
 @pytest.mark.shows(mistake="a watch misses changes, or tells them twice, when the leader changes")
 @pytest.mark.parametrize("engine", [pytest.param(Raft, id="raft"), pytest.param(Paxos, id="paxos")])
 @pytest.mark.parametrize("first", [1, pytest.param(9, marks=pytest.mark.slow)])
+@pytest.mark.deep(keep=["1-raft", "1-paxos"])
 def test_what_the_store_has_learned_holds(engine: type[Raft] | type[Paxos], first: int) -> None:
     for seed in range(first, first + 8):
         outcome = run_case(Case(seed=seed, span=2_000 * MS, core_class=engine, later=True))

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import zcluster
-from tests.unit.test_gates import load_script
+from tests.integration.test_gates import load_script
 
 ROOT = Path(__file__).parents[2]
 

@@ -11,8 +11,10 @@ from typing import Final
 
 import pytest
 
+from tests.depth import SEED
+
 POINTS: Final = os.environ.get("ZCLUSTER_TEST_POINTS", "1")
-"""At how many steps, drawn anew each time, each kind of work is cut off; "all": at each."""
+"""At how many steps, drawn from the seed of the tests, each kind of work is cut off; "all": at each."""
 _FIRST_RUN: Final = 1_000_000
 
 
@@ -47,7 +49,7 @@ class Dying:
         """Numbers of steps: one that is never reached, to count them, and then those to die at."""
         yield _FIRST_RUN
         there = range(1, len(self.steps(process)) + 1)
-        chosen = there if POINTS == "all" else sorted(random.sample(there, min(int(POINTS), len(there))))
+        chosen = there if POINTS == "all" else sorted(random.Random(SEED).sample(there, min(int(POINTS), len(there))))
         for number in chosen:
             print(f"{process} dies at step {number} of {len(there)}", file=sys.stderr)
             yield number

@@ -136,6 +136,7 @@ def measures(test: Callable[..., None]) -> Callable[..., None]:
 
 @pytest.mark.parametrize("engine", ENGINES)
 @measures
+@pytest.mark.deep(keep=["raft"])
 def test_short_pause_of_leader(engine: str) -> None:
     with LocalCluster(nodes=3, workers=0, engine=engine) as cluster:
         until_idle(cluster)
@@ -160,6 +161,7 @@ def test_short_pause_of_leader(engine: str) -> None:
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("direction", ["in", "out", "both"])
 @measures
+@pytest.mark.deep(keep=["in-paxos", "both-raft"])
 def test_service_ends_with_cut(engine: str, direction: OneOrBoth) -> None:
     with LocalCluster(nodes=3, workers=0, engine=engine) as cluster:
         until_idle(cluster)
@@ -179,6 +181,7 @@ def test_service_ends_with_cut(engine: str, direction: OneOrBoth) -> None:
 
 @pytest.mark.parametrize("engine", ENGINES)
 @measures
+@pytest.mark.deep(keep=["paxos"])
 def test_time_without_majority(engine: str) -> None:
     with LocalCluster(nodes=5, workers=0, engine=engine) as cluster:
         until_idle(cluster)
@@ -199,6 +202,7 @@ def test_time_without_majority(engine: str) -> None:
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("nodes", [1, 3])
 @measures
+@pytest.mark.deep(keep=["3-raft"])
 def test_time_after_loss_of_all(engine: str, nodes: int) -> None:
     with LocalCluster(nodes=nodes, workers=0, engine=engine) as cluster:
         until_idle(cluster)
@@ -214,6 +218,7 @@ def test_time_after_loss_of_all(engine: str, nodes: int) -> None:
 
 @pytest.mark.parametrize("engine", ENGINES)
 @measures
+@pytest.mark.deep(keep=["raft"])
 def test_killed_and_paused_majority(engine: str) -> None:
     with LocalCluster(nodes=3, workers=0, engine=engine) as cluster:
         until_idle(cluster)

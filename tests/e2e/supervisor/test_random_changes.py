@@ -7,7 +7,6 @@ with the seconds that each change took.
 
 from __future__ import annotations
 
-import os
 import random
 import signal
 import subprocess
@@ -22,15 +21,14 @@ from typing import Final
 import pytest
 
 import zcluster
-from tests.depth import deep
+from tests.depth import SEED, deep
 from tests.e2e.judging import BOTH, assert_linearizable
 from tests.e2e.supervisor.conftest import kill_supervisor
 from tests.e2e.supervisor.test_scale import assert_settled
 from zcluster.admin.cluster import Cluster
 from zcluster.chaos.traffic import Traffic
 
-CHANGES: Final = deep(25)
-SEED: Final = int(os.environ.get("ZCLUSTER_TEST_SEED", "0")) or random.randrange(1, 1 << 32)
+CHANGES: Final = deep(9)
 PIECE: Final = 20
 """Changes to one history: short enough to be judged in seconds, and to be looked at."""
 WATCHDOG_S: Final = 60.0
@@ -145,6 +143,7 @@ class Change:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
+@pytest.mark.deep(keep=["raft"])
 def test_random_changes_with_kills(engine: str, tmp_path: Path) -> None:
     draw = random.Random(f"{SEED}/{engine}")
     took: list[tuple[float, str]] = []

@@ -86,6 +86,7 @@ def test_intentional_kill_charges_no_attempt(home: Path, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
+@pytest.mark.deep(keep=["paxos"])
 def test_log_cut_below_checkpoint(home: Path, engine: str) -> None:
     cluster, _ = up("default", {"workers": 0, "engine": engine})
     with cluster.connect() as client:

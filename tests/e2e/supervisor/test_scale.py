@@ -98,6 +98,7 @@ def test_nodes_come_and_go_under_writers(cluster: zcluster.LocalCluster, writers
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "node"), [("adding", "n5"), ("catching_up", "")])
+@pytest.mark.deep(keep=["adding-n5"])
 def test_supervisor_killed_while_nodes_join(
     cluster: zcluster.LocalCluster, writers: list[Writer], code: str, node: str
 ) -> None:
@@ -107,6 +108,7 @@ def test_supervisor_killed_while_nodes_join(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "node"), [("removing", "n5"), ("removing", "n4"), ("ending", "")])
+@pytest.mark.deep(keep=["removing-n4"])
 def test_supervisor_killed_while_nodes_leave(
     cluster: zcluster.LocalCluster, writers: list[Writer], code: str, node: str
 ) -> None:
@@ -118,6 +120,7 @@ def test_supervisor_killed_while_nodes_leave(
 @pytest.mark.slow
 @pytest.mark.parametrize("code", ["adding", "catching_up"])
 @pytest.mark.parametrize("node", ["n4", "n5"])
+@pytest.mark.deep(keep=["n4-catching_up"])
 def test_leader_killed_while_nodes_join(
     cluster: zcluster.LocalCluster, writers: list[Writer], code: str, node: str
 ) -> None:
@@ -136,6 +139,7 @@ def test_leader_killed_while_nodes_join(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["frozen", "killed"])
+@pytest.mark.deep(keep=["frozen"])
 def test_lost_leader_delays_no_change(cluster: zcluster.LocalCluster, lost: str) -> None:
     took: list[float] = []
     while not took or min(took) >= ANSWER_NS / 1e9:  # on a busy machine all the rest may take as long
@@ -203,6 +207,7 @@ def test_concurrent_changes_conflict(cluster: zcluster.LocalCluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("asker", ["waits", "was killed"])
+@pytest.mark.deep(keep=["was killed"])
 def test_pending_change_conflicts(cluster: zcluster.LocalCluster, asker: str) -> None:
     """To ask for what still is so is not to join it; and who has died does not begin it later."""
     cluster.pause("all")  # so nobody agrees to begin
@@ -312,6 +317,7 @@ def test_lost_data_and_its_fix(cluster: zcluster.LocalCluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.deep(keep=["2"])
 def test_wipe_keeps_last_copies(count: int) -> None:
     with zcluster.LocalCluster(nodes=count, workers=0) as cluster:
         cluster.nodes["n1"].stop()

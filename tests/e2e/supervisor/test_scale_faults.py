@@ -25,6 +25,7 @@ pytestmark = pytest.mark.slow
 
 
 @both_engines
+@pytest.mark.deep(keep=["paxos"])
 def test_scale_one_to_nine_and_back(tmp_path: Path) -> None:
     with zcluster.LocalCluster(workers=0) as cluster:
         with Traffic(cluster.connect, consistency=BOTH, pace_s=0.03, timeout_s=60.0) as traffic:
@@ -38,6 +39,7 @@ def test_scale_one_to_nine_and_back(tmp_path: Path) -> None:
 
 @both_engines
 @pytest.mark.parametrize("target", [3, 6])
+@pytest.mark.deep(keep=["3-raft"])
 def test_scale_with_minority_down(target: int) -> None:
     with zcluster.LocalCluster(nodes=5, workers=0) as cluster, cluster.connect() as client:
         client.kv.put("k", b"v")
@@ -66,6 +68,7 @@ def test_scale_waits_for_majority() -> None:
 
 @both_engines
 @pytest.mark.parametrize("target", [2, 4])
+@pytest.mark.deep(keep=["2-paxos"])
 def test_scale_with_frozen_leader(target: int) -> None:
     with zcluster.LocalCluster(workers=0) as cluster, cluster.connect() as client:
         client.kv.put("k", b"v")
@@ -82,6 +85,7 @@ def test_scale_with_frozen_leader(target: int) -> None:
 
 @both_engines
 @pytest.mark.parametrize("target", [2, 4])
+@pytest.mark.deep(keep=["4-raft"])
 def test_scale_with_isolated_leader(target: int) -> None:
     with zcluster.LocalCluster(workers=0) as cluster, cluster.connect() as client:
         client.kv.put("k", b"v")
@@ -97,6 +101,7 @@ def test_scale_with_isolated_leader(target: int) -> None:
 
 
 @both_engines
+@pytest.mark.deep(keep=["paxos"])
 def test_isolated_new_node(private_home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (LINKED,)})
     private_home.mkdir()

@@ -6,10 +6,11 @@ import os
 import subprocess
 import sys
 import tomllib
-from datetime import date
 from pathlib import Path
 
 import pytest
+
+from tests.depth import SEED, deep
 
 ROOT = Path(__file__).parent.parent.parent
 MUTANTS = [
@@ -34,9 +35,8 @@ def test_each_changes_one_place_of_the_code_as_it_is() -> None:
 
 @pytest.mark.slow
 def test_a_sample_is_caught() -> None:
-    """Another one every day, so that in time all of them have their turn; the day is in the output."""
-    turn = str(date.today().toordinal())
+    turn = str(SEED)
     environment = os.environ | {"ZCLUSTER_MUTANTS_PYTHON": sys.executable}
-    command = [sys.executable, str(ROOT / "bin" / "mutants"), "--sample", "2", "--turn", turn]
+    command = [sys.executable, str(ROOT / "bin" / "mutants"), "--sample", str(deep(2)), "--turn", turn]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WATCHDOG_S, check=False)
     assert done.returncode == 0, f"turn {turn}:\n{done.stdout}{done.stderr}"

@@ -143,7 +143,7 @@ def test_ci_installs_system_packages_in_one_script_only() -> None:
         ("def test_a(): pytest.importorskip('no_such_library')", 1),
         ("@pytest.mark.skipif(True, reason='no browser')\ndef test_a(): pass", 1),
         ("pytest.skip('etcd is not installed', allow_module_level=True)", 2),
-        ("def test_a(): pytest.skip('ray is not installed: bin/test --engines')", 0),
+        ("def test_a(): pytest.skip('ray is not installed: bin/test --adapters')", 0),
     ],
     ids=["in a test", "by a mark", "a whole module", "for Ray"],
 )
