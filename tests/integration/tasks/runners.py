@@ -13,7 +13,8 @@ from typing import Any, BinaryIO
 
 from zcluster.tasks.protocol import KEYWORDS, RAISED, RETURNED
 from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.program import Program, Ready
+from zcluster.tasks.shipping.definitions import PreparedCall
+from zcluster.tasks.shipping.program import Program
 
 _SIZE = struct.Struct("<Q")
 
@@ -42,7 +43,7 @@ class Runner:
         flags = KEYWORDS if kwargs else 0
         return (*self.program.prepare_call(function, args, kwargs), flags)
 
-    def status(self, ready: Ready, data: bytes, segments: Any, flags: int) -> tuple[int, bytes, Any]:
+    def status(self, ready: PreparedCall, data: bytes, segments: Any, flags: int) -> tuple[int, bytes, Any]:
         scope = ready.context
         if self._process is None:
             command = [sys.executable, "-c", "from tests.integration.tasks.runners import serve; serve()"]
@@ -63,7 +64,7 @@ class Runner:
         status, result, parts = read(self._process.stdout)
         return status, result, parts
 
-    def call(self, ready: Ready, data: bytes, segments: Any, flags: int) -> Any:
+    def call(self, ready: PreparedCall, data: bytes, segments: Any, flags: int) -> Any:
         status, result, parts = self.status(ready, data, segments, flags)
         if status == RETURNED:
             return payload.load(result, parts)

@@ -169,16 +169,16 @@ def test_functions_made_by_exec_do_not_pile_up(tmp_path: Path) -> None:
     script(
         tmp_path,
         """
-        from zcluster.tasks.shipping import pickler as byvalue
+        from zcluster.tasks.shipping.pickling import modules
         def make(number):
             namespace = {"number": number}
             exec("def add(n): return helper(n)\\ndef helper(n): return n + number", namespace)
             return namespace["add"]
         first = make(1000)
-        for number in range(3 * byvalue.OWN_MADE_MAX):
+        for number in range(3 * modules.OWN_MADE_MAX):
             assert run(make(number), 1) == number + 1
             assert run(first, 1) == 1001
-        assert len(runner.program._variables.modules) <= byvalue.OWN_MADE_MAX + 2
+        assert len(runner.program._variables.modules) <= modules.OWN_MADE_MAX + 2
         """,
     )
 
@@ -664,7 +664,7 @@ def test_tracebacks_show_file_and_line(tmp_path: Path) -> None:
             except KeyError as error: return "".join(traceback.format_exception(error))
         text = text_of(broken)
         assert f'{__file__}", line 4, in broken' in text and '{}["missing"]' in text, text
-        assert "namespace.py" not in text and "zcluster/tasks/shipping/payload.py" not in text, text
+        assert "namespace.py" not in text and "zcluster/tasks/shipping/calls.py" not in text, text
         source = "x = 1\\ndef cell():\\n    return {}['in a cell']\\n"
         linecache.cache["<cell 7>"] = len(source), None, source.splitlines(True), "<cell 7>"
         exec(compile(source, "<cell 7>", "exec"))

@@ -14,7 +14,8 @@ import pytest
 
 from zcluster.tasks import shared_files
 from zcluster.tasks.client.repeated_arrays import RepeatedArrays
-from zcluster.tasks.shipping import arrays, payload
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.pickling import arrays
 
 
 def rebuild(reduced: Any) -> Any:

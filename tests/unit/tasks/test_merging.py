@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from zcluster.tasks.shipping.merging import alike, merge, refill
-from zcluster.tasks.shipping.unavailable import Unavailable
+from zcluster.tasks.shipping.globals.merging import alike, merge, refill
+from zcluster.tasks.shipping.pickling.placeholders import Unavailable
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from zcluster.tasks.shipping import pages
-from zcluster.tasks.shipping.pages import Memory
+from zcluster.tasks.shipping.globals import pages
+from zcluster.tasks.shipping.globals.pages import Memory
 
 SIZE = 1 << 18
 
@@ -26,11 +26,11 @@ def test_a_write_is_noticed(place: int) -> None:
     view = memoryview(bytearray(SIZE))
     memory = Memory(view)
     view[place] = 0
-    assert memory.same(view), "the same content"
-    assert memory.same(memoryview(bytes(SIZE))), "at another address"
+    assert memory.unchanged(view), "the same content"
+    assert memory.unchanged(memoryview(bytes(SIZE))), "at another address"
     view[place] = 1
-    assert not memory.same(view)
-    assert not memory.same(view), "also the second time"
+    assert not memory.unchanged(view)
+    assert not memory.unchanged(view), "also the second time"
 
 
 def test_a_write_by_the_kernel_is_noticed() -> None:
@@ -38,7 +38,7 @@ def test_a_write_by_the_kernel_is_noticed() -> None:
     memory = Memory(view, checksum=False)
     with open("/dev/urandom", "rb", buffering=0) as file:
         assert file.readinto(view[SIZE // 2 :][:100]) == 100
-    assert not memory.same(view)
+    assert not memory.unchanged(view)
 
 
 def test_watchers_of_one_buffer_do_not_hide_writes_from_each_other() -> None:
@@ -46,11 +46,11 @@ def test_watchers_of_one_buffer_do_not_hide_writes_from_each_other() -> None:
     first = Memory(view)
     view[SIZE // 2] = 1
     second, third = Memory(view[1000:]), Memory(view)
-    assert not first.same(view)
+    assert not first.unchanged(view)
     del second
-    assert third.same(view)
+    assert third.unchanged(view)
     view[SIZE // 2] = 2
-    assert not third.same(view)
+    assert not third.unchanged(view)
 
 
 def test_a_write_through_another_mapping_is_noticed() -> None:
@@ -59,7 +59,7 @@ def test_a_write_through_another_mapping_is_noticed() -> None:
     with mmap.mmap(file, SIZE) as mapping, memoryview(mapping) as view:
         memory = Memory(view)
         os.pwrite(file, b"x", SIZE // 2)
-        assert not memory.same(view)
+        assert not memory.unchanged(view)
     os.close(file)
 
 
@@ -67,5 +67,5 @@ def test_an_unchanged_buffer_is_read_only_where_writes_cannot_be_tracked(monkeyp
     view = memoryview(bytearray(SIZE))
     memory, reads, checksum = Memory(view), [], pages.crc32
     monkeypatch.setattr(pages, "crc32", lambda data: reads.append(1) or checksum(data))
-    assert memory.same(view)
+    assert memory.unchanged(view)
     assert bool(reads) == (pages._descriptors() is None)

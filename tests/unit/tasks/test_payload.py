@@ -23,7 +23,8 @@ from zcluster.tasks.protocol import (
     unpack,
 )
 from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.payload import RemoteTraceback, dump, load, run_call
+from zcluster.tasks.shipping.calls import run_call
+from zcluster.tasks.shipping.payload import RemoteTraceback, dump, load
 
 
 def outcome(function: Any, *args: Any, flags: int = 0) -> tuple[int, Any]:
@@ -85,7 +86,7 @@ def test_the_original_exception_comes_with_the_remote_traceback() -> None:
     assert type(error) is IndexError
     assert isinstance(error.__cause__, RemoteTraceback)
     assert "IndexError" in str(error.__cause__)
-    assert "zcluster/tasks/shipping/payload.py" not in str(error.__cause__)
+    assert "zcluster/tasks/shipping/calls.py" not in str(error.__cause__)
 
 
 class Stubborn(Exception):

@@ -18,47 +18,43 @@ Not here: functions and what they need (see `program`), messages and sockets.
 
 from __future__ import annotations
 
+import importlib
 import io
 import operator
 import pickle
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
-from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from zcluster import errors
 from zcluster.errors import Unpicklable
-from zcluster.tasks.interrupt import Interrupted
 from zcluster.tasks.protocol import (
-    CHUNK,
     ENDED,
     INLINE_BYTES_MAX,
-    KEYWORDS,
     OVER_MEMORY,
     RAISED,
-    REFERENCE,
     RETURNED,
     TIMED_OUT,
     UNPREPARED,
 )
-from zcluster.tasks.shipping import coroutines, reducers
+from zcluster.tasks.shipping.pickling.plain import Keep as Keep  # noqa: PLC0414
+from zcluster.tasks.shipping.pickling.plain import dump_plain
 
 if TYPE_CHECKING:
-    from zcluster.tasks.shared_files import RunnerFiles
+    pass
 
 _loads = pickle.loads
 _dumps = pickle.dumps
-Segments = list[bytes] | None
+Buffers = list[bytes] | None
+"""x"""
 ATOMS: Final = frozenset((type(None), bool, int, float, str, bytes))
 """Immutable types that refer to nothing else."""
 NO_ARGUMENTS: Final = _dumps((), 5)
 _SIZED: Final = (str, bytes)
 SHORT_MAX: Final = 4096
-_RETURNED_NONE: Final = (RETURNED, _dumps(None, 5), None)
 ALONE: Final = "alone"
 """Follows the items of a chunk that has one call."""
 ONE_CALLABLE: Final = "one callable"
@@ -66,7 +62,6 @@ ONE_CALLABLE: Final = "one callable"
 
 
 # -- values -----------------------------------------------------------------------------------------------------------
-Keep = Callable[[pickle.PickleBuffer], bool]
 DumpByValue = Callable[[Any, Keep | None, bool], bytes]
 """Pickles what the receiver cannot import. If lenient, what cannot be pickled is replaced by something that says so."""
 BY_NAME: Final = b"_main__"
@@ -77,17 +72,17 @@ _CONNECTION: Final = b"multiprocessing.connection"
 
 def dump_by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
     """Functions and classes of the script with their code."""
-    from zcluster.tasks.shipping import pickler as byvalue
+    from zcluster.tasks.shipping.pickling.pickler import Pickler
 
     file = io.BytesIO()
-    byvalue.Pickler(file, {}, keep, lenient=lenient).dump(value)
+    Pickler(file, {}, keep, lenient=lenient).dump(value)
     return file.getvalue()
 
 
-def dump(value: Any, by_value: DumpByValue = dump_by_value) -> tuple[bytes, Segments]:
+def dump(value: Any, by_value: DumpByValue = dump_by_value) -> tuple[bytes, Buffers]:
     """(pickle, None), or (b"", [pickle, buffer, ...]) when it is large. Raises: whatever pickling raises."""
-    data, buffers = dump_parts(value, by_value)
-    return (data, None) if buffers is None else (b"", [data, *map(bytes, buffers)])
+    data, views = dump_parts(value, by_value)
+    return (data, None) if views is None else (b"", [data, *map(bytes, views)])
 
 
 def dump_parts(
@@ -115,7 +110,7 @@ def dump_parts(
         return False
 
     try:
-        data = _dump_plain(value, keep_inline, "argument" if names else "result")
+        data = dump_plain(value, keep_inline, "argument" if names else "result")
         whole = (names or data.find(BY_NAME) < 0) and data.find(_CONNECTION) < 0  # quicker than `in`
     except Exception:
         whole = False
@@ -134,17 +129,6 @@ def dump_atoms(args: tuple[Any, ...]) -> bytes | None:
             return None
     data = _dumps(args, 5)
     return data if len(data) < INLINE_BYTES_MAX else None
-
-
-def _dump_plain(value: Any, keep: Keep, use: reducers.Use) -> bytes:
-    table = reducers.tables().plain[use]
-    if table is None:
-        return _dumps(value, 5, buffer_callback=keep)
-    file = io.BytesIO()
-    pickler = pickle.Pickler(file, 5, buffer_callback=keep)
-    pickler.dispatch_table = table
-    pickler.dump(value)
-    return file.getvalue()
 
 
 class Singles:
@@ -199,7 +183,7 @@ def _load_separately(pickles: list[bytes], buffers: dict[int, list[Any]], beside
     return zip(*beside, items, strict=False) if beside else items
 
 
-class Pickled:
+class PickledResult:
     """A result as it was when its call returned. Unpickles as that value, with the standard library alone."""
 
     __slots__ = ("_buffers", "_data")
@@ -234,12 +218,12 @@ class LargeBytes:
         return bytes, (pickle.PickleBuffer(self._value),)
 
 
-def load(data: bytes, segments: Sequence[Any] | None) -> Any:
+def load(data: bytes, buffers: Sequence[Any] | None) -> Any:
     """What `dump` made. Raises: whatever unpickling raises."""
-    if segments is None:
+    if buffers is None:
         return _loads(data)
-    own = [bytearray(segment) if type(segment) is bytes else segment for segment in segments[1:]]
-    return _loads(segments[0], buffers=own)
+    own = [bytearray(part) if type(part) is bytes else part for part in buffers[1:]]
+    return _loads(buffers[0], buffers=own)
 
 
 def culprit(args: tuple[Any, ...], kwargs: dict[str, Any], by_value: DumpByValue = dump_by_value) -> str:
@@ -347,138 +331,6 @@ def _join(errors: list[BaseException], links: Links) -> BaseException:
     return errors[0]
 
 
-# -- one call ----------------------------------------------------------------------------------------------------------
-def run_call(
-    function: Callable[..., Any],
-    data: bytes,
-    segments: Segments,
-    flags: int,
-    dump_by_value: DumpByValue = dump_by_value,
-    files: RunnerFiles | None = None,
-    chunk_failures: list[bytes] | None = None,
-    reload: Callable[[], Any] | None = None,
-) -> tuple[int, bytes, Segments]:
-    """Call it. Returns: (status, payload, segments). Never raises.
-
-    Args:
-        files: where arguments may be, and the result may go.
-        chunk_failures: receives the failures of a chunk's calls, which the status does not show.
-        reload: unpickles `function` again, if it carries data as a `partial` or a bound method does.
-    """
-    try:
-        arguments: Any = () if data == NO_ARGUMENTS else _load_arguments(data, segments, files)
-        if flags & CHUNK:
-            if reload is not None and len(arguments) == 1:  # neither ALONE nor ONE_CALLABLE
-                function = partial(_call_reloaded, reload)
-            value: Any = run_chunk(function, arguments[0], dump_by_value, ALONE in arguments[1:])
-            if chunk_failures is not None:
-                chunk_failures += value[2].values()
-        elif flags & KEYWORDS:
-            value = function(*arguments[0], **arguments[1])
-        else:
-            value = function(*arguments)
-        if type(value) is CoroutineType:
-            value = coroutines.complete(value)
-    except BaseException as error:
-        return failed_call(error, dump_by_value)
-    if value is None:
-        return _RETURNED_NONE
-    del arguments  # their memory may be needed for the result
-    try:
-        data, buffers = dump_parts(value, dump_by_value)
-        if buffers is None:
-            return RETURNED, data, None
-        reference = None if files is None else files.keep([data, *buffers])
-        return (RETURNED, b"", [data, *map(bytes, buffers)]) if reference is None else (RETURNED, reference, None)
-    except BaseException as error:
-        if flags & CHUNK:
-            return RETURNED, *dump(_without_unpicklable(value, dump_by_value), dump_by_value)
-        return failed_call(_unpicklable(value, error))
-
-
-def _call_reloaded(reload: Callable[[], Any], *arguments: Any) -> Any:
-    return reload()(*arguments)
-
-
-def _load_arguments(data: bytes, segments: Segments, files: RunnerFiles | None) -> Any:
-    if files is not None and data.startswith(REFERENCE):
-        segments = files.take(data)
-    return _loads(data) if segments is None else load(data, segments)
-
-
-def failed_call(error: BaseException, dump_by_value: DumpByValue = dump_by_value) -> tuple[int, bytes, Segments]:
-    """The outcome of a task that raised `error`."""
-    return RAISED, _failure(error, dump_by_value), None
-
-
-def run_chunk(
-    function: Callable[..., Any], items: Iterable[tuple[Any, ...]], dump_by_value: DumpByValue, alone: bool = False
-) -> tuple[int, list[Any], dict[int, bytes]]:
-    """(nanoseconds, results, {place: failure}); None stands at the places of failures.
-
-    Args:
-        alone: there is only one call, so no other can change its result.
-    """
-    results: list[Any] = []
-    failures: dict[int, bytes] = {}
-    began, atoms = time.monotonic_ns(), ATOMS
-    remaining = iter(items.items if isinstance(items, Singles) else items)
-    while True:
-        try:
-            if isinstance(items, Singles):
-                for argument in remaining:
-                    value = function(argument)
-                    results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone))
-            for arguments in remaining:  # may unpickle them, which is part of the call
-                value = function(*arguments)
-                results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone))
-            return time.monotonic_ns() - began, results, failures
-        except Interrupted:
-            raise
-        except BaseException as error:
-            failures[len(results)] = _failure(error, dump_by_value)
-            results.append(None)
-
-
-def _preserve(value: Any, dump_by_value: DumpByValue, alone: bool) -> Any:
-    """A result that later calls of the chunk cannot change. Raises: Unpicklable; what a coroutine raises."""
-    if type(value) is CoroutineType:
-        value = coroutines.complete(value)
-    if alone or (type(value) is tuple and ATOMS.issuperset(map(type, value))):
-        return value
-    try:
-        return Pickled(value, dump_by_value)
-    except Exception as error:
-        raise _unpicklable(value, error) from error
-
-
-def _without_unpicklable(
-    chunk: tuple[int, list[Any], dict[int, bytes]], dump_by_value: DumpByValue
-) -> tuple[int, list[Any], dict[int, bytes]]:
-    """Some result of a chunk cannot be pickled: that one fails, the others do not."""
-    nanoseconds, results, failures = chunk
-    for place, value in enumerate(results):
-        try:
-            dump(value, dump_by_value)
-        except BaseException as error:
-            failures[place] = _failure(_unpicklable(value, error), dump_by_value)
-            results[place] = None
-    return nanoseconds, results, failures
-
-
-def _unpicklable(value: Any, error: BaseException) -> Unpicklable:
-    failure = Unpicklable(f"the result of the task (a {type(value).__name__}) cannot be pickled: {error}")
-    failure.__cause__ = error
-    return failure
-
-
-def _failure(error: BaseException, dump_by_value: DumpByValue) -> bytes:
-    # The first frame of the traceback is ours and says nothing to the user.
-    if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
-        error.__traceback__ = error.__traceback__.tb_next
-    return dump_exception(error, dump_by_value)
-
-
 # -- what a caller gets -----------------------------------------------------------------------------------------------
 _ERRORS: Final = {
     TIMED_OUT: "TaskTimeout",
@@ -496,23 +348,23 @@ SEARCHED_BYTES_MAX: Final = 1 << 20
 class Loaded(list[bytes]):
     """In the place of the segments of a result that had to be unpickled when it arrived."""
 
-    def __init__(self, data: bytes, segments: Segments) -> None:
-        self.outcome = outcome(RETURNED, data, segments)
+    def __init__(self, data: bytes, buffers: Buffers) -> None:
+        self.outcome = outcome(RETURNED, data, buffers)
 
 
-def load_if_urgent(data: bytes, segments: Segments) -> Segments:
+def load_if_urgent(data: bytes, buffers: Buffers) -> Buffers:
     """The segments of a result that has just arrived, or `Loaded`. Other results are unpickled when they are read."""
-    pickled = bytes(segments[0][:SEARCHED_BYTES_MAX]) if segments else data
-    return Loaded(data, segments) if pickled.find(HANDED_OVER) >= 0 else segments
+    pickled = bytes(buffers[0][:SEARCHED_BYTES_MAX]) if buffers else data
+    return Loaded(data, buffers) if pickled.find(HANDED_OVER) >= 0 else buffers
 
 
-def outcome(status: int, data: bytes, segments: Segments) -> tuple[Any, BaseException | None]:
+def outcome(status: int, data: bytes, buffers: Buffers) -> tuple[Any, BaseException | None]:
     """(result, exception) of a task."""
-    if type(segments) is Loaded:
-        return segments.outcome
+    if type(buffers) is Loaded:
+        return buffers.outcome
     if status == RETURNED:
         try:
-            return _loads(data) if segments is None else load(data, segments), None
+            return _loads(data) if buffers is None else load(data, buffers), None
         except (Exception, SystemExit) as error:
             failure = Unpicklable(f"the result of the task cannot be unpickled here: {error}")
             failure.__cause__ = error
@@ -523,3 +375,18 @@ def outcome(status: int, data: bytes, segments: Segments) -> tuple[Any, BaseExce
     if status == ENDED:
         return None, CancelledError(text)
     return None, getattr(errors, _ERRORS.get(status, "WorkerDied"))(text)
+
+
+# Previous names.
+Segments = Buffers
+
+if TYPE_CHECKING:
+    from zcluster.tasks.shipping.calls import failed_call as failed_call  # noqa: PLC0414
+    from zcluster.tasks.shipping.calls import run_call as run_call  # noqa: PLC0414
+    from zcluster.tasks.shipping.calls import run_chunk as run_chunk  # noqa: PLC0414
+else:
+
+    def __getattr__(name: str) -> Any:
+        if name not in ("failed_call", "run_call", "run_chunk"):
+            raise AttributeError(name)
+        return getattr(importlib.import_module("zcluster.tasks.shipping.calls"), name)

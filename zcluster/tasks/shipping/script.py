@@ -9,6 +9,7 @@ import ast
 import functools
 import os
 import sys
+import sysconfig
 import threading
 import time
 import types
@@ -16,15 +17,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from zcluster.tasks.shipping.environment import is_installed
-
-Path = tuple[str, ...]
+DottedName = tuple[str, ...]
 """A name and the attributes that follow it: `a.b.c`."""
 GENERATORS: Final = frozenset(("Random", "RandomState", "default_rng", "Generator"))
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
 
 
-def path_of(node: ast.AST) -> Path:
+def path_of(node: ast.AST) -> DottedName:
     """Return the path that an expression consists of; empty for any other expression."""
     if isinstance(node, ast.Name):
         return (node.id,)
@@ -50,10 +49,10 @@ def unguarded(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
                 yield from unguarded(ast.iter_child_nodes(node))
 
 
-def assigned_paths(nodes: Iterable[ast.AST]) -> Iterator[Path]:
+def assigned_paths(nodes: Iterable[ast.AST]) -> Iterator[DottedName]:
     """Yield the attributes that these nodes assign or delete."""
     for node in nodes:
-        path: Path = ()
+        path: DottedName = ()
         if isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load):
             path = path_of(node)
         elif isinstance(node, ast.Call) and path_of(node.func) == ("setattr",) and len(node.args) == 3:
@@ -211,3 +210,36 @@ def compile_quietly(source: bytes | ast.Module, file: str, flags: int = 0) -> An
 
     with warnings.catch_warnings(action="ignore"):
         return compile(source, file, "exec", flags, dont_inherit=True)
+
+
+_INSTALLED: Final = ("site-packages", "dist-packages")
+_paths = sysconfig.get_paths()
+_LEFT_OUT: Final = tuple(
+    {
+        resolve(_paths[name]) + os.sep
+        for name in ("stdlib", "platstdlib", "purelib", "platlib")
+        for resolve in (str, os.path.realpath)
+    }
+)
+_ZCLUSTER: Final = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
+
+
+@functools.lru_cache(maxsize=20_000)
+def is_installed(path: str) -> bool:
+    """Return whether the file belongs to the interpreter, to zcluster or to an installed package."""
+    if path.startswith((*_LEFT_OUT, _ZCLUSTER)) or any(f"{os.sep}{name}{os.sep}" in path for name in _INSTALLED):
+        return True
+    entries = [entry for entry in sys.path if isinstance(entry, str) and path.startswith(entry + os.sep)]
+    return any(path[len(entry) + 1 :].partition(os.sep)[0] in _installed_into(entry) for entry in entries)
+
+
+@functools.cache
+def _installed_into(directory: str) -> set[str]:
+    """Return the files and packages that an installer has put into a directory, as `pip install --target` does."""
+    names: set[str] = set()
+    with suppress(OSError):
+        for name in os.listdir(directory):
+            if name.endswith(".dist-info"):
+                with suppress(OSError), open(os.path.join(directory, name, "RECORD"), errors="replace") as file:
+                    names.update(line.partition(",")[0].partition("/")[0] for line in file)
+    return names

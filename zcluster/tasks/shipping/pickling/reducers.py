@@ -69,9 +69,9 @@ def _needs_by_value(value: Any) -> Any:
 
 
 def _reduce_for_task(reducer: Callable[[Any], Any], value: Any) -> Any:
-    from zcluster.tasks.shipping import multiprocessing as sharing
+    from zcluster.tasks.shipping.pickling import multiprocessing
 
-    with sharing.sending():
+    with multiprocessing.sending():
         return reducer(value)
 
 
@@ -94,7 +94,7 @@ def _make_tables(of_copyreg: Table, of_multiprocessing: Table, has_numpy: bool) 
 def _array_reducers(use: Use, has_numpy: bool) -> Table:
     if not has_numpy:
         return _NONE
-    from zcluster.tasks.shipping import arrays
+    from zcluster.tasks.shipping.pickling import arrays
 
     numpy = sys.modules["numpy"]
     reducer = {"global": arrays.reduce_global, "argument": arrays.reduce_argument, "result": arrays.reduce_result}[use]

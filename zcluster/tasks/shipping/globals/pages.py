@@ -166,7 +166,7 @@ class Memory:
             with suppress(OSError):
                 self._pages = _Pages(descriptors, start, end)
 
-    def same(self, view: memoryview) -> bool:
+    def unchanged(self, view: memoryview) -> bool:
         if view.nbytes != self._size or _edges(view) != self._edges:
             return False
         pages = self._pages

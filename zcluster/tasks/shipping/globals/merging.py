@@ -17,13 +17,11 @@ import itertools
 import types
 from typing import Any, Final
 
-from zcluster.tasks.shipping.changes import ABSENT, PLAIN, is_frozen
-from zcluster.tasks.shipping.unavailable import is_unavailable
+from zcluster.tasks.shipping.pickling.placeholders import is_unavailable
+from zcluster.tasks.shipping.pickling.value_types import ABSENT, PLAIN, is_frozen, is_plain_instance
 
 _LOCKS: Final = (_thread.LockType, _thread.RLock)
 _DICTIONARIES: Final = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
-_HEAP_TYPE: Final = 1 << 9
-_IMMUTABLE_TYPE: Final = 1 << 8
 
 
 def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) -> bool:
@@ -148,16 +146,6 @@ class _Merge:
         elif self._keep_ours:
             return ours
         return theirs
-
-
-def is_plain_instance(value: Any) -> bool:
-    """Return whether all of its state is in its `__dict__`."""
-    if type(value) is types.SimpleNamespace:
-        return True
-    return bool(type(value).__dictoffset__) and all(
-        cls.__flags__ & (_HEAP_TYPE | _IMMUTABLE_TYPE) == _HEAP_TYPE and not vars(cls).get("__slots__")
-        for cls in type(value).__mro__[:-1]
-    )
 
 
 def refill(target: Any, source: Any) -> Any:

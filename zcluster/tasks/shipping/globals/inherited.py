@@ -16,17 +16,19 @@ import types
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from zcluster.tasks.shipping import classes, cloud, pages
-from zcluster.tasks.shipping import pickler as byvalue
-from zcluster.tasks.shipping.changes import CLASS_CACHES, Bounded, Keep, Snapshot, Watch
-from zcluster.tasks.shipping.pickler import Name
+from zcluster.tasks.shipping.definitions import GlobalName
+from zcluster.tasks.shipping.globals import pages
+from zcluster.tasks.shipping.globals.changes import ChangeDetector, Snapshot
+from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals
+from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.modules import goes_by_value, is_importable, module_name
+from zcluster.tasks.shipping.pickling.pickler import TaskPickler
+from zcluster.tasks.shipping.pickling.plain import BoundedFile, Keep
+from zcluster.tasks.shipping.pickling.rebuild import baselines, own_classes, refer
+from zcluster.tasks.shipping.pickling.value_types import CLASS_CACHES, HEAP_TYPE
 
-if TYPE_CHECKING:
-    from zcluster.tasks.shipping.preparation import Baseline
-
-_HEAP_TYPE: Final = 1 << 9
 _RESOURCES: Final = frozenset(("multiprocessing", "_multiprocessing", "_thread", "mmap", "socket", "ssl", "logging"))
 _METHOD_PARTS: Final = ("__func__", "__wrapped__", "fget", "fset", "fdel", "func", "dispatcher")
 _METHODS: Final = (classmethod, staticmethod, property, functools.cached_property, functools.partialmethod)
@@ -58,13 +60,12 @@ class Inheritance:
         self.address = address
         self.initializer = initializer
         self.objects: dict[int, Any] = {}
-        self.values: dict[Name, Any] = {}
-        self.snapshots: dict[Name, Snapshot] = {}
-        self.serials: dict[Name, int] = {}
-        self.set_up: Baseline | None = None
+        self.values: dict[GlobalName, Any] = {}
+        self.snapshots: dict[GlobalName, Snapshot] = {}
+        self.serials: dict[GlobalName, int] = {}
         self.surveying = True
         self._opaque: set[int] = set()  # objects that are never written by value
-        self._attributes: dict[int, dict[str, tuple[Any, Watch]]] = {}  # of the script's classes
+        self._attributes: dict[int, dict[str, tuple[Any, ChangeDetector]]] = {}  # of the script's classes
         self._changed: dict[int, set[str]] = {}
         self._shared = [one for one in pages.mapped_ranges() if one.shared]
         self._classes = _classes_without_a_name()
@@ -91,11 +92,13 @@ class Inheritance:
         address = _address(value)
         return bool(address) and any(one.start <= address < one.end for one in self._shared)
 
-    def note_attribute(self, cls: type, name: str, watch: Watch) -> None:
-        self._attributes.setdefault(id(cls), {})[name] = vars(cls)[name], watch
+    def note_attribute(self, cls: type, name: str, detector: ChangeDetector) -> None:
+        self._attributes.setdefault(id(cls), {})[name] = vars(cls)[name], detector
 
-    def fingerprint(self, names: Mapping[int, Name], value: Any, keep: Keep | None, limit: int = sys.maxsize) -> bytes:
-        file = Bounded(limit)
+    def fingerprint(
+        self, names: Mapping[int, GlobalName], value: Any, keep: Keep | None, limit: int = sys.maxsize
+    ) -> bytes:
+        file = BoundedFile(limit)
         Surveyor(file, names, keep, self).dump(value)
         return file.getvalue()
 
@@ -114,18 +117,18 @@ class Inheritance:
         now = {name: value for name, value in vars(cls).copy().items() if name not in CLASS_CACHES}
         changed = self._changed.setdefault(id(cls), set())
         changed |= now.keys() ^ before.keys()
-        for name, (value, watch) in before.items():
-            if now.get(name) is not value or not (watch.same() and watch.same_big()):
+        for name, (value, detector) in before.items():
+            if now.get(name) is not value or not (detector.unchanged() and detector.big_unchanged()):
                 changed.add(name)
         return {name: now[name] for name in sorted(changed) if name in now}, sorted(changed - now.keys())
 
     def enter(self) -> None:
         """In a home: let results name these classes, which the program has."""
-        byvalue.own_classes.clear()
+        own_classes.clear()
         for cls in self._classes.values():
             classes.received[cls] = {}
             if id(cls) in self._attributes:
-                classes.received[cls] = byvalue.baselines(vars(cls))
+                classes.received[cls] = baselines(vars(cls))
 
 
 def _classes_without_a_name() -> dict[int, type]:
@@ -141,8 +144,8 @@ def _classes_without_a_name() -> dict[int, type]:
     unnamed = {}
     for key, cls in seen.items():
         with suppress(Exception):  # a metaclass may make its classes unhashable
-            if cls.__flags__ & _HEAP_TYPE and not byvalue.is_importable(cls):
-                cloud.class_number(cls)
+            if cls.__flags__ & HEAP_TYPE and not is_importable(cls):
+                cloudpickle_internals.class_number(cls)
                 unnamed[key] = cls
     return unnamed
 
@@ -163,21 +166,21 @@ def ignore(value: Any, state: Any) -> None:
     """Set no state: a surveyor writes it only to notice its changes."""
 
 
-class Surveyor(byvalue.TaskPickler):
+class Surveyor(TaskPickler):
     """Writes a fingerprint of any value, and notes the script's functions and classes in it.
 
     A home can load the fingerprint, which gives a copy of the value as it was at the fork.
     """
 
     def __init__(
-        self, file: Any, names: Mapping[int, Name], keep: Keep | None, inheritance: Inheritance, root: Any = None
+        self, file: Any, names: Mapping[int, GlobalName], keep: Keep | None, inheritance: Inheritance, root: Any = None
     ) -> None:
         super().__init__(file, names, keep)
         self._from_fork, self._surveyed = inheritance, root
 
     def reducer_override(self, value: Any) -> Any:
         kind, inheritance = type(value), self._from_fork
-        if value is find or value is ignore or value is byvalue.refer:
+        if value is find or value is ignore or value is refer:
             return NotImplemented
         if value is not self._surveyed and (name := self._name_of(value)) is not None:
             return self._refer(name)
@@ -194,15 +197,15 @@ class Surveyor(byvalue.TaskPickler):
 
     def _definition(self, value: Any) -> Any:
         reduced = self._from_fork.keep(value, opaque=False)
-        if byvalue.is_importable(value):
+        if is_importable(value):
             return reduced
         if type(value) is types.FunctionType:
-            module = byvalue.module_name(value.__globals__)
+            module = module_name(value.__globals__)
             if module.startswith("="):
-                self.reads.update(((module, read), None) for read in byvalue.look_into(value.__code__).reads)
+                self.reads.update((GlobalName(module, read), None) for read in analyze(value.__code__).reads)
             self.functions.append(value)
-            return *reduced, Watch().add_function(value), None, None, ignore
-        if not byvalue.goes_by_value(str(value.__module__)):
+            return *reduced, ChangeDetector().add_function(value), None, None, ignore
+        if not goes_by_value(str(value.__module__)):
             return reduced
         self.classes.append(value)
         parts = [part for attribute in vars(value).values() for part in _functions_in(attribute)]

@@ -11,31 +11,10 @@ from __future__ import annotations
 import itertools
 import types
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any
 
-from zcluster.tasks.shipping.changes import PLAIN, Snapshot, all_same, is_frozen
-
-if TYPE_CHECKING:
-    from zcluster.tasks.shipping.pickler import Name
-
-_MUTABLE: Final = frozenset((dict, list, set, bytearray, object, types.CellType, types.SimpleNamespace))
-_WITHOUT_IDENTITY: Final = frozenset(("builtins", "typing", "types", "dataclasses", "functools", "logging", "pickle"))
-_IMMUTABLE: Final = PLAIN | {tuple, frozenset}
-
-
-def has_identity(value: Any) -> bool:
-    """Return whether a task could tell the object from a copy."""
-    kind = type(value)
-    if kind in _IMMUTABLE:
-        return False
-    if kind in _MUTABLE or kind.__module__ == "_thread":
-        return True
-    if kind is types.FunctionType:
-        return "<" in value.__qualname__  # the others have a name
-    module = str(kind.__module__)
-    if module.startswith("numpy") and kind.__name__.endswith("DType"):
-        return False
-    return module not in _WITHOUT_IDENTITY and not is_frozen(value)
+from zcluster.tasks.shipping.definitions import GlobalName
+from zcluster.tasks.shipping.globals.changes import Snapshot, all_unchanged
 
 
 class Aliases:
@@ -49,10 +28,10 @@ class Aliases:
         self.tokens: dict[int, int] = {}
         self._snapshot = snapshot
         self._numbers = itertools.count(1)
-        self._contents: dict[Name, dict[int, Any]] = {}
-        self._shared: dict[Name, tuple[list[int], Snapshot]] = {}
+        self._contents: dict[GlobalName, dict[int, Any]] = {}
+        self._shared: dict[GlobalName, tuple[list[int], Snapshot]] = {}
 
-    def update(self, name: Name, contents: dict[int, Any]) -> set[Name]:
+    def update(self, name: GlobalName, contents: dict[int, Any]) -> set[GlobalName]:
         """Note the objects that a global was just pickled with.
 
         Returns: the globals whose pickles have missing or outdated tokens; this one may be among them.
@@ -60,7 +39,7 @@ class Aliases:
         renewed: set[int] = set()
         if name in self._shared:
             keys, before = self._shared.pop(name)
-            if not all_same([before]):
+            if not all_unchanged([before]):
                 renewed.update(key for key in keys if key in self.tokens)
         previous = self._contents.pop(name, {})
         others = [(other, held) for other, held in self._contents.items() if held]
@@ -76,7 +55,7 @@ class Aliases:
             self._shared[name] = keys, self._snapshot([_state(contents[key]) for key in keys])
         return outdated
 
-    def forget(self, name: Name) -> None:
+    def forget(self, name: GlobalName) -> None:
         self._shared.pop(name, None)
         self._drop_unused(self._contents.pop(name, {}))
 

@@ -12,61 +12,65 @@ from pathlib import Path
 import cloudpickle
 import pytest
 
-from zcluster.tasks.shipping import cloud
+from zcluster.tasks.shipping.pickling import cloudpickle_internals as internals
 
 
 def test_no_other_module_uses_its_private_names() -> None:
     pattern = re.compile(r"from cloudpickle import|cloudpickle\.(_|cloudpickle)")
-    package = Path(cloud.__file__).parents[1]
-    assert [file.name for file in package.rglob("*.py") if pattern.search(file.read_text())] == ["cloud.py"]
+    package = Path(internals.__file__).parents[3]
+    assert [file.name for file in package.rglob("*.py") if pattern.search(file.read_text())] == [
+        "cloudpickle_internals.py"
+    ]
 
 
 def test_its_reducers() -> None:
-    make, args = cloud.reducers()[types.MappingProxyType](types.MappingProxyType({"a": 1}))
+    make, args = internals.reducers()[types.MappingProxyType](types.MappingProxyType({"a": 1}))
     assert make(*args) == {"a": 1}
 
 
 def test_modules_that_are_registered_by_value(monkeypatch: pytest.MonkeyPatch) -> None:
     package, module = types.ModuleType("sample"), types.ModuleType("sample.part")
     monkeypatch.setitem(sys.modules, "sample", package)
-    assert not cloud.is_registered(module)
+    assert not internals.is_registered(module)
     cloudpickle.register_pickle_by_value(package)
     try:
-        assert cloud.is_registered(module)
-        assert "sample" in cloud.registered_names()
+        assert internals.is_registered(module)
+        assert "sample" in internals.registered_names()
     finally:
         cloudpickle.unregister_pickle_by_value(package)
 
 
 def test_class_numbers() -> None:
     first, second = type("First", (), {}), type("Second", (), {})
-    number = cloud.class_number(first)
-    assert cloud.class_number(first) == number != cloud.class_number(second)
-    assert cloud.numbered_classes()[number] is first
-    assert cloud.give_number(second, number) is first
-    cloud.forget_numbers()
-    assert number not in cloud.numbered_classes()
-    assert cloud.class_number(first) != number
+    number = internals.class_number(first)
+    assert internals.class_number(first) == number != internals.class_number(second)
+    assert internals.numbered_classes()[number] is first
+    assert internals.give_number(second, number) is first
+    internals.forget_numbers()
+    assert number not in internals.numbered_classes()
+    assert internals.class_number(first) != number
 
 
 def test_making_a_class_and_an_enumeration() -> None:
-    cls = cloud.class_maker()(abc.ABCMeta, "Shape", (dict,), {"sides": 3}, "number of Shape", "unused")
+    cls = internals.class_maker()(abc.ABCMeta, "Shape", (dict,), {"sides": 3}, "number of Shape", "unused")
     assert (type(cls), cls.__bases__, vars(cls)["sides"]) == (abc.ABCMeta, (dict,), 3)
-    assert cloud.class_number(cls) == "number of Shape"
-    color = cloud.enum_maker()((enum.Enum,), "Color", "Outer.Color", {"RED": 1}, "paint", "number of Color", "unused")
+    assert internals.class_number(cls) == "number of Shape"
+    color = internals.enum_maker()(
+        (enum.Enum,), "Color", "Outer.Color", {"RED": 1}, "paint", "number of Color", "unused"
+    )
     assert (color(1).name, color.__qualname__, color.__module__) == ("RED", "Outer.Color", "paint")
-    assert cloud.class_number(color) == "number of Color"
+    assert internals.class_number(color) == "number of Color"
 
 
 def test_the_attributes_of_a_class() -> None:
     cls = abc.ABCMeta("Shape", (), {"sides": 3})
     cls.register(int)
-    attributes = cloud.class_attributes(cls)
+    attributes = internals.class_attributes(cls)
     assert (attributes["sides"], attributes["_abc_impl"]) == (3, [int])
     assert attributes.keys().isdisjoint(("__dict__", "__weakref__"))
 
 
 @pytest.mark.parametrize("kind", [type(None), types.FunctionType])
 def test_types_of_the_interpreter(kind: type) -> None:
-    make, args = cloud.builtin_type_reduction(kind)
+    make, args = internals.builtin_type_reduction(kind)
     assert make(*args) is kind

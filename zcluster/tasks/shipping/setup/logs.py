@@ -25,8 +25,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from zcluster.tasks.shipping import log_channel
-from zcluster.tasks.shipping.log_channel import Token
+from zcluster.tasks.shipping.setup import log_channel
+from zcluster.tasks.shipping.setup.log_channel import Token
 
 _STREAMS: Final = ("stdout", "stderr")
 _NO_TOKEN: Final = Token("", 0)
@@ -56,7 +56,7 @@ class LoggerSettings(NamedTuple):
     filters: Token = _NO_TOKEN
 
 
-class Description(NamedTuple):
+class LoggingSetup(NamedTuple):
     """Equal as long as the set-up is the same."""
 
     loggers: dict[str, LoggerSettings]  # those that have been set up; the root's name is empty
@@ -94,7 +94,7 @@ _inherited: Final[dict[Token, Any]] = {}
 """In a forked child: the handlers and loggers of its ancestors."""
 
 
-_at_fork: Description | None = None
+_at_fork: LoggingSetup | None = None
 
 
 def _after_fork() -> None:
@@ -127,11 +127,11 @@ def _hooks() -> Hooks:
     return Hooks(logging.getLogRecordFactory(), logging.getLoggerClass(), logging.Formatter.converter, classes)
 
 
-def describe() -> Description:
+def describe() -> LoggingSetup:
     """Return the set-up of this process, for `enter`."""
     loggers = {name: settings for name, logger in _loggers() if (settings := _describe_logger(logger)) != _UNSET}
     hooks = _hooks()
-    return Description(
+    return LoggingSetup(
         loggers,
         logging.root.manager.disable,
         tuple(logging._levelToName.items()),
@@ -140,7 +140,7 @@ def describe() -> Description:
     )
 
 
-class Snapshot:
+class LoggingSnapshot:
     """The set-up at one moment, and a check for changes that is quick enough for each submit."""
 
     __slots__ = ("_handlers", "_loggers", "_mark", "_newest", "description")
@@ -165,7 +165,7 @@ class Snapshot:
             if hasattr(one, "formatter")
         ]
 
-    def same(self) -> bool:
+    def unchanged(self) -> bool:
         """Return whether no level was set, and no handler was created, removed or given a level or a formatter."""
         if self._mark not in _root_cache or _all_handlers[-1:] != self._newest:
             return False
@@ -176,13 +176,13 @@ class Snapshot:
             handler.level == level and handler.formatter is formatter for handler, level, formatter in self._handlers
         )
 
-    def all_same(self) -> bool:
+    def all_unchanged(self) -> bool:
         """Return whether the whole set-up is still as described. If so, `same` holds again."""
         self._note()  # first, so that no change after the comparison goes unnoticed
-        same = self.description == describe()
-        if not same:
+        unchanged = self.description == describe()
+        if not unchanged:
             _root_cache.pop(self._mark, None)
-        return same
+        return unchanged
 
 
 def _describe_logger(logger: logging.Logger) -> LoggerSettings:
@@ -221,7 +221,7 @@ def _signature(handler: logging.Handler) -> Signature:
     return Signature(type(handler).__qualname__, target, handler.level, text if isinstance(text, str) else None)
 
 
-def serve(description: Description) -> Description:
+def serve(description: LoggingSetup) -> LoggingSetup:
     """Take the records of runners that are given this description. Returns: the description."""
     for settings in description.loggers.values():
         if log_channel.address in (settings.filters.address, *(one.token.address for one in settings.handlers)):
@@ -272,7 +272,7 @@ def _warn_of_hooks(error: Exception) -> None:
 # -- in a runner -------------------------------------------------------------------------------------------------------
 _code: Final[dict[Token, bytes]] = {}
 _hooks_in_use = _NO_TOKEN
-_entered: Description | None = None
+_entered: LoggingSetup | None = None
 _unreachable: Final[set[str]] = set()
 
 
@@ -386,12 +386,12 @@ def _filter_name(one: object) -> str:
     return str(getattr(one, "__qualname__", type(one).__qualname__))
 
 
-def enter(new: Description | OlderDescription) -> None:
+def enter(new: LoggingSetup | OlderDescription) -> None:
     """Set up `logging` as `new` describes it, where that differs from the description before."""
     global _entered
-    if not isinstance(new, Description):
+    if not isinstance(new, LoggingSetup):
         new = _from_older_client(new)
-    before, _entered = _entered or Description({}), new
+    before, _entered = _entered or LoggingSetup({}), new
     for name in {**before.loggers, **new.loggers}:
         settings = new.loggers.get(name, _UNSET)
         if settings != before.loggers.get(name):
@@ -452,7 +452,7 @@ OlderDescription = dict[str, tuple[int, bool, bool, list[OlderHandler]]]
 """By the logger's name: (level, whether it propagates, whether it is disabled, handlers)"""
 
 
-def _from_older_client(loggers: OlderDescription) -> Description:
+def _from_older_client(loggers: OlderDescription) -> LoggingSetup:
     converted = {}
     for name, (level, propagate, disabled, handlers) in loggers.items():
         copies = []
@@ -460,7 +460,7 @@ def _from_older_client(loggers: OlderDescription) -> Description:
             with suppress(OSError):
                 copies.append(_copy_handler(logging.getLogger(name), handler))
         converted[name] = LoggerSettings(level, propagate, disabled, tuple(copies))
-    return Description(converted)
+    return LoggingSetup(converted)
 
 
 def _copy_handler(logger: logging.Logger, described: OlderHandler) -> HandlerSettings:

@@ -12,6 +12,7 @@ import functools
 import importlib.util
 import marshal
 import opcode
+import os
 import sys
 import types
 from collections.abc import Callable, Iterator, Sequence
@@ -19,9 +20,10 @@ from contextlib import suppress
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from typing import Any, Final, NamedTuple
 
-from zcluster.tasks.shipping import pickler as byvalue
 from zcluster.tasks.shipping import script
-from zcluster.tasks.shipping.environment import is_installed
+from zcluster.tasks.shipping.pickling.bytecode import analyze, nested_code
+from zcluster.tasks.shipping.pickling.modules import goes_by_value
+from zcluster.tasks.shipping.script import is_installed
 
 PACKAGE_MODULES_MAX: Final = 300
 """A package with more loaded modules counts as a library, even if it is installed as editable."""
@@ -38,13 +40,6 @@ class Source(NamedTuple):
     file: str
     package_path: list[str] | None
     code: bytes
-
-
-def nested_code(code: types.CodeType) -> Iterator[types.CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if type(constant) is types.CodeType:
-            yield from nested_code(constant)
 
 
 class OwnModule:
@@ -67,7 +62,7 @@ class OwnModule:
         self.defined = set(self.code.co_names)
         self.assigning = [code for code in nested_code(self.code) if _STORE_GLOBAL in code.co_code[::2]]
         functions = [code for code in self.assigning if code is not self.code]
-        self.rebound = {name for code in functions for name in byvalue.look_into(code).stores}
+        self.rebound = {name for code in functions for name in analyze(code).stores}
 
     def _loaded_code(self) -> tuple[types.CodeType, bool]:
         loader: Any = self.spec.loader
@@ -169,7 +164,7 @@ def _is_own(name: str, module: Any) -> bool:
         return False
     if is_installed(spec.origin) or name in ("sitecustomize", "usercustomize"):
         return False
-    return not getattr(spec, "_initializing", False) and not byvalue.goes_by_value(name)
+    return not getattr(spec, "_initializing", False) and not goes_by_value(name)
 
 
 # -- in a home ---------------------------------------------------------------------------------------------------------
@@ -240,6 +235,61 @@ def _inherited_sources() -> dict[str, Source]:
     return {name: known.source for name, known in _known.items()}
 
 
-def is_sent(module: Any) -> bool:
+def _is_sent(module: Any) -> bool:
     """Return whether this process has the module's code from its program."""
     return type(getattr(module, "__loader__", None)) is _Loader or getattr(module, "__name__", "") in _known
+
+
+class _ImportedFile(NamedTuple):
+    path: str
+    modified_ns: int
+
+
+class ImportedFiles:
+    """Detects edits of the files from which this process has imported a user's modules.
+
+    Modules of the interpreter, of installed packages and of zcluster are ignored: there are many, and they do not
+    change under a running cluster. A module whose code the program has sent never counts as edited.
+    """
+
+    def __init__(self) -> None:
+        self._seen: dict[str, _ImportedFile | None] = dict.fromkeys(sys.modules)
+
+    def note_new(self) -> None:
+        """Record the modification times of new modules. Call it soon after imports: earlier edits are missed."""
+        if len(sys.modules) == len(self._seen):
+            return
+        for name, module in list(sys.modules.items()):
+            if name not in self._seen:
+                self._seen[name] = _imported_file(getattr(module, "__file__", None))
+
+    def edited(self) -> list[str]:
+        """Return the files that have changed since they were imported."""
+        self.note_new()
+        files = [file for name, file in self._seen.items() if file and not _is_sent(sys.modules.get(name))]
+        return [file.path for file in files if _modified_ns(file.path) not in (file.modified_ns, 0)]
+
+    def forget(self) -> list[str]:
+        """Forget the user's modules, and return their names."""
+        names = [name for name, file in self._seen.items() if file is not None]
+        for name in names:
+            del self._seen[name]
+        return names
+
+
+def _imported_file(file: object) -> _ImportedFile | None:
+    if not isinstance(file, str):
+        return None
+    path = os.path.realpath(file)
+    if is_installed(path):
+        return None
+    modified_ns = _modified_ns(path)
+    return _ImportedFile(path, modified_ns) if modified_ns else None
+
+
+def _modified_ns(path: str) -> int:
+    """Return the modification time of a file, or 0 if it is gone."""
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return 0

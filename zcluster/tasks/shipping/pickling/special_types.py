@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster.tasks.shipping import cloud
+from zcluster.tasks.shipping.pickling import cloudpickle_internals
 
 Reducer = Callable[[Any], Any]
 
@@ -87,13 +87,13 @@ def make_new_type(name: str, supertype: Any, module: str, number: str) -> Any:
     make: Any = typing.NewType
     kind = make(name, supertype)
     kind.__module__ = module
-    return cloud.give_number(kind, number)
+    return cloudpickle_internals.give_number(kind, number)
 
 
 def _reduce_new_type(kind: Any) -> Any:
     if _has_importable_name(kind):
         return kind.__name__
-    return make_new_type, (kind.__name__, kind.__supertype__, kind.__module__, cloud.class_number(kind))
+    return make_new_type, (kind.__name__, kind.__supertype__, kind.__module__, cloudpickle_internals.class_number(kind))
 
 
 def _reduce_parameter(parameter: Any) -> Any:
@@ -204,7 +204,7 @@ def reduce_to_dictionary(value: Any) -> Any:
 def _reduce_type_variable(variable: Any) -> Any:
     """cloudpickle does not know the variables of `class Box[T]`."""
     if not getattr(variable, "__infer_variance__", False):
-        return cloud.reducers()[typing.TypeVar](variable)
+        return cloudpickle_internals.reducers()[typing.TypeVar](variable)
     make = functools.partial(variable.__class__, bound=variable.__bound__, infer_variance=True)
     return make, (variable.__name__, *variable.__constraints__)
 

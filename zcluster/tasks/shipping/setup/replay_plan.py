@@ -18,24 +18,22 @@ import contextvars
 import copy
 import marshal
 import opcode
-import os
 import re
 import sys
-import threading
 import types
 from typing import Any, Final, NamedTuple
 
-from zcluster.tasks.shipping import pickler as byvalue
 from zcluster.tasks.shipping import script
-from zcluster.tasks.shipping.changes import ABSENT, is_frozen
-from zcluster.tasks.shipping.globals import LIGHT_ITEMS_MAX, is_light
-from zcluster.tasks.shipping.merging import is_plain_instance
-from zcluster.tasks.shipping.module_state import Path, is_the_scripts, value_at
-from zcluster.tasks.shipping.own_modules import OwnModule
-from zcluster.tasks.shipping.pickler import MAIN, Name
+from zcluster.tasks.shipping.definitions import MAIN, GlobalName
+from zcluster.tasks.shipping.globals.variables import LIGHT_ITEMS_MAX, is_light
+from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.modules import globals_of, goes_by_value, module_name, original_name
+from zcluster.tasks.shipping.pickling.value_types import ABSENT, CONTAINERS, is_frozen, is_plain_instance
+from zcluster.tasks.shipping.setup.module_state import SlotPath, is_defined_by_script, value_at
+from zcluster.tasks.shipping.setup.own_modules import OwnModule
+from zcluster.tasks.shipping.setup.replay import HELPERS, Step
 
 DEPTH_MAX: Final = 3
-_HELPERS: Final = "_zcluster_helpers"
 _CONFIGURES: Final = re.compile(
     r"(set|add)(_\w+|[A-Z]\w*)|(un)?register\w*|config(ure\w*)?|(un)?install\w*|(en|dis)able\w*|(de)?activate\w*"
     r"|(?!patch$)\w*patch\w*|use(_\w+)?|pandas|(manual_)?seed\w*"
@@ -60,21 +58,11 @@ _TASK_SIGNALS: Final = re.compile(r"SIG(ALRM|VTALRM|PROF|PIPE|XCPU|FPE|HUP|QUIT|
 _PROGRESS_FLAG: Final = re.compile(r"init|start|load|done|ready|setup|install|register", re.IGNORECASE)
 
 
-class Step(NamedTuple):
-    """An import (`code` is empty, `text` is the module), or a statement."""
-
-    line: int
-    text: str
-    code: bytes = b""
-    helpers: tuple[tuple[str, bytes], ...] = ()  # (module, definition) of the functions that were followed
-    reads: tuple[Name, ...] = ()
-
-
-class Target(NamedTuple):
+class ModuleAttribute(NamedTuple):
     """An attribute of an imported module."""
 
     module: str
-    path: Path
+    path: SlotPath
 
     @property
     def dotted(self) -> str:
@@ -85,38 +73,40 @@ class Target(NamedTuple):
         return value_at(sys.modules.get(self.module), self.path)
 
 
-class Scope:
+class Resolver:
     """Resolves the names in a script or a function to imported modules."""
 
     def __init__(self, namespace: dict[str, Any], nodes: list[ast.AST], local_names: frozenset[str] = frozenset()):
         self.namespace = namespace
         self.local_names = local_names
-        self._imported: dict[str, Target] = {}
+        self._imported: dict[str, ModuleAttribute] = {}
         for node in nodes:
             if isinstance(node, ast.Import):
                 for alias in node.names:
                     module = alias.name if alias.asname else alias.name.partition(".")[0]
-                    self._imported[alias.asname or module] = Target(module, ())
+                    self._imported[alias.asname or module] = ModuleAttribute(module, ())
             elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-                self._imported.update({one.asname or one.name: Target(node.module, (one.name,)) for one in node.names})
+                self._imported.update(
+                    {one.asname or one.name: ModuleAttribute(node.module, (one.name,)) for one in node.names}
+                )
 
-    def resolve(self, path: script.Path) -> Target | None:
+    def resolve(self, path: script.DottedName) -> ModuleAttribute | None:
         """Return where a dotted name leads, from the last module on its way; None if it begins with no import."""
         if not path or (path[0] in self.local_names and path[0] not in self._imported):
             return None
         target, value = self._imported.get(path[0]), self.namespace.get(path[0], ABSENT)
         if type(value) is types.ModuleType and path[0] not in self.local_names:
-            target = Target(value.__name__, ())
-        elif target is None and value is not ABSENT and (name := byvalue.original_name(value)) is not None:
-            target = Target(name[0], tuple(name[1].split(".")))
-        if target is None or byvalue.goes_by_value(target.module):
+            target = ModuleAttribute(value.__name__, ())
+        elif target is None and value is not ABSENT and (name := original_name(value)) is not None:
+            target = ModuleAttribute(name.module, tuple(name.variable.split(".")))
+        if target is None or goes_by_value(target.module):
             return None
         module, steps = target.module, (*target.path, *path[1:])
         while len(steps) > 1 and isinstance(inner := value_at(sys.modules[module], steps[:1]), types.ModuleType):
             if sys.modules.get(inner.__name__) is not inner:
                 break
             module, steps = inner.__name__, steps[1:]
-        return Target(module, steps)
+        return ModuleAttribute(module, steps)
 
 
 class Plan:
@@ -134,23 +124,23 @@ class Plan:
 
     def __init__(self, own: dict[str, OwnModule], seeds: bool) -> None:
         self.steps: list[Step] = []
-        self.assigned: dict[str, set[Path]] = {}
-        self.set_up: set[str] = set()
+        self.assigned: dict[str, set[SlotPath]] = {}
+        self.setup: set[str] = set()
         self.seeds_numpy = False
         self.unknown: list[Step] = []
         self._noted = 0  # assignments so far
         self._own, self._script = own, script.current()
         self._seeds = seeds and self._script.guarded  # without a guard there is no spawned child to agree with
         self._helpers: list[tuple[str, bytes]] = []
-        scope = Scope(vars(sys.modules["__main__"]), self._script.imports)
+        resolver = Resolver(vars(sys.modules["__main__"]), self._script.imports)
         for path in self._script.assigned:
-            self._note_assignment(scope.resolve(path), set_up=False)
+            self._note_assignment(resolver.resolve(path), setup=False)
         line = self._script.current_line()
         for statement in self._script.body:
             if statement.lineno < line and not script.is_guard(statement):
                 self._add_imports(statement)
                 if (statement.end_lineno or 0) < line:
-                    self._add_statement(statement, scope)
+                    self._add_statement(statement, resolver)
 
     def _add_imports(self, statement: ast.stmt) -> None:
         for node in script.unguarded([statement]):
@@ -172,17 +162,17 @@ class Plan:
         function = value_at(sys.modules["__main__"], path) if path else None
         names = set(path[-1:])
         if type(function) is types.FunctionType and self._definition(function) is not None:
-            names |= byvalue.look_into(function.__code__).names
+            names |= analyze(function.__code__).names
         return [] if names.isdisjoint(("import_module", "__import__", "exec_module")) else list(self._own)
 
-    def _add_statement(self, statement: ast.stmt, scope: Scope) -> None:
+    def _add_statement(self, statement: ast.stmt, resolver: Resolver) -> None:
         self._helpers = []
-        kept = self._cut([statement], scope, 0)
+        kept = self._cut([statement], resolver, 0)
         if kept:
             code = self._compile(kept, self._script.file)
             main_code = [code, *(marshal.loads(data) for module, data in self._helpers if module == MAIN)]
-            reads = {(MAIN, name): None for one in main_code for name in byvalue.look_into(one).reads}
-            reads.pop((MAIN, _HELPERS), None)
+            reads = {GlobalName(MAIN, name): None for one in main_code for name in analyze(one).reads}
+            reads.pop(GlobalName(MAIN, HELPERS), None)
             text = ast.unparse(statement).partition("\n")[0]
             self.steps.append(Step(statement.lineno, text, marshal.dumps(code), tuple(self._helpers), tuple(reads)))
 
@@ -192,34 +182,34 @@ class Plan:
         return script.compile_quietly(tree, file, __future__.annotations.compiler_flag if lazy else 0)
 
     # -- cutting statements down ----------------------------------------------------------------------------------
-    def _cut(self, statements: list[ast.stmt], scope: Scope, depth: int) -> list[ast.stmt]:
+    def _cut(self, statements: list[ast.stmt], resolver: Resolver, depth: int) -> list[ast.stmt]:
         """Return the set-up among the statements; in a function also the statements that it depends on."""
         kept: list[ast.stmt] = []
         for statement in reversed(statements):
-            part = self._cut_statement(statement, scope, depth)
-            if not part and kept and depth and _is_needed_by(statement, kept, scope):
+            part = self._cut_statement(statement, resolver, depth)
+            if not part and kept and depth and _is_needed_by(statement, kept, resolver):
                 part = [statement]
             kept[:0] = part
         return kept
 
-    def _cut_statement(self, statement: ast.stmt, scope: Scope, depth: int) -> list[ast.stmt]:
+    def _cut_statement(self, statement: ast.stmt, resolver: Resolver, depth: int) -> list[ast.stmt]:
         if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Call):
-            call = self._cut_call(statement.value, scope, depth)
+            call = self._cut_call(statement.value, resolver, depth)
             return [] if call is None else [ast.copy_location(ast.Expr(call), statement)]
         if isinstance(statement, ast.Assign | ast.AugAssign | ast.Delete):
             targets = [statement.target] if isinstance(statement, ast.AugAssign) else statement.targets
             for path in script.assigned_paths(targets):
-                self._note_assignment(scope.resolve(path), set_up=True)
-            return [statement] if all(self._sets_library_item(target, scope) for target in targets) else []
+                self._note_assignment(resolver.resolve(path), setup=True)
+            return [statement] if all(self._sets_library_item(target, resolver) for target in targets) else []
         if isinstance(statement, ast.FunctionDef | ast.ClassDef):
-            return self._cut_decorated(statement, scope, depth)
+            return self._cut_decorated(statement, resolver, depth)
         if script.is_guard(statement) or not _is_plain_block(statement):
             return []
         block: Any = copy.copy(statement)
-        parts = {name: self._cut(getattr(block, name), scope, depth) for name in _BLOCKS if hasattr(block, name)}
+        parts = {name: self._cut(getattr(block, name), resolver, depth) for name in _BLOCKS if hasattr(block, name)}
         if not any(parts.values()):
             return []
-        if isinstance(block, ast.If) and depth and _tests_progress(block, scope):
+        if isinstance(block, ast.If) and depth and _tests_progress(block, resolver):
             return parts["body"]
         vars(block).update(parts, body=parts["body"] or [ast.Pass()])
         if isinstance(block, ast.Try):
@@ -227,14 +217,16 @@ class Plan:
             block.finalbody = block.finalbody or [ast.Pass()]
         return [block]
 
-    def _cut_decorated(self, statement: ast.FunctionDef | ast.ClassDef, scope: Scope, depth: int) -> list[ast.stmt]:
+    def _cut_decorated(
+        self, statement: ast.FunctionDef | ast.ClassDef, resolver: Resolver, depth: int
+    ) -> list[ast.stmt]:
         kept: list[ast.stmt] = []
         for decorator in statement.decorator_list:
-            target = scope.resolve(script.path_of(decorator.func if isinstance(decorator, ast.Call) else decorator))
+            target = resolver.resolve(script.path_of(decorator.func if isinstance(decorator, ast.Call) else decorator))
             if target is None or not target.path:
                 continue
             if self._definition(target.value) is not None:
-                self.set_up.add(target.module)
+                self.setup.add(target.module)
             elif str(target.path[-1]).startswith("register") and not _NEVER.match(target.dotted):
                 if isinstance(statement, ast.FunctionDef) and (statement.name == "_" or depth):
                     definition = copy.copy(statement)
@@ -247,38 +239,38 @@ class Plan:
                 self._note_library_changes(target)
         return kept
 
-    def _cut_call(self, call: ast.Call, scope: Scope, depth: int) -> ast.Call | None:
+    def _cut_call(self, call: ast.Call, resolver: Resolver, depth: int) -> ast.Call | None:
         path = script.path_of(call.func)
         for assigned in script.assigned_paths([call]):
-            self._note_assignment(scope.resolve(assigned), set_up=True)
+            self._note_assignment(resolver.resolve(assigned), setup=True)
         if not path:  # `gettext.translation(...).install()`, `mock.patch(...).start()`
             inner = call.func.value if isinstance(call.func, ast.Attribute) else None
-            target = scope.resolve(script.path_of(inner.func)) if isinstance(inner, ast.Call) else None
+            target = resolver.resolve(script.path_of(inner.func)) if isinstance(inner, ast.Call) else None
             method = getattr(call.func, "attr", "")
             wanted = target is not None and (method == "install" or (method == "start" and "patch" in target.path))
             return call if wanted else None
-        target = scope.resolve(path)
-        function = scope.namespace.get(path[0]) if target is None and len(path) == 1 else target and target.value
+        target = resolver.resolve(path)
+        function = resolver.namespace.get(path[0]) if target is None and len(path) == 1 else target and target.value
         if self._definition(function) is not None:
             return self._follow(call, function, depth)
         if target is None or not target.path or function is ABSENT:
             return None
         return call if self._configures(target, call) else None
 
-    def _configures(self, target: Target, call: ast.Call) -> bool:
+    def _configures(self, target: ModuleAttribute, call: ast.Call) -> bool:
         """Return whether a call of library code is to be repeated. Note the slots that it changes if it is not."""
-        name, owner = str(target.path[-1]), Target(target.module, target.path[:-1]).value
+        name, owner = str(target.path[-1]), ModuleAttribute(target.module, target.path[:-1]).value
         if "seed" in name:
             self.seeds_numpy |= self._seeds and target.module.startswith("numpy.random")
             return self._seeds and not _NEVER.match(target.dotted) and bool(_CONFIGURES.fullmatch(name))
         if target.module == "warnings" and name in ("simplefilter", "filterwarnings"):  # others: see `surroundings`
             names = [node.id for node in ast.walk(call) if isinstance(node, ast.Name)]
-            return any(is_the_scripts(byvalue.globals_of(MAIN).get(one)) for one in names)
+            return any(is_defined_by_script(globals_of(MAIN).get(one)) for one in names)
         if _NEVER.match(target.dotted) or (name == "signal" and not _TASK_SIGNALS.search(ast.unparse(call))):
             return False
         if target.module in self._own:
-            self.set_up.add(target.module)
-            if type(owner) in byvalue.CONTAINERS or self._definition(getattr(target.value, "__func__", 0)):
+            self.setup.add(target.module)
+            if type(owner) in CONTAINERS or self._definition(getattr(target.value, "__func__", 0)):
                 return False  # the module's state has the effect
         # A method of any other object may be a request to a server, as in `client.set_name(...)`.
         is_registry = isinstance(owner, types.ModuleType | types.FunctionType | type) or _is_settings(target, owner)
@@ -294,7 +286,7 @@ class Plan:
             self.unknown.append(Step(call.lineno, ast.unparse(call)))
         return False
 
-    def _may_matter(self, target: Target, call: ast.Call) -> bool:
+    def _may_matter(self, target: ModuleAttribute, call: ast.Call) -> bool:
         """Return whether a call may have changed a library that the script's functions or its own modules use."""
         if target.module in self._own or not is_worth_importing(target.module) or _ACTS.fullmatch(target.dotted):
             return False
@@ -304,71 +296,71 @@ class Plan:
         package = target.module.partition(".")[0]
         return script.path_of(call.func)[0] in self._script.names or package in map(_package_of, used)
 
-    def _note_library_changes(self, target: Target) -> None:
+    def _note_library_changes(self, target: ModuleAttribute) -> None:
         """Note what a call that is not repeated may have changed in its library."""
         function = target.value
         self._note_written_globals(function)
         is_library = target.module not in self._own and is_worth_importing(target.module)
         if is_library and type(function) in (types.MethodType, classmethod) and _changes_objects(function.__func__):
-            self._note_content(Target(target.module, target.path[:-1]))
+            self._note_content(ModuleAttribute(target.module, target.path[:-1]))
 
     def _note_written_globals(self, function: Any, depth: int = 0) -> None:
         """A library function of any name may assign a global of its module, or change a registry or an object there."""
         function = function.__func__ if type(function) in (types.MethodType, classmethod, staticmethod) else function
         if type(function) is not types.FunctionType:
             return
-        module, code = byvalue.module_name(function.__globals__), byvalue.look_into(function.__code__)
+        module, code = module_name(function.__globals__), analyze(function.__code__)
         if module in self._own or module.startswith("=") or module.partition(".")[0] in sys.stdlib_module_names:
             return
         changes = _changes_objects(function)
         for name in code.reads:
             value = function.__globals__.get(name, ABSENT)
             if name in code.stores and not _PROGRESS_FLAG.search(name) and is_light(value, plain=True):
-                self._note_assignment(Target(module, (name,)), set_up=False)
+                self._note_assignment(ModuleAttribute(module, (name,)), setup=False)
             elif changes:
-                self._note_content(Target(module, (name,)))
+                self._note_content(ModuleAttribute(module, (name,)))
             if depth < 1:
                 self._note_written_globals(value, depth + 1)
 
-    def _note_content(self, target: Target) -> None:
+    def _note_content(self, target: ModuleAttribute) -> None:
         """Note a small registry or a plain object of a library, or the registries in one of its classes."""
         value = target.value
-        if type(value) in byvalue.CONTAINERS:
+        if type(value) in CONTAINERS:
             if len(value) <= LIGHT_ITEMS_MAX and "cache" not in target.dotted.lower():
-                self._note_assignment(target, set_up=False)
+                self._note_assignment(target, setup=False)
         elif type(value) is type:
             for name, attribute in vars(value).items():
-                if name[:2] != "__" and type(attribute) in byvalue.CONTAINERS:
-                    self._note_content(Target(target.module, (*target.path, name)))
+                if name[:2] != "__" and type(attribute) in CONTAINERS:
+                    self._note_content(ModuleAttribute(target.module, (*target.path, name)))
         elif not is_frozen(value) and is_plain_instance(value):
             parts = [part for one in vars(value).values() for part in _entries(one)]
             if len(parts) <= LIGHT_ITEMS_MAX and all(is_frozen(part) or is_light(part, plain=True) for part in parts):
-                self._note_assignment(Target(target.module, (*target.path, "__dict__")), set_up=False)
+                self._note_assignment(ModuleAttribute(target.module, (*target.path, "__dict__")), setup=False)
 
-    def _sets_library_item(self, node: ast.expr, scope: Scope) -> bool:
+    def _sets_library_item(self, node: ast.expr, resolver: Resolver) -> bool:
         while isinstance(node, ast.Subscript | ast.Attribute) and not script.path_of(node.value):
             node = node.value
-        target = scope.resolve(script.path_of(node.value)) if isinstance(node, ast.Subscript) else None
+        target = resolver.resolve(script.path_of(node.value)) if isinstance(node, ast.Subscript) else None
         if target is not None and target.module in self._own:
-            self.set_up.add(target.module)
-            return type(target.value) not in byvalue.CONTAINERS and isinstance(target.value, dict)
+            self.setup.add(target.module)
+            return type(target.value) not in CONTAINERS and isinstance(target.value, dict)
         if target is None or _NEVER.match(target.dotted):
             return False
-        return _is_settings(Target(target.module, (*target.path, "")), target.value)
+        return _is_settings(ModuleAttribute(target.module, (*target.path, "")), target.value)
 
-    def _note_assignment(self, target: Target | None, set_up: bool) -> None:
+    def _note_assignment(self, target: ModuleAttribute | None, setup: bool) -> None:
         if target is not None and target.path and is_copied(target.dotted):
             self._noted += 1
             self.assigned.setdefault(target.module, set()).add(target.path)
-            if set_up:
-                self.set_up.add(target.module)
+            if setup:
+                self.setup.add(target.module)
 
     # -- the program's own functions ------------------------------------------------------------------------------
     def _definition(self, function: Any) -> ast.FunctionDef | None:
         """Return the source of a function of the script or of an own module."""
         if type(function) is not types.FunctionType:
             return None
-        module, code = byvalue.module_name(function.__globals__), function.__code__
+        module, code = module_name(function.__globals__), function.__code__
         body = self._script.body if module == MAIN else self._own[module].tree.body if module in self._own else []
         for node in (
             node for statement in body for node in ast.walk(statement) if code.co_firstlineno in _span(statement)
@@ -378,17 +370,21 @@ class Plan:
         return None
 
     def _follow(self, call: ast.Call, function: Any, depth: int) -> ast.Call | None:
-        module, definition = byvalue.module_name(function.__globals__), self._definition(function)
+        module, definition = module_name(function.__globals__), self._definition(function)
         if module != MAIN:
-            self.set_up.add(module)
+            self.setup.add(module)
         if definition is None or depth >= DEPTH_MAX or function.__closure__:
             return None
         code = function.__code__
-        scope = Scope(function.__globals__, list(ast.walk(definition)), frozenset(code.co_varnames + code.co_cellvars))
+        resolver = Resolver(
+            function.__globals__, list(ast.walk(definition)), frozenset(code.co_varnames + code.co_cellvars)
+        )
         if module == MAIN:
-            scope = Scope(scope.namespace, [*self._script.imports, *ast.walk(definition)], scope.local_names)
+            resolver = Resolver(
+                resolver.namespace, [*self._script.imports, *ast.walk(definition)], resolver.local_names
+            )
             self._add_imports(ast.copy_location(ast.If(ast.Constant(True), definition.body, []), call))
-        body = self._cut(definition.body, scope, depth + 1)
+        body = self._cut(definition.body, resolver, depth + 1)
         if not body:
             return None
         helper = copy.copy(definition)
@@ -396,13 +392,13 @@ class Plan:
         for argument in ast.walk(helper.args):
             if isinstance(argument, ast.arg):
                 argument.annotation = None
-        helper.args.kwonlyargs.append(ast.arg(_HELPERS))
+        helper.args.kwonlyargs.append(ast.arg(HELPERS))
         helper.args.kw_defaults.append(None)
         helper.body, helper.decorator_list, helper.returns = body, [], None
         self._helpers.append((module, marshal.dumps(self._compile([helper], code.co_filename))))
-        table = ast.Name(_HELPERS, ast.Load())
+        table = ast.Name(HELPERS, ast.Load())
         chosen = ast.Subscript(table, ast.Constant(len(self._helpers) - 1), ast.Load())
-        return ast.copy_location(ast.Call(chosen, call.args, [*call.keywords, ast.keyword(_HELPERS, table)]), call)
+        return ast.copy_location(ast.Call(chosen, call.args, [*call.keywords, ast.keyword(HELPERS, table)]), call)
 
 
 _PLAIN_ITERATORS: Final = ("items", "values", "keys", "zip", "enumerate", "split", "range", "sorted")
@@ -424,7 +420,7 @@ def _package_of(value: Any) -> str:
     return str(named.__module__).partition(".")[0]
 
 
-def _is_settings(target: Target, owner: Any) -> bool:
+def _is_settings(target: ModuleAttribute, owner: Any) -> bool:
     """Return whether an object holds its data in this process, judging by its type or its name."""
     named = re.search(r"config|option|setting|registry|rcParams", ".".join(map(str, target.path[:-1])), re.IGNORECASE)
     return isinstance(owner, dict | list | set | contextvars.ContextVar) or named is not None
@@ -450,7 +446,7 @@ def _span(statement: Any) -> range:
 def is_worth_importing(name: str) -> bool:
     package = name.partition(".")[0]
     is_tool = package in ("zcluster", "pytest", "_pytest")
-    return package not in sys.stdlib_module_names and not is_tool and not byvalue.goes_by_value(name)
+    return package not in sys.stdlib_module_names and not is_tool and not goes_by_value(name)
 
 
 def _is_library_or_submodule(name: str) -> bool:
@@ -470,19 +466,19 @@ def _is_plain_block(statement: ast.stmt) -> bool:
     return isinstance(statement, ast.If | ast.Try)
 
 
-def _tests_progress(statement: ast.If, scope: Scope) -> bool:
+def _tests_progress(statement: ast.If, resolver: Resolver) -> bool:
     """Return whether the test is like `if not configured:`. A home has the program's value, which says "done"."""
     names = [node.id for node in ast.walk(statement.test) if isinstance(node, ast.Name)]
     return any(
-        name not in scope.local_names and _PROGRESS_FLAG.search(name.replace("configured", "done")) for name in names
+        name not in resolver.local_names and _PROGRESS_FLAG.search(name.replace("configured", "done")) for name in names
     )
 
 
-def _is_needed_by(statement: ast.stmt, later: list[ast.stmt], scope: Scope) -> bool:
+def _is_needed_by(statement: ast.stmt, later: list[ast.stmt], resolver: Resolver) -> bool:
     """Return whether a statement of a function binds a local name that later ones read, or returns before them."""
     if isinstance(statement, ast.If) and any(isinstance(one, ast.Return) for one in statement.body):
-        return not _tests_progress(statement, scope)
-    read = {node.id for one in later for node in ast.walk(one) if isinstance(node, ast.Name)} & scope.local_names
+        return not _tests_progress(statement, resolver)
+    read = {node.id for one in later for node in ast.walk(one) if isinstance(node, ast.Name)} & resolver.local_names
     for node in script.unguarded([statement]):
         if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store) and node.id in read:
             return True
@@ -491,73 +487,3 @@ def _is_needed_by(statement: ast.stmt, later: list[ast.stmt], scope: Scope) -> b
         if isinstance(node, ast.FunctionDef | ast.ClassDef) and node.name in read:
             return True
     return False
-
-
-# -- in a home ---------------------------------------------------------------------------------------------------------
-_OUTSIDE_EFFECTS: Final = re.compile(
-    r"os\.(remove|rename|rmdir|mkdir|truncate|link|symlink|chmod|system|fork|exec|spawn|posix_spawn|kill)|shutil\..*"
-    r"|socket\.(connect|bind|sendto)|subprocess\.Popen|sqlite3\.connect|builtins\.input|_thread\.start_\w+"
-)
-
-
-_REQUESTS: Final = frozenset(("send", "sendall", "sendmsg", "execute", "executemany", "executescript", "_connect"))
-
-
-class _Request(BaseException):
-    """Not an Exception, so that no library catches it and tries again."""
-
-
-def _is_importing() -> bool:
-    frame: types.FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code is not run.__code__:
-        if "importlib._bootstrap" in frame.f_code.co_filename:
-            return True
-        frame = frame.f_back
-    return False
-
-
-def _refuse_requests(frame: types.FrameType, event: str, function: Any) -> None:
-    """A profile function. Using a connection that an import has opened raises no audit event."""
-    if event == "c_call":
-        owner = type(getattr(function, "__self__", None)).__name__
-        sends = function.__name__ in _REQUESTS and owner not in ("generator", "coroutine")
-        if (sends or (function.__name__, owner) == ("write", "_SSLSocket")) and not _is_importing():
-            raise _Request(function.__name__)
-
-
-class _Guard:
-    """An audit hook that refuses effects outside the process while a statement is repeated. Imports may have them."""
-
-    thread = 0
-    installed = False
-
-    @staticmethod
-    def hook(event: str, arguments: tuple[Any, ...]) -> None:
-        if not _Guard.thread or _Guard.thread != threading.get_ident():
-            return
-        writes = event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
-        if (writes or _OUTSIDE_EFFECTS.fullmatch(event)) and not _is_importing():
-            raise PermissionError(f"it acts outside its process, by {'writing a file' if writes else event}")
-
-
-def run(step: Step) -> None:
-    """Repeat a statement. Raises: whatever it raises."""
-    helpers: list[Any] = []
-    for module, data in step.helpers:
-        defined: dict[str, Any] = {}
-        exec(marshal.loads(data), byvalue.globals_of(module), defined)
-        helpers += defined.values()
-    if not _Guard.installed:  # a hook cannot be removed, so homes without such statements never get one
-        _Guard.installed = True
-        sys.addaudithook(_Guard.hook)
-    _Guard.thread, profile = threading.get_ident(), sys.getprofile()
-    try:
-        if profile is None:  # a profiler that is written in C could not be put back
-            sys.setprofile(_refuse_requests)
-        exec(marshal.loads(step.code), byvalue.globals_of(MAIN), {_HELPERS: helpers})
-    except _Request as request:
-        raise PermissionError(f"it acts outside its process, by {request}") from None
-    finally:
-        _Guard.thread = 0
-        if profile is None:
-            sys.setprofile(None)

@@ -20,98 +20,33 @@ Invariant: what cannot be compared counts as changed, so the worst that happens 
 
 from __future__ import annotations
 
-import _thread
 import enum
 import functools
-import io
 import pickle
-import re
 import sys
 import types
-import typing
 from collections.abc import Callable, Mapping
 from itertools import repeat
 from operator import attrgetter, call, is_
 from typing import Any, Final
 
-from zcluster.tasks.shipping import reducers
+from zcluster.tasks.shipping.pickling.plain import Keep, dump_plain, is_being_changed
+from zcluster.tasks.shipping.pickling.value_types import ABSENT, PLAIN
 
-ABSENT: Final = object()
 LONG: Final = 1000
 """Entries from which a container of plain values is compared without pickling it."""
 BIG_BYTES: Final = 8 << 10
 """Data with a longer pickle is big."""
 TRACKED_BYTES: Final = 64 << 10
 """A buffer of this size or more is not copied into a snapshot."""
-CLASS_CACHES: Final = frozenset(("__slotnames__", "__annotations_cache__", "__annotate_func__", "__msgspec_cache__"))
-"""Attributes that appear in a class when it is merely used."""
-
-PLAIN: Final = frozenset((int, float, complex, str, bytes, bool, type(None)))
-_FROZEN: Final = PLAIN | frozenset(
-    (
-        *(type(...), type(NotImplemented), range, slice, object, property, staticmethod, classmethod, re.Pattern),
-        *(types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.CodeType, types.GenericAlias),
-        *(types.MemberDescriptorType, types.GetSetDescriptorType, types.WrapperDescriptorType, types.UnionType),
-        *(types.MethodDescriptorType, types.ClassMethodDescriptorType, functools._lru_cache_wrapper),
-        *(typing.TypeVar, typing.NewType, _thread.LockType, _thread.RLock, functools.cached_property),
-    )
-)
-_FROZEN_BY_NAME: Final = frozenset(
-    f"{module}.{name}"  # they are not imported for the sake of this
-    for module, names in {
-        "datetime": ("datetime", "date", "time", "timedelta", "timezone"),
-        "_struct": ("Struct",),
-        "typing": ("TypeAliasType", "ParamSpec", "TypeVarTuple"),
-        "decimal": ("Decimal",),
-        "fractions": ("Fraction",),
-        "uuid": ("UUID",),
-        "pathlib": ("PosixPath", "PurePosixPath"),
-        "multiprocessing.connection": ("Connection",),
-        "multiprocessing.queues": ("Queue", "JoinableQueue", "SimpleQueue"),
-        "multiprocessing.synchronize": (
-            *("Lock", "RLock", "Semaphore", "BoundedSemaphore", "Condition", "Event", "Barrier"),
-        ),
-        "multiprocessing.sharedctypes": ("Synchronized", "SynchronizedArray", "SynchronizedString"),
-    }.items()
-    for name in names
-)
-"""What never changes, or what is watched by its parts (functions), or has no state that would travel (locks)."""
-
-
-def is_frozen(value: Any) -> bool:
-    """Is it enough to look whether it is still the same object?"""
-    kind = type(value)
-    if kind in _FROZEN:
-        return True
-    if kind in (tuple, frozenset):
-        return all(map(is_frozen, value))
-    return issubclass(kind, (type, enum.Enum)) or f"{kind.__module__}.{kind.__qualname__}" in _FROZEN_BY_NAME
 
 
 # -- data that can change in place ------------------------------------------------------------------------------------
-Keep = Callable[[pickle.PickleBuffer], bool]
 Fingerprint = Callable[[Any, Keep | None], bytes]
 """Gives the same bytes for the same content. Takes the value and a `buffer_callback` of `pickle`."""
 
 
-class TooBig(Exception):
-    """A pickle has grown beyond its limit."""
-
-
-class Bounded(io.BytesIO):
-    """A file that ends a pickler's work early, by raising TooBig."""
-
-    def __init__(self, limit: int) -> None:
-        super().__init__()
-        self._limit = limit
-
-    def write(self, data: Any) -> int:
-        if self.tell() + memoryview(data).nbytes > self._limit:
-            raise TooBig
-        return super().write(data)
-
-
-class Pickled:
+class PickleSnapshot:
     """Remembers data by its pickle, and its large buffers by their pages.
 
     Args:
@@ -126,7 +61,7 @@ class Pickled:
         self.data, views = self._take()
         self._memory = []
         if views:
-            from zcluster.tasks.shipping.pages import Memory  # needs ctypes, which is slow to import
+            from zcluster.tasks.shipping.globals.pages import Memory  # needs ctypes, which is slow to import
 
             self._memory = [Memory(view, checksum) for view in views]
 
@@ -143,11 +78,13 @@ class Pickled:
         is_buffer = type(value) is bytearray or type(value).__module__ == "array"
         return self.dump(pickle.PickleBuffer(value) if is_buffer else value, keep_inline), views
 
-    def same(self) -> bool:
+    def unchanged(self) -> bool:
         if self.dump is _plain_fingerprint:
             return pickle.dumps(self.value, 5) == self.data
         data, views = self._take()
-        return data == self.data and all(memory.same(view) for memory, view in zip(self._memory, views, strict=True))
+        return data == self.data and all(
+            memory.unchanged(view) for memory, view in zip(self._memory, views, strict=True)
+        )
 
     def copy(self) -> Any:
         """Return the value as it was. Raises: whatever unpickling raises; always if it has large buffers."""
@@ -190,7 +127,7 @@ def _version(value: Any) -> int:
     return 0 if read is None else read(id(value))
 
 
-class Entries:
+class EntriesSnapshot:
     """Remembers what is in a container of plain values."""
 
     __slots__ = ("_entries", "_keys", "_same_entries", "_same_keys", "_version", "value")
@@ -205,7 +142,7 @@ class Entries:
         self._same_keys = _are_equal if type(value) is dict else _comparison(self._keys)
         self._same_entries = _comparison(self._entries)
 
-    def same(self) -> bool:
+    def unchanged(self) -> bool:
         version = _version(self.value)
         if version and version == self._version:
             return True
@@ -241,7 +178,7 @@ def _comparison(values: list[Any]) -> Callable[[list[Any], list[Any]], bool]:
 
 
 _TEXT: Final = frozenset((str, bytes, type(None)))
-Snapshot = Pickled | Entries
+Snapshot = PickleSnapshot | EntriesSnapshot
 
 
 def is_long_and_plain(value: Any) -> bool:
@@ -253,42 +190,29 @@ def is_long_and_plain(value: Any) -> bool:
     )
 
 
-def plain_pickle(value: Any) -> bytes:
-    return pickle.dumps(value, 5)
-
-
 def _plain_fingerprint(value: Any, keep: Keep | None) -> bytes:
     return pickle.dumps(value, 5, buffer_callback=keep)
 
 
 def _array_fingerprint(value: Any, keep: Keep | None) -> bytes:
     """The content of a mapped file is left out: the homes map the same file."""
-    file = io.BytesIO()
-    pickler = pickle.Pickler(file, 5, buffer_callback=keep)
-    pickler.dispatch_table = reducers.tables().plain["global"] or reducers.tables().copyreg
-    pickler.dump(value)
-    return file.getvalue()
+    return dump_plain(value, keep, "global")
 
 
 def snapshot(value: Any, by_value: Fingerprint) -> Snapshot:
     """Raises: whatever pickling raises."""
     if is_long_and_plain(value):
-        return Entries(value)
+        return EntriesSnapshot(value)
     try:
-        taken = Pickled(value, _array_fingerprint)
+        taken = PickleSnapshot(value, _array_fingerprint)
     except Exception as error:
         if is_being_changed(error):
             raise
-        return Pickled(value, by_value)
+        return PickleSnapshot(value, by_value)
     has_arrays = b"zcluster" in taken.data or b"numpy" in taken.data
     if not taken.big and not has_arrays and taken.data == pickle.dumps(value, 5):
         taken.dump = _plain_fingerprint  # quicker
     return taken
-
-
-def is_being_changed(error: Exception) -> bool:
-    """Was it raised because another thread has changed what was being read? Then it may work the next time."""
-    return isinstance(error, RuntimeError) and "during iteration" in str(error)
 
 
 # -- all that something was made from ---------------------------------------------------------------------------------
@@ -299,7 +223,7 @@ _get_specification: Final = attrgetter("__spec__")
 _absent: Final = repeat(ABSENT)
 
 
-class Watch:
+class ChangeDetector:
     """What some definitions were made from. Add to it, then ask as often as needed whether all is the `same`."""
 
     __slots__ = ("_getters", "_holders", "_keys", "_mappings", "_names", "_plain", "_values", "big", "small")
@@ -327,7 +251,7 @@ class Watch:
         """Names that come or go are changes as well."""
         self._keys.append((namespace, list(namespace)))
 
-    def same_keys(self) -> bool:
+    def keys_unchanged(self) -> bool:
         return all(list(namespace) == keys for namespace, keys in self._keys)
 
     def add_function(self, function: types.FunctionType) -> list[Any]:
@@ -365,7 +289,7 @@ class Watch:
     def add_snapshot(self, found: Snapshot) -> None:
         (self.big if found.big else self.small).append(found)
 
-    def add(self, other: Watch) -> None:
+    def add(self, other: ChangeDetector) -> None:
         """All that `other` watches."""
         self._names += other._names
         self._getters += other._getters
@@ -382,7 +306,7 @@ class Watch:
         self._holders.append(holder)
         self._values.append(value)
 
-    def same(self) -> bool:
+    def unchanged(self) -> bool:
         """Has nothing changed? Big data is left out: see `same_big`."""
         try:
             for get, names, values in self._names:
@@ -396,19 +320,19 @@ class Watch:
                 if len(mapping) != len(entries) or not all(map(is_, mapping.values(), entries)):
                     return False
             for found in self.small:
-                if not found.same():
+                if not found.unchanged():
                     return False
-            return not self._keys or self.same_keys()
+            return not self._keys or self.keys_unchanged()
         except Exception:  # another thread changes it, or it cannot be pickled any more
             return False
 
-    def same_big(self) -> bool:
-        return all_same(self.big)
+    def big_unchanged(self) -> bool:
+        return all_unchanged(self.big)
 
 
-def all_same(snapshots: list[Snapshot]) -> bool:
+def all_unchanged(snapshots: list[Snapshot]) -> bool:
     try:
-        return all(taken.same() for taken in snapshots)
+        return all(taken.unchanged() for taken in snapshots)
     except Exception:  # another thread changes it, or it cannot be pickled any more
         return False
 

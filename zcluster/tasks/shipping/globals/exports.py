@@ -13,11 +13,12 @@ import types
 from typing import Any, Final
 
 from zcluster.tasks.shipping import script
-from zcluster.tasks.shipping.changes import PLAIN
-from zcluster.tasks.shipping.pickler import Name, exported_method, goes_by_value, look_into
+from zcluster.tasks.shipping.definitions import GlobalName
+from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.modules import BOUND_METHODS, exported_method, goes_by_value
+from zcluster.tasks.shipping.pickling.value_types import PLAIN
 
 _BY_VALUE: Final = PLAIN | {tuple, frozenset, types.ModuleType, types.FunctionType}
-_METHODS: Final = (types.MethodType, types.BuiltinMethodType)
 
 
 class Exports:
@@ -28,13 +29,13 @@ class Exports:
     """
 
     def __init__(self) -> None:
-        self.own: dict[int, Name] = {}
-        self._libraries: dict[int, list[Name]] = {}
+        self.own: dict[int, GlobalName] = {}
+        self._libraries: dict[int, list[GlobalName]] = {}
         self._indexed: set[str] = set()
         self._mentioned: set[str] = set()
         self._assigned: set[str] = set()
 
-    def look_around(self, own_modules: set[str]) -> None:
+    def scan(self, own_modules: set[str]) -> None:
         """Index the libraries again."""
         source, main = script.current(), vars(sys.modules["__main__"]).copy()
         self._libraries, self._indexed = {}, set(own_modules)
@@ -47,20 +48,20 @@ class Exports:
             if type(value) is types.ModuleType:
                 self._index(value.__name__)
             elif type(value) is types.FunctionType and not source.body:
-                self._mentioned |= look_into(value.__code__).names
+                self._mentioned |= analyze(value.__code__).names
 
     def _index(self, name: str) -> None:
         if name not in self._indexed and not goes_by_value(name):
             self._indexed.add(name)
             for attribute, value in list(getattr(sys.modules[name], "__dict__", {}).items()):
                 if type(value) not in _BY_VALUE and attribute[:2] != "__" and attribute != "_":
-                    self._libraries.setdefault(id(value), []).append((name, attribute))
+                    self._libraries.setdefault(id(value), []).append(GlobalName(name, attribute))
 
-    def name_of(self, value: Any) -> Name | None:
+    def name_of(self, value: Any) -> GlobalName | None:
         kind = type(value)
         if kind in _BY_VALUE or issubclass(kind, type):
             return None
-        if kind in _METHODS:
+        if kind in BOUND_METHODS:
             return exported_method(value)
         if str(kind.__module__).startswith(("multiprocessing", "zcluster")):
             return None  # these stay shared with the program
@@ -70,10 +71,10 @@ class Exports:
         if kind.__module__ not in self._indexed and kind.__module__ != "builtins":
             self._index(str(kind.__module__))
         for name in self._libraries.get(id(value), ()):
-            if name[1] in self._mentioned and name[1] not in self._assigned and _holds(name, value):
+            if name.variable in self._mentioned and name.variable not in self._assigned and _holds(name, value):
                 return name
         return None
 
 
-def _holds(name: Name, value: Any) -> bool:
-    return getattr(sys.modules.get(name[0]), "__dict__", {}).get(name[1]) is value
+def _holds(name: GlobalName, value: Any) -> bool:
+    return getattr(sys.modules.get(name.module), "__dict__", {}).get(name.variable) is value

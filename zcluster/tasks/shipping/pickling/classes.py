@@ -20,10 +20,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster.tasks.shipping import by_type, cloud, script
-from zcluster.tasks.shipping.changes import CLASS_CACHES, PLAIN
-from zcluster.tasks.shipping.environment import is_installed
-from zcluster.tasks.shipping.unavailable import warn
+from zcluster.tasks.shipping import script
+from zcluster.tasks.shipping.pickling import cloudpickle_internals, special_types
+from zcluster.tasks.shipping.pickling.placeholders import warn
+from zcluster.tasks.shipping.pickling.value_types import CLASS_CACHES, PLAIN
+from zcluster.tasks.shipping.script import is_installed
 
 _MEMBER_ATTRIBUTES: Final = frozenset(("_name_", "__objclass__", "_sort_order_", "_inverted_"))
 _ENUM_TABLES: Final = ("_generate_next_value_", "_member_names_", "_member_map_", "_member_type_", "_value2member_map_")
@@ -45,12 +46,12 @@ class Parts(NamedTuple):
 
 # -- taking apart ------------------------------------------------------------------------------------------------------
 def take_apart(cls: type) -> Parts:
-    needed = {**cloud.class_attributes(cls), **_overrides(cls)}
+    needed = {**cloudpickle_internals.class_attributes(cls), **_overrides(cls)}
     attributes = {name: needed[name] for name in vars(cls).copy() if name in needed} | needed  # in their order
     for name, value in list(attributes.items()):
         if name in CLASS_CACHES or type(value) is types.MemberDescriptorType or type(value).__name__ == "CField":
             del attributes[name]
-    if annotations := by_type.annotations_of(cls):
+    if annotations := special_types.annotations_of(cls):
         attributes["__annotations__"] = annotations
     attributes.pop("__annotate__", None)
     if isinstance(cls, enum.EnumType):
@@ -63,10 +64,10 @@ def take_apart(cls: type) -> Parts:
         namespace["__dict__"] = vars(cls)["__dict__"]
     if _has_library_hooks(cls):  # they often register a class under a name from its body
         namespace |= {name: value for name, value in attributes.items() if type(value) in PLAIN and name[:2] != "__"}
-    args = (type(cls), cls.__name__, cls.__bases__, namespace, cloud.class_number(cls), None)
+    args = (type(cls), cls.__name__, cls.__bases__, namespace, cloudpickle_internals.class_number(cls), None)
     if _has_library_hooks(cls) and (keywords := script.current().keywords_of(cls)):
         return Parts(make_with_keywords, (*args[:4], keywords, *args[4:]), attributes, {})
-    return Parts(cloud.class_maker(), args, attributes, {})
+    return Parts(cloudpickle_internals.class_maker(), args, attributes, {})
 
 
 def _overrides(cls: type) -> dict[str, Any]:
@@ -82,9 +83,17 @@ def _enum_parts(cls: Any, attributes: dict[str, Any]) -> Parts:
         name: {key: value for key, value in vars(member).items() if key not in _MEMBER_ATTRIBUTES}
         for name, member in cls.__members__.items()
     }
-    args = (cls.__bases__, cls.__name__, cls.__qualname__, values, cls.__module__, cloud.class_number(cls), None)
+    args = (
+        cls.__bases__,
+        cls.__name__,
+        cls.__qualname__,
+        values,
+        cls.__module__,
+        cloudpickle_internals.class_number(cls),
+        None,
+    )
     if cls._member_type_ is object or all(_is_own_value(member) for member in cls.__members__.values()):
-        return Parts(cloud.enum_maker(), args, attributes, members)
+        return Parts(cloudpickle_internals.enum_maker(), args, attributes, members)
     contents = {name: _content(member) for name, member in cls.__members__.items()}
     return Parts(make_mixed_enum, (*args[:5], contents, *args[5:]), attributes, members)
 
@@ -114,7 +123,7 @@ def _struct_parts(cls: Any, attributes: dict[str, Any]) -> Parts:
     namespace = {name: vars(cls)[name] for name in ("__module__", "__orig_bases__") if name in vars(cls)}
     own = {name: value for name, value in attributes.items() if not name.startswith(("__struct_", "__slots__"))}
     described = (cls.__name__, cls.__bases__, namespace, fields, options, "__post_init__" in own)
-    return Parts(make_struct, (*described, cloud.class_number(cls), None), own, {})
+    return Parts(make_struct, (*described, cloudpickle_internals.class_number(cls), None), own, {})
 
 
 def names_in_annotations(annotations: Iterable[Any]) -> list[str]:
@@ -131,7 +140,7 @@ def names_in_annotations(annotations: Iterable[Any]) -> list[str]:
 
 
 # -- building ----------------------------------------------------------------------------------------------------------
-def is_programs(cls: type) -> bool:
+def is_defined_by_program(cls: type) -> bool:
     """Return whether the program defines the class, in its script or in one of its own modules."""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None)
     return cls in received or cls.__module__ == "__main__" or (isinstance(file, str) and not is_installed(file))
@@ -139,7 +148,10 @@ def is_programs(cls: type) -> bool:
 
 def _has_library_hooks(cls: type) -> bool:
     owners = [base for base in cls.__mro__[1:-1] if "__init_subclass__" in vars(base)] + list(type(cls).__mro__[:-2])
-    return any(not is_programs(one) and one.__module__ not in ("abc", "typing", "_ctypes", "ctypes") for one in owners)
+    return any(
+        not is_defined_by_program(one) and one.__module__ not in ("abc", "typing", "_ctypes", "ctypes")
+        for one in owners
+    )
 
 
 @contextmanager
@@ -166,15 +178,15 @@ def _call_next_hook(owner: Any, cls: type) -> None:
 
 def build(make: Callable[..., type], args: tuple[Any, ...]) -> type:
     """Return the class that came before under the same number, or a new one without attributes."""
-    known = cloud.numbered_classes().get(args[-2])
+    known = cloudpickle_internals.numbered_classes().get(args[-2])
     if known is not None:
         return known
-    if make not in (cloud.class_maker(), make_with_keywords):
-        with _without_hooks(args[1] if make is make_struct else args[0], is_programs):
+    if make not in (cloudpickle_internals.class_maker(), make_with_keywords):
+        with _without_hooks(args[1] if make is make_struct else args[0], is_defined_by_program):
             return make(*args)
     metaclass, _, bases = args[:3]
     try:
-        with _without_hooks(bases, is_programs):
+        with _without_hooks(bases, is_defined_by_program):
             return _bypass(_needs_body, args) if _needs_body(metaclass) else make(*args)
     except Exception as error:  # a library's hook wants more of the class's body
         warn(f"the effect of defining {args[1]} on its library", f"{type(error).__name__}: {error}")
@@ -183,7 +195,7 @@ def build(make: Callable[..., type], args: tuple[Any, ...]) -> type:
 
 
 def _needs_body(metaclass: type) -> bool:
-    return is_programs(metaclass) or metaclass.__name__ in ("_TypedDictMeta", "ModelMetaclass")
+    return is_defined_by_program(metaclass) or metaclass.__name__ in ("_TypedDictMeta", "ModelMetaclass")
 
 
 def _bypass(skipped: Callable[[type], bool], args: tuple[Any, ...]) -> type:
@@ -192,7 +204,7 @@ def _bypass(skipped: Callable[[type], bool], args: tuple[Any, ...]) -> type:
     maker = next(one for one in metaclass.__mro__ if one is abc.ABCMeta or not skipped(one))
     cls = maker.__new__(metaclass, name, bases, dict(namespace))
     maker.__init__(cls, name, bases, dict(namespace))
-    return cloud.give_number(cls, number)
+    return cloudpickle_internals.give_number(cls, number)
 
 
 def make_with_keywords(
@@ -205,7 +217,7 @@ def make_with_keywords(
     _: None,
 ) -> type:
     cls = types.new_class(name, bases, {**keywords, "metaclass": metaclass}, lambda body: body.update(namespace))
-    return cloud.give_number(cls, number)
+    return cloudpickle_internals.give_number(cls, number)
 
 
 def make_mixed_enum(
@@ -232,7 +244,7 @@ def make_mixed_enum(
     cls = metaclass.__new__(metaclass, name, bases, namespace)
     cls.__qualname__ = qualname
     del cls.__init__
-    return cloud.give_number(cls, number)
+    return cloudpickle_internals.give_number(cls, number)
 
 
 def make_struct(
@@ -254,12 +266,12 @@ def make_struct(
         namespace = {**namespace, "__post_init__": post_init}
     declared = [(field, Any, msgspec.field(**given)) for field, given in fields.items()]
     cls: type = msgspec.defstruct(name, declared, bases=bases, namespace=namespace, **options)
-    return cloud.give_number(cls, number)
+    return cloudpickle_internals.give_number(cls, number)
 
 
 def _setter(cls: type, method: str = "__setattr__") -> Callable[..., None]:
     """Return the class's `__setattr__` or `__delattr__`, passing over the program's own metaclasses."""
-    owner = next(one for one in type(cls).__mro__ if method in vars(one) and not is_programs(one))
+    owner = next(one for one in type(cls).__mro__ if method in vars(one) and not is_defined_by_program(one))
     return functools.partial(vars(owner)[method], cls)
 
 

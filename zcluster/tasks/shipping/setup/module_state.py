@@ -20,21 +20,27 @@ import ast
 import enum
 import gc
 import importlib
-import io
 import sys
 import types
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from zcluster.tasks.shipping import merging, script
-from zcluster.tasks.shipping import pickler as byvalue
-from zcluster.tasks.shipping.changes import ABSENT, PLAIN, Bounded, TooBig, Watch, is_frozen, plain_pickle, snapshot
-from zcluster.tasks.shipping.environment import is_installed
-from zcluster.tasks.shipping.globals import Variables
-from zcluster.tasks.shipping.own_modules import OwnModule, nested_code
-from zcluster.tasks.shipping.pickler import Name
-from zcluster.tasks.shipping.unavailable import Unavailable, is_unavailable
+from zcluster.tasks.shipping import script
+from zcluster.tasks.shipping.definitions import UNNAMED, GlobalName
+from zcluster.tasks.shipping.globals import merging
+from zcluster.tasks.shipping.globals.changes import ChangeDetector, snapshot
+from zcluster.tasks.shipping.globals.variables import Variables
+from zcluster.tasks.shipping.pickling import rebuild
+from zcluster.tasks.shipping.pickling.bytecode import analyze, nested_code
+from zcluster.tasks.shipping.pickling.modules import original_name, originals
+from zcluster.tasks.shipping.pickling.pickler import Contents, GlobalPickler, Root
+from zcluster.tasks.shipping.pickling.placeholders import Unavailable, is_unavailable
+from zcluster.tasks.shipping.pickling.plain import BoundedFile, TooBig, plain_pickle
+from zcluster.tasks.shipping.pickling.rebuild import Reference
+from zcluster.tasks.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_frozen, is_plain_instance
+from zcluster.tasks.shipping.script import is_installed
+from zcluster.tasks.shipping.setup.own_modules import OwnModule
 
 SLOT_BYTES_MAX: Final = 1 << 20
 """Larger data is taken to be the import's, unless there is evidence that the program has put it there."""
@@ -43,11 +49,11 @@ _DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse"
 _CODE: Final = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, types.ModuleType, property)
 _CODE_HOLDERS: Final = (*_CODE, classmethod, staticmethod, types.MemberDescriptorType, types.GetSetDescriptorType)
 
-Path = tuple[str | int, ...]
+SlotPath = tuple[str | int, ...]
 """From a module to a value: attribute names, and numbers of a function's cells."""
 
 
-class How(enum.IntEnum):
+class Action(enum.IntEnum):
     """How a home applies a slot."""
 
     REFILL = 0  # change its object in place
@@ -59,19 +65,19 @@ class How(enum.IntEnum):
 
 
 class Slot(NamedTuple):
-    how: How
+    action: Action
     data: bytes
     assigned: bool  # by the script, so it does not depend on the rest of the module
 
 
-class State(NamedTuple):
+class ModuleState(NamedTuple):
     """The slots of one module. `set_up`: the top of the script changes it, so a spawned child would have them."""
 
-    slots: dict[Path, Slot]
-    set_up: bool
+    slots: dict[SlotPath, Slot]
+    setup: bool
 
 
-def value_at(module: Any, path: Path) -> Any:
+def value_at(module: Any, path: SlotPath) -> Any:
     value = module
     try:
         for step in path:
@@ -86,7 +92,7 @@ def value_at(module: Any, path: Path) -> Any:
     return value
 
 
-def is_the_scripts(value: Any) -> bool:
+def is_defined_by_script(value: Any) -> bool:
     """Return whether the value is a function or class that the script defines."""
     if type(value) in (classmethod, staticmethod):
         value = value.__func__
@@ -96,12 +102,12 @@ def is_the_scripts(value: Any) -> bool:
 
 
 # -- in the program ----------------------------------------------------------------------------------------------------
-class _SlotPickler(byvalue.GlobalPickler):
+class _SlotPickler(GlobalPickler):
     """Refers to the objects of modules by name; to the script's data only where the script has assigned it."""
 
     assigned = False
 
-    def _name_of(self, value: Any) -> Name | None:
+    def _name_of(self, value: Any) -> GlobalName | None:
         name = None if self.exports is None else self.exports.name_of(value)
         return name or (super()._name_of(value) if self.assigned or callable(value) else None)
 
@@ -109,7 +115,7 @@ class _SlotPickler(byvalue.GlobalPickler):
         package = str(type(value).__module__).partition(".")[0]
         inherited = self.inheritance is not None and self.inheritance.surveying
         stays = package in ("multiprocessing", "zcluster", "logging") and (inherited or not self.assigned)
-        if stays and not isinstance(value, (byvalue.Contents, byvalue.Reference, _logger_type())):
+        if stays and not isinstance(value, (Contents, Reference, _logger_type())):
             return Unavailable, (f"a {type(value).__name__} of {package}",)
         return super().reducer_override(value)
 
@@ -119,7 +125,7 @@ def _logger_type() -> Any:
     return getattr(sys.modules.get("logging"), "Logger", ())
 
 
-class Described:
+class ModuleDescription:
     """The slots of one module, and what to compare in order to notice a change.
 
     Args:
@@ -132,21 +138,21 @@ class Described:
     """
 
     def __init__(
-        self, name: str, own: OwnModule | None, assigned: frozenset[Path], set_up: bool, variables: Variables
+        self, name: str, own: OwnModule | None, assigned: frozenset[SlotPath], setup: bool, variables: Variables
     ) -> None:
-        self.made_from = (own, assigned, set_up)
-        self.state = State({}, set_up or (own is not None and own.outdated))
-        self.watch, self.named_watch = Watch(), Watch()
-        self.reads: dict[Name, None] = {}
+        self.made_from = (own, assigned, setup)
+        self.state = ModuleState({}, setup or (own is not None and own.outdated))
+        self.detector, self.named_detector = ChangeDetector(), ChangeDetector()
+        self.reads: dict[GlobalName, None] = {}
         self._name, self._module, self._variables = name, sys.modules[name], variables
         self._mentioned = script.current().mentioned
         rebound = {path[-1] for path in script.current().assigned}
         for path in sorted(assigned, key=str):
-            is_container = type(value_at(self._module, path)) in byvalue.CONTAINERS
+            is_container = type(value_at(self._module, path)) in CONTAINERS
             in_place = own is None and is_container and path[-1] not in rebound
-            self._add(path, How.REFILL if in_place else How.REBIND, CHANGED_BYTES_MAX, assigned=True)
+            self._add(path, Action.REFILL if in_place else Action.REBIND, CHANGED_BYTES_MAX, assigned=True)
         if own is not None:
-            self.watch.add_mapping(vars(self._module))
+            self.detector.add_mapping(vars(self._module))
             for attribute, value in vars(self._module).copy().items():
                 if (attribute[:2] != "__" or attribute == "__version__") and (attribute,) not in assigned:
                     self._add_global(own, attribute, value)
@@ -154,20 +160,22 @@ class Described:
     def _add_global(self, own: OwnModule, name: str, value: Any) -> None:
         kind = type(value)
         rebound = name in own.rebound or (name not in own.defined and "*" not in _star_imports(own))
-        if is_the_scripts(value) or (own.outdated and _is_lost(own, value)):
-            self._add((name,), How.REBIND, SLOT_BYTES_MAX, assigned=True)
+        if is_defined_by_script(value) or (own.outdated and _is_lost(own, value)):
+            self._add((name,), Action.REBIND, SLOT_BYTES_MAX, assigned=True)
         elif kind is types.ModuleType and name not in own.rebound:
             return
         elif rebound:
             if _is_flag_of_outside_work(own, name):
                 self._leave_flag(name, value)
             else:
-                self._add((name,), How.REBIND, CHANGED_BYTES_MAX if self.state.set_up else SLOT_BYTES_MAX)
+                self._add((name,), Action.REBIND, CHANGED_BYTES_MAX if self.state.setup else SLOT_BYTES_MAX)
         elif issubclass(kind, type):
             self._add_class(own, name, value)
         elif kind is types.FunctionType:
             self._add_cells(name, value)
-        elif name not in own.per_process and self._variables.exports.own.get(id(value), (self._name, name)) == (
+        elif name not in own.per_process and self._variables.exports.own.get(
+            id(value), GlobalName(self._name, name)
+        ) == (
             self._name,
             name,
         ):
@@ -175,20 +183,20 @@ class Described:
 
     def _leave_flag(self, name: str, value: Any) -> None:
         """A home has to do the work itself. Unless the script's top has called for it, it starts from the import."""
-        if value and not self.state.set_up:
-            self.state.slots[name,] = Slot(How.REBIND, plain_pickle(Unavailable("work outside the module")), False)
+        if value and not self.state.setup:
+            self.state.slots[name,] = Slot(Action.REBIND, plain_pickle(Unavailable("work outside the module")), False)
 
     def _add_class(self, own: OwnModule, name: str, cls: type) -> None:
         if cls.__module__ != self._name or cls.__qualname__ != name:
             return
-        if _is_librarys(type(cls)) and type(cls) not in (type, abc.ABCMeta):
+        if _is_library_class(type(cls)) and type(cls) not in (type, abc.ABCMeta):
             return
-        self.watch.add_mapping(vars(cls))
+        self.detector.add_mapping(vars(cls))
         for attribute, value in vars(cls).copy().items():
             if (name, attribute) in self.state.slots:
                 continue
-            if is_the_scripts(value) or (own.outdated and _is_lost(own, value)):
-                self._add((name, attribute), How.REBIND, SLOT_BYTES_MAX, assigned=True)
+            if is_defined_by_script(value) or (own.outdated and _is_lost(own, value)):
+                self._add((name, attribute), Action.REBIND, SLOT_BYTES_MAX, assigned=True)
             elif attribute[:2] != "__" and not attribute.startswith(("_abc_", "_field")):
                 self._add_data(own, (name, attribute), value)
 
@@ -196,83 +204,83 @@ class Described:
         """A registry may be a local variable of the function that made `register`."""
         if function.__globals__ is vars(self._module):
             for number in range(len(function.__closure__ or ())):
-                if type(value_at(function, (number,))) in byvalue.CONTAINERS:
-                    self._add((name, number), How.REFILL, SLOT_BYTES_MAX)
+                if type(value_at(function, (number,))) in CONTAINERS:
+                    self._add((name, number), Action.REFILL, SLOT_BYTES_MAX)
             for attribute, value in vars(function).items():
-                if type(value) in PLAIN or type(value) in byvalue.CONTAINERS:
-                    self._add((name, attribute), How.REFILL, SLOT_BYTES_MAX)
+                if type(value) in PLAIN or type(value) in CONTAINERS:
+                    self._add((name, attribute), Action.REFILL, SLOT_BYTES_MAX)
 
-    def _add_data(self, own: OwnModule, path: Path, value: Any) -> None:
+    def _add_data(self, own: OwnModule, path: SlotPath, value: Any) -> None:
         """An object of a library, such as a client, is left alone unless the script's top may have changed it."""
         kind = type(value)
         if kind in _CODE_HOLDERS or issubclass(kind, type) or kind.__module__ == "typing":
             return
-        if _is_librarys(kind) and kind.__module__ not in _DATA_MODULES and not is_frozen(value):
-            if self.state.set_up and len(path) == 1 and kind.__name__ not in script.GENERATORS:
-                self._add(path, How.REFILL, SLOT_BYTES_MAX, optional=True)
+        if _is_library_class(kind) and kind.__module__ not in _DATA_MODULES and not is_frozen(value):
+            if self.state.setup and len(path) == 1 and kind.__name__ not in script.GENERATORS:
+                self._add(path, Action.REFILL, SLOT_BYTES_MAX, optional=True)
             return
-        if len(path) == 1 and merging.is_plain_instance(value) and not is_frozen(value):
+        if len(path) == 1 and is_plain_instance(value) and not is_frozen(value):
             path = (*path, "__dict__")  # so that its parts can refer to the home's own object
-        self._add(path, How.REFILL, SLOT_BYTES_MAX)
+        self._add(path, Action.REFILL, SLOT_BYTES_MAX)
         slot = self.state.slots.get(path)
-        if slot is not None and slot.how is How.TOO_BIG and self.state.set_up and _starts_empty(own, str(path[0])):
-            self._add(path, How.REFILL, CHANGED_BYTES_MAX)
+        if slot is not None and slot.action is Action.TOO_BIG and self.state.setup and _starts_empty(own, str(path[0])):
+            self._add(path, Action.REFILL, CHANGED_BYTES_MAX)
 
-    def _add(self, path: Path, how: How, limit: int, assigned: bool = False, optional: bool = False) -> None:
+    def _add(self, path: SlotPath, action: Action, limit: int, assigned: bool = False, optional: bool = False) -> None:
         value = value_at(self._module, path)
-        watch = Watch()
+        detector = ChangeDetector()
         owner = value_at(self._module, path[:-1])
         if type(owner) is types.ModuleType and path[-1] in vars(owner):
-            watch.add_names(vars(owner), [str(path[-1])], [value])
+            detector.add_names(vars(owner), [str(path[-1])], [value])
         elif value is value_at(self._module, path):  # not a property that makes a new object each time
-            watch.add_part(lambda module: value_at(module, path), self._module, value)
+            detector.add_part(lambda module: value_at(module, path), self._module, value)
         try:
-            slot = self._dump(path, value, how, limit, assigned, lenient=not optional)
-            if slot.how <= How.REBIND and not is_frozen(value):
-                watch.add_snapshot(snapshot(value, self._variables.fingerprint))
+            slot = self._dump(path, value, action, limit, assigned, lenient=not optional)
+            if slot.action <= Action.REBIND and not is_frozen(value):
+                detector.add_snapshot(snapshot(value, self._variables.fingerprint))
         except TooBig:
-            slot = Slot(How.TOO_BIG, plain_pickle(_length(value)), assigned)
+            slot = Slot(Action.TOO_BIG, plain_pickle(_length(value)), assigned)
         except Exception as error:
-            slot = Slot(how, plain_pickle(Unavailable(f"{type(error).__name__}: {error}")), assigned)
+            slot = Slot(action, plain_pickle(Unavailable(f"{type(error).__name__}: {error}")), assigned)
             if optional:
                 return
         self.state.slots[path] = slot
-        self.watch.add(watch)
+        self.detector.add(detector)
         if assigned or self._mentioned.issuperset(step for step in path if step != "__dict__"):
-            self.named_watch.add(watch)
+            self.named_detector.add(detector)
 
-    def _dump(self, path: Path, value: Any, how: How, limit: int, assigned: bool, lenient: bool) -> Slot:
+    def _dump(self, path: SlotPath, value: Any, action: Action, limit: int, assigned: bool, lenient: bool) -> Slot:
         if value is ABSENT:
-            return Slot(How.DELETE, b"", assigned)
+            return Slot(Action.DELETE, b"", assigned)
         if type(value) in PLAIN and sys.getsizeof(value) < limit:
-            return Slot(How.REBIND, plain_pickle(value), assigned)
+            return Slot(Action.REBIND, plain_pickle(value), assigned)
         lost = self.made_from[0] is not None and self.made_from[0].outdated and _is_lost(self.made_from[0], value)
-        if not lost and byvalue.original_name(value) == (self._name, ".".join(map(str, path))):
-            return Slot(How.RESTORE, b"", assigned)
+        if not lost and original_name(value) == (self._name, ".".join(map(str, path))):
+            return Slot(Action.RESTORE, b"", assigned)
         name = self._variables.exports.name_of(value)
-        if name is None and (assigned or is_the_scripts(value)):
+        if name is None and (assigned or is_defined_by_script(value)):
             name = self._variables.name_of(value)
-        if name is not None and name != (self._name, path[0]) and not (how is How.REFILL and assigned):
+        if name is not None and name != (self._name, path[0]) and not (action is Action.REFILL and assigned):
             self._read(name)
-            return Slot(How.REPLACE, plain_pickle(byvalue.Reference(name)), assigned)
-        by_value = lost or (type(value) is types.FunctionType and byvalue.original_name(value) is None)
-        root = byvalue.Contents(value) if type(value) in byvalue.CONTAINERS else value
-        file = Bounded(limit)
-        given = (("", ""), 1, root) if by_value or not (callable(value) or is_frozen(value)) else None
+            return Slot(Action.REPLACE, plain_pickle(Reference(name)), assigned)
+        by_value = lost or (type(value) is types.FunctionType and original_name(value) is None)
+        root = Contents(value) if type(value) in CONTAINERS else value
+        file = BoundedFile(limit)
+        given = Root(UNNAMED, 1, root) if by_value or not (callable(value) or is_frozen(value)) else None
         pickler = _SlotPickler(file, self._variables.names, root=given, lenient=lenient)
         pickler.assigned, pickler.exports = assigned, self._variables.exports
         pickler.inheritance = self._variables.inheritance
         pickler.dump(root)
         for read in pickler.reads:
             self._read(read)
-        return Slot(How.REPLACE if lost else How.REBIND if by_value else how, file.getvalue(), assigned)
+        return Slot(Action.REPLACE if lost else Action.REBIND if by_value else action, file.getvalue(), assigned)
 
-    def _read(self, name: Name) -> None:
-        if name[0].startswith("="):
+    def _read(self, name: GlobalName) -> None:
+        if name.module.startswith("="):
             self.reads[name] = None
 
 
-def _is_librarys(cls: type) -> bool:
+def _is_library_class(cls: type) -> bool:
     file = getattr(sys.modules.get(cls.__module__), "__file__", None)
     return cls.__module__ != "__main__" and (not isinstance(file, str) or is_installed(file))
 
@@ -294,7 +302,7 @@ def _is_flag_of_outside_work(own: OwnModule, name: str) -> bool:
     if type(namespace.get(name)) is not bool:
         return False
     for code in own.assigning:
-        used = byvalue.look_into(code)
+        used = analyze(code)
         if code is not own.code and name in used.stores and name in used.loads:
             called = [namespace.get(read) for read in used.loads]
             if used.imports or any(type(one) is types.ModuleType or callable(one) for one in called):
@@ -313,22 +321,22 @@ def _length(value: Any) -> int | None:
     """Return a rough size; None for a value that says "not loaded yet"."""
     if value is None or value is ABSENT:
         return None
-    return len(value) if type(value) in byvalue.CONTAINERS else -1
+    return len(value) if type(value) in CONTAINERS else -1
 
 
-def importable_objects(modules: dict[str, OwnModule], assigned: dict[str, set[Path]]) -> dict[int, Name]:
+def importable_objects(modules: dict[str, OwnModule], assigned: dict[str, set[SlotPath]]) -> dict[int, GlobalName]:
     """Return, by id, the names of the objects that the import of an own module creates."""
-    names: dict[int, Name] = {}
+    names: dict[int, GlobalName] = {}
     for module, own in modules.items():
         for name, value in vars(own.module).copy().items():
             created = name in own.defined and name not in own.rebound and (name,) not in assigned.get(module, ())
             if created and name[:2] != "__" and type(value) not in PLAIN:
-                names.setdefault(id(value), (module, name))
+                names.setdefault(id(value), GlobalName(module, name))
     return names
 
 
 # -- in a home ---------------------------------------------------------------------------------------------------------
-class Applier:
+class StateApplier:
     """Applies the program's slots to this process's modules.
 
     Attributes:
@@ -337,24 +345,24 @@ class Applier:
     """
 
     def __init__(self) -> None:
-        self.applied: dict[str, dict[Path, Slot]] = {}
+        self.applied: dict[str, dict[SlotPath, Slot]] = {}
         self.keep_ours = False
 
-    def assign_constants(self, name: str, state: State) -> None:
+    def assign_constants(self, name: str, state: ModuleState) -> None:
         """Apply the plain values that the script assigns. Modules that are imported next may depend on them."""
         for path, slot in state.slots.items():
-            if slot.assigned and slot.how is How.REBIND and len(path) == 1 and b"\x93" not in slot.data:
+            if slot.assigned and slot.action is Action.REBIND and len(path) == 1 and b"\x93" not in slot.data:
                 with suppress(Exception):
-                    if type(value := _load(slot.data)) in PLAIN:
+                    if type(value := rebuild.load(slot.data)) in PLAIN:
                         _assign(name, path, value)
 
-    def apply(self, name: str, state: State) -> list[str]:
+    def apply(self, name: str, state: ModuleState) -> list[str]:
         """Returns: a description of each change that could not be applied."""
         module = importlib.import_module(name)
         before = self.applied.get(name, {})
         self.applied[name] = state.slots
-        changes: list[tuple[Path, Slot, Any]] = []
-        failures: dict[Path, str] = {}
+        changes: list[tuple[SlotPath, Slot, Any]] = []
+        failures: dict[SlotPath, str] = {}
         for path, slot in state.slots.items():
             if before.get(path) != slot:
                 try:
@@ -367,42 +375,38 @@ class Applier:
             if not (whole or slot.assigned):
                 continue
             try:
-                value = merging.refill(ours, value) if slot.how is How.REFILL else value
+                value = merging.refill(ours, value) if slot.action is Action.REFILL else value
                 if value is not ours:
                     _assign(name, path, value)
             except Exception as error:
                 failures[path] = str(error)
         return [f"{'.'.join(map(str, (name, *path)))} ({reason})" for path, reason in failures.items()]
 
-    def _new_value(self, name: str, path: Path, slot: Slot, previous: Slot | None) -> Any:
+    def _new_value(self, name: str, path: SlotPath, slot: Slot, previous: Slot | None) -> Any:
         """Raises: an exception that says why the program's value is not available."""
         ours = value_at(sys.modules[name], path)
-        if slot.how is How.DELETE:
+        if slot.action is Action.DELETE:
             return ABSENT
-        if slot.how is How.RESTORE:
-            return byvalue.originals.get((name, ".".join(map(str, path))), ours)
-        theirs = _load(slot.data)
-        if slot.how is How.TOO_BIG:
+        if slot.action is Action.RESTORE:
+            return originals.get(GlobalName(name, ".".join(map(str, path))), ours)
+        theirs = rebuild.load(slot.data)
+        if slot.action is Action.TOO_BIG:
             if _length(ours) != theirs:
                 raise ValueError("it is too large")
             return ours
-        if slot.how is not How.REPLACE or is_unavailable(theirs):
-            known = previous is not None and previous.how <= How.REBIND
-            base = _load(previous.data) if known and previous is not None else ours
+        if slot.action is not Action.REPLACE or is_unavailable(theirs):
+            known = previous is not None and previous.action <= Action.REBIND
+            base = rebuild.load(previous.data) if known and previous is not None else ours
             theirs = merging.merge(ours, base, theirs, known and self.keep_ours)
         if theirs is not ours and (reason := _missing_part(theirs)):
             raise ValueError(reason)
         return theirs
 
 
-def _load(data: bytes) -> Any:
-    return byvalue.Unpickler(io.BytesIO(data)).load()
-
-
-def _assign(name: str, path: Path, value: Any) -> None:
+def _assign(name: str, path: SlotPath, value: Any) -> None:
     module = sys.modules[name]
     owner, last = value_at(module, path[:-1]), path[-1]
-    byvalue.originals.setdefault((name, ".".join(map(str, path))), value_at(module, path))
+    originals.setdefault(GlobalName(name, ".".join(map(str, path))), value_at(module, path))
     if isinstance(last, int):
         owner.__closure__[last].cell_contents = value
     elif value is ABSENT:

@@ -1,0 +1,1 @@
+"""Keep the globals of a program current in its runners."""

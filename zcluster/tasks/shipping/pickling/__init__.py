@@ -1,0 +1,1 @@
+"""Pickle what another process cannot import."""

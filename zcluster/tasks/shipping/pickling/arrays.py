@@ -1,0 +1,137 @@
+"""How NumPy arrays are pickled: memory-mapped files stay shared, and every other array is a private copy.
+
+                 backed by a shared mapping of a file                       read-only
+    global       the same file, mapped again                                stays read-only
+    argument     the same file if it is a writable `memmap`, else a copy    arrives writable
+    result       a copy                                                     arrives writable
+
+A `policy` overrides the last two rows; the joblib backend has one. NumPy is only used if the program has loaded it.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+import warnings
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, Final, NamedTuple
+
+policy: Final[ContextVar[Callable[[Any], Any] | None]] = ContextVar("array policy", default=None)
+"""Reduces an array that is an argument or a result, in the place of the rules above."""
+
+_DELETED: Final = " (deleted)"
+SHARED_ARGUMENT: Final = (
+    "a writable numpy.memmap is an argument of a task: the task's writes go to the file, whereas ProcessPoolExecutor "
+    "would pass a copy. For a private copy pass numpy.array(values); to share the file without this warning pass its "
+    "name and open it in the task"
+)
+
+
+class MappedFile(NamedTuple):
+    """The file behind a shared mapping. `origin` is the address that the file's first byte has, or would have."""
+
+    path: str
+    inode: int
+    origin: int
+    writable: bool
+
+
+_files: Final[weakref.WeakKeyDictionary[mmap.mmap, MappedFile | None]] = weakref.WeakKeyDictionary()
+
+
+def reduce_copy(array: Any) -> Any:
+    """A writable copy. Protocol 5 would keep an array read-only."""
+    return (array if array.flags.writeable else array.copy(order="K")).__reduce_ex__(5)
+
+
+def reduce_result(array: Any) -> Any:
+    return (policy.get() or reduce_copy)(array)
+
+
+def reduce_argument(array: Any) -> Any:
+    if type(array) is not sys.modules["numpy"].memmap or not array.flags.writeable or policy.get() is not None:
+        return reduce_result(array)
+    file = mapped_file(array)
+    if file is None:
+        return reduce_copy(array)
+    warnings.warn(SHARED_ARGUMENT, RuntimeWarning, stacklevel=1)
+    return reduce_mapped(array, file)
+
+
+def reduce_global(array: Any) -> Any:
+    file = mapped_file(array)
+    return array.__reduce_ex__(5) if file is None else reduce_mapped(array, file)
+
+
+def mapped_file(array: Any) -> MappedFile | None:
+    """The file whose shared mapping holds the array's data, if another process can open it."""
+    owner = array.base
+    while owner is not None and not isinstance(owner, mmap.mmap):
+        owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)
+    if owner is None or not array.size or array.dtype.hasobject:
+        return None
+    if owner not in _files or ((file := _files[owner]) is not None and _inode(file.path) != file.inode):
+        _files[owner] = _find_file(array.__array_interface__["data"][0])
+    return _files[owner]
+
+
+def _inode(path: str) -> int | None:
+    try:
+        return os.stat(path).st_ino
+    except OSError:
+        return None
+
+
+def _find_file(address: int) -> MappedFile | None:
+    """Ask the kernel, which also knows files that were renamed, deleted or opened by descriptor."""
+    with open("/proc/self/maps", "rb") as maps:
+        for line in maps:
+            span, permissions, offset, _, inode, *name = os.fsdecode(line).rstrip("\n").split(maxsplit=5)
+            start, end = (int(bound, 16) for bound in span.split("-"))
+            if start <= address < end and name and permissions.endswith("s"):
+                path = _path_of_deleted(name[0], int(inode)) if name[0].endswith(_DELETED) else name[0]
+                if (current := _inode(path)) is not None:
+                    return MappedFile(path, current, start - int(offset, 16), "w" in permissions)
+    return None
+
+
+def _path_of_deleted(name: str, inode: int) -> str:
+    """A path through the descriptor that `mmap` keeps; empty for anonymous memory."""
+    directory = f"/proc/{os.getpid()}/fd"
+    for descriptor in os.listdir(directory):
+        path = f"{directory}/{descriptor}"
+        with suppress(OSError):
+            if os.readlink(path) == name and _inode(path) == inode:
+                return path
+    return ""
+
+
+def reduce_mapped(array: Any, file: MappedFile) -> Any:
+    """The same view of the same file."""
+    first = array.__array_interface__["data"][0] - file.origin
+    reaches = [(length - 1) * stride for length, stride in zip(array.shape, array.strides, strict=True)]
+    start = first + sum(reach for reach in reaches if reach < 0)
+    size = sum(map(abs, reaches)) + array.itemsize
+    mode = "r+" if file.writable and array.flags.writeable else "r"
+    layout = array.shape, array.dtype, first - start, array.strides
+    return open_mapped, (type(array), file.path, file.inode, mode, start, size, layout)
+
+
+def open_mapped(kind: Any, path: str, inode: int, mode: Any, start: int, size: int, layout: tuple[Any, ...]) -> Any:
+    """Raises: FileNotFoundError."""
+    import numpy
+
+    if _inode(path) != inode:
+        raise FileNotFoundError(
+            f"the memory-mapped file {path} is gone; keep it until the tasks that use it have ended"
+        )
+    region = numpy.memmap(path, numpy.uint8, mode, start, size)
+    shape, dtype, offset, strides = layout
+    array = numpy.ndarray.__new__(kind, shape, dtype, region, offset, strides)
+    if kind is numpy.memmap:
+        vars(array).update(vars(region))  # the file's name, the mode and the mapping
+    return array

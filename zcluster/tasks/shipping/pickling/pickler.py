@@ -1,0 +1,533 @@
+"""Functions, classes and exceptions as bytes, for a process that cannot import them.
+
+`pickle` writes a function or class as a name, to be imported. That is right for modules that both sides have as files.
+The script itself (`__main__`), modules made at run time and those that `cloudpickle.register_pickle_by_value` names are
+known to one side only: what they define is written by value. A function is its code, its cells, and the names that it
+reads from its module; the receiver runs it in the module of the same name, where all functions see the same globals.
+
+    sender                                          receiver
+    Pickler: code, attributes    ---bytes--->       make_function, make_class, ...
+             and references                         refer: what its module has under that name
+
+    def price(n): return n * rate       make_function(("=__main__", "price"), serial, code, cells, reads=("rate",))
+                                        and `rate` is what the receiver's `__main__` has under that name
+
+Who receives may be the program, which gets results, or one of its homes, which learns definitions. A `Home` is told
+about each global that is made and each that is read, so that it can bring them in when they are needed.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import linecache
+import os
+import pickle
+import sys
+import types
+from collections import ChainMap
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import nullcontext, suppress
+from typing import Any, Final, NamedTuple, Protocol
+
+from zcluster.tasks.shipping.definitions import MAIN, UNNAMED, GlobalName
+from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals, rebuild, reducers, special_types
+from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.modules import (
+    MAIN_MODULES,
+    attribute,
+    exported_method,
+    globals_of,
+    goes_by_value,
+    is_importable,
+    module_name,
+    original_name,
+    replaced,
+)
+from zcluster.tasks.shipping.pickling.placeholders import (
+    REMEDY,
+    Unavailable,
+    UnavailableClass,
+    reason_of,
+    unavailable_class,
+)
+from zcluster.tasks.shipping.pickling.plain import BoundedFile, TooBig, is_being_changed
+from zcluster.tasks.shipping.pickling.rebuild import (
+    BASELINE_BYTES_MAX,
+    Reference,
+    cell_content,
+    find_module,
+    make_class,
+    make_exception,
+    make_function,
+    make_global,
+    new_cell,
+    original,
+    own_class,
+    own_classes,
+    patch_class,
+    refer,
+    set_class,
+    set_function,
+)
+from zcluster.tasks.shipping.pickling.value_types import (
+    CONTAINERS,
+    HEAP_TYPE,
+    PLAIN,
+    has_identity,
+    is_frozen,
+    is_plain_instance,
+)
+
+
+@functools.cache
+def _typed_lines(file: str) -> list[str]:
+    """The program itself where it came by `python -c`, or from a file as standard input."""
+    text = ""
+    if file == "<string>" and "-c" in sys.orig_argv[:-1]:
+        text = sys.orig_argv[sys.orig_argv.index("-c") + 1]
+    elif file == "<stdin>":
+        with suppress(OSError):  # a pipe, or a terminal
+            text = os.pread(0, os.fstat(0).st_size, 0).decode(errors="replace")
+    return text.splitlines(keepends=True)
+
+
+def _source(function: types.FunctionType) -> tuple[tuple[str, int, list[str]], ...]:
+    """Lines of a function that the receiver cannot read from a file."""
+    code = function.__code__
+    if os.path.exists(code.co_filename):
+        return ()
+    lines = linecache.getlines(code.co_filename, function.__globals__) or _typed_lines(code.co_filename)
+    last = max((line or 0 for _, _, line in code.co_lines()), default=0)
+    text = lines[code.co_firstlineno - 1 : last]
+    return ((code.co_filename, code.co_firstlineno - 1, text),) if text else ()
+
+
+def _submodules(module: types.ModuleType, names: set[str]) -> Iterator[str]:
+    """Imported submodules that a function can reach through `module`: `xml.etree` where it says xml and etree."""
+    if hasattr(module, "__path__"):
+        for name in names:
+            found = sys.modules.get(f"{module.__name__}.{name}")
+            if isinstance(found, types.ModuleType):
+                yield found.__name__
+                yield from _submodules(found, names)
+
+
+def by_number(cls: type) -> tuple[Any, ...]:
+    """Return the reduction of a class that the receiver has."""
+    return own_class, (cloudpickle_internals.class_number(cls), cls.__qualname__)
+
+
+def reduce_exception(error: BaseException) -> Any:
+    """How to pickle it: its own way if it has one, or by its arguments and attributes."""
+    cls = type(error)
+    own = next(one for one in cls.__mro__ if "__reduce__" in vars(one) or "__reduce_ex__" in vars(one))
+    if cls.__module__ == "builtins" or own.__module__ != "builtins":
+        return NotImplemented
+    reduced: Any = error.__reduce__()
+    return (make_exception, (cls, reduced[1]), *reduced[2:])
+
+
+def _reduce_method(method: types.MethodType) -> Any:
+    name = getattr(method.__func__, "__name__", "")
+    if getattr(method.__self__, name, None) == method:
+        return getattr, (method.__self__, name)
+    return types.MethodType, (method.__func__, method.__self__)
+
+
+REDUCERS: Final[Mapping[type, Callable[[Any], Any]]] = {
+    types.CellType: lambda _: (new_cell, ()),
+    types.MethodType: _reduce_method,
+    **special_types.REDUCERS,
+}
+
+
+_SHARED_BY: Final = frozenset(f"multiprocessing.{name}" for name in ("connection", "heap", "synchronize"))
+
+
+def _sharing() -> Any:
+    """The module for objects of `multiprocessing`, if there can be any."""
+    if not _SHARED_BY & sys.modules.keys():  # asked for each pickle: `isdisjoint` would go through all modules
+        return None
+    from zcluster.tasks.shipping.pickling import multiprocessing
+
+    return multiprocessing
+
+
+@functools.cache
+def _reducers(of_globals: bool, shared: int) -> ChainMap[type, Callable[[Any], Any]]:
+    """`shared`: changes when there are more of `sharing`."""
+    own = {**REDUCERS, **special_types.GLOBAL_REDUCERS} if of_globals else dict(REDUCERS)
+    return ChainMap(own, _sharing().reducers() if shared else {}, cloudpickle_internals.reducers())
+
+
+class Root(NamedTuple):
+    """The global whose own value a pickler writes. Elsewhere that value would be written as a reference."""
+
+    name: GlobalName
+    serial: int  # see `rebuild.make_function`
+    value: Any
+
+
+class ExportedObjects(Protocol):
+    """Finds the objects that the receiver can import. `globals.exports` implements it."""
+
+    def name_of(self, value: Any) -> GlobalName | None: ...
+
+
+class InheritedObjects(Protocol):
+    """Finds the objects that the receiver has from a fork. `globals.inherited` implements it."""
+
+    surveying: bool
+
+    def reduction(self, value: Any) -> tuple[Any, ...] | None: ...
+
+    def has_class(self, cls: type) -> bool: ...
+
+    def changes_of(self, cls: type) -> tuple[dict[str, Any], list[str]]: ...
+
+
+class Pickler(pickle.Pickler):
+    """Writes by value what the receiver cannot import.
+
+    Args:
+        names: id -> name, of values that are written as a reference to a global.
+        root: the name of the global whose value is being written: that one is not.
+        lenient: replace what cannot be pickled by something that says so when it is used.
+    Attributes:
+        reads: globals that the receiver will need.
+        functions, classes: what was written by value.
+        referred: the value of each global that was written as a reference.
+        exports: finds the objects that are written as a reference to an imported module.
+        inheritance: the objects that the receiver has from a fork.
+    """
+
+    _shares_data = False
+    """Data is copied, as arguments are, though it may be the value of a global as well."""
+    _use: reducers.Use = "result"
+    exports: ExportedObjects | None = None
+    inheritance: InheritedObjects | None = None
+    dispatch_table: Any
+
+    def __init__(
+        self,
+        file: Any,
+        names: Mapping[int, GlobalName],
+        buffer_callback: Callable[[pickle.PickleBuffer], Any] | None = None,
+        *,
+        root: Root | None = None,
+        lenient: bool = False,
+    ) -> None:
+        sharing = _sharing()
+        self._registered = reducers.tables().by_value[self._use]
+        own = _reducers(self._shares_data, 0 if sharing is None else sharing.count_reducers())
+        self.dispatch_table = own.new_child(self._registered)
+        super().__init__(file, 5, buffer_callback=buffer_callback)
+        self.reads: dict[GlobalName, None] = {}
+        self.functions: list[types.FunctionType] = []
+        self.classes: list[type] = []
+        self.referred: dict[GlobalName, Any] = {}
+        self._names = names
+        self._root = root
+        self._lenient = lenient
+        self._inside: set[int] = set()
+        self._hooked: dict[type, bool] = {}
+
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        root = self._root
+        if root is not None and value is root.value:
+            self._root = None
+            return self._global(root.name, root.serial, value)
+        name = self._name_of(value)
+        if name is not None:
+            return self._refer(name)
+        if self.inheritance is not None and (inherited := self.inheritance.reduction(value)) is not None:
+            return inherited
+        if replaced and (name := original_name(value)) is not None and not is_importable(value):
+            return original, tuple(name)
+        if kind is types.FunctionType:
+            return self._function(value, UNNAMED, 0)
+        if issubclass(kind, type):
+            return self._class(value, UNNAMED)
+        if issubclass(kind, BaseException) and kind not in self._registered:
+            return reduce_exception(value)
+        if kind is types.ModuleType and goes_by_value(value.__name__):
+            return self._module(value)
+        if kind is types.MethodType and id(value.__self__) in self._inside:  # its class has no attributes yet
+            return types.MethodType, (value.__func__, value.__self__)
+        if self._lenient:
+            try:
+                self._reduce(value)
+            except Exception as error:
+                if is_being_changed(error) or isinstance(error, TooBig):
+                    raise
+                reason = f"a {kind.__name__} of the program is not available here: {error}. {REMEDY}"
+                return Unavailable, (reason,)
+        return self._reduce_in_global(value) if self._shares_data else NotImplemented
+
+    def _name_of(self, value: Any) -> GlobalName | None:
+        name = self._names.get(id(value))
+        if name is None or globals_of(name.module).get(name.variable) is not value:
+            return None if self.exports is None else self.exports.name_of(value)
+        return name if self._shares_data or is_frozen(value) else None
+
+    def _refer(self, name: GlobalName) -> Any:
+        if name.module.startswith("="):
+            self.reads[name] = None
+            self.referred[name] = globals_of(name.module).get(name.variable)
+        return refer, tuple(name)
+
+    def _reduce_in_global(self, value: Any) -> Any:
+        """A child process does not pickle its globals, so the pickling hooks of their classes must not alter them."""
+        kind = type(value)
+        if kind in self._registered:
+            return NotImplemented
+        if issubclass(kind, BaseException):
+            return reduce_exception(value)
+        if kind not in self._hooked:
+            self._hooked[kind] = _has_pickling_hooks(value)
+        if not self._hooked[kind]:
+            return special_types.reduce_by_base(value)
+        if any("__getstate__" in vars(cls) for cls in kind.__mro__[:-1]):
+            try:
+                pickle.dump(vars(value), BoundedFile(BASELINE_BYTES_MAX), 5)
+            except Exception:  # the hook is there to leave out what is large, or cannot be pickled
+                return NotImplemented
+        return special_types.reduce_to_dictionary(value)
+
+    def _reduce(self, value: Any) -> Any:
+        if self._shares_data and (reduced := self._reduce_in_global(value)) is not NotImplemented:
+            return reduced
+        reducer = self.dispatch_table.get(type(value))
+        return reducer(value) if reducer is not None else value.__reduce_ex__(5)
+
+    def _global(self, name: GlobalName, serial: int, value: Any) -> Any:
+        if type(value) is types.FunctionType:
+            if name.variable and is_importable(value):
+                return NotImplemented
+            if not name.variable or original_name(value) is None:
+                return self._function(value, name, serial)
+        if self.inheritance is not None and (inherited := self.inheritance.reduction(value)) is not None:
+            return inherited
+        if name.variable and replaced and (known := original_name(value)) is not None:
+            return original, tuple(known)
+        if issubclass(type(value), type):
+            return self._class(value, name) if name.variable else self._class_by_value(value, name)
+        if type(value) is types.ModuleType and goes_by_value(value.__name__):
+            return self._module(value)
+        reduced = self._reduce(value)
+        if isinstance(reduced, str):  # a singleton, which names the very global that is being defined
+            if not goes_by_value(type(value).__module__):
+                return reduced
+            reduced = object.__new__, (type(value),), getattr(value, "__dict__", None)
+        return (make_global, (tuple(name), *reduced[:2]), *reduced[2:])
+
+    def _module(self, module: types.ModuleType) -> Any:
+        name = module_name(vars(module))
+        if "#" in name:
+            return NotImplemented
+        if name != MAIN:
+            self.reads.update(
+                (GlobalName(name, variable), None) for variable in vars(module) if variable not in _MADE_BY_IMPORT
+            )
+        return find_module, (name,)
+
+    # -- functions ----------------------------------------------------------------------------------------------------
+    def _function(self, function: types.FunctionType, name: GlobalName, serial: int) -> Any:
+        if not serial:
+            if function.__globals__ is vars(rebuild) or is_importable(function):
+                return NotImplemented
+            found = self._through_class(function)
+            if found is not None:
+                return found
+        code = analyze(function.__code__)
+        namespace = function.__globals__
+        module = module_name(namespace)
+        annotations = special_types.annotations_of(function)
+        named = [one for one in classes.names_in_annotations(annotations.values()) if one in namespace]
+        reads = (*code.reads, *named) if module.startswith("=") else ()
+        self.reads.update((GlobalName(module, read), None) for read in reads)
+        self.functions.append(function)
+        cells = function.__closure__ or ()
+        contents = tuple(cell_content(cell) for cell in cells)
+        reachable = [*(namespace.get(read) for read in code.reads), *(content[0] for content in contents if content)]
+        state = {
+            "cells": tuple(tuple(map(_by_name_if_exported, content)) for content in contents),
+            "imports": tuple(s for m in reachable if type(m) is types.ModuleType for s in _submodules(m, code.names)),
+            "source": _source(function),
+            "attributes": special_types.attributes_of(function),
+            "__defaults__": function.__defaults__,
+            "__kwdefaults__": function.__kwdefaults__,
+            "__annotations__": annotations,
+            "__doc__": function.__doc__,
+            "__name__": function.__name__,
+            "__qualname__": function.__qualname__,
+            "__module__": function.__module__,
+        }
+        if getattr(function, "__type_params__", None):
+            state["__type_params__"] = getattr(function, "__type_params__", ())
+        args = ((module, name.variable), serial, code.bytes, function.__closure__, reads)
+        return make_function, args, state, None, None, set_function
+
+    def _through_class(self, value: Any) -> Any:
+        """What a global class has as an attribute is found there, unless that class is just being written."""
+        first, _, path = value.__qualname__.partition(".")
+        if not path or "<locals>" in path:
+            return None
+        module = sys.modules.get(value.__module__)
+        owner = getattr(module, first, None)
+        if id(owner) in self._names and id(owner) not in self._inside:
+            with suppress(AttributeError):
+                if attribute(owner, path) is value:
+                    return attribute, (owner, path)
+        return None
+
+    # -- classes ------------------------------------------------------------------------------------------------------
+    def _class(self, cls: type, name: GlobalName) -> Any:
+        if type(cls) is UnavailableClass:
+            return unavailable_class, (cls.__name__, reason_of(cls))
+        if is_importable(cls):
+            return NotImplemented
+        if self.inheritance is not None and self.inheritance.has_class(cls):
+            self.classes.append(cls)
+            changes = self.inheritance.changes_of(cls)
+            return (*by_number(cls), changes, None, None, patch_class) if any(changes) else by_number(cls)
+        reduced = special_types.derived_ctype(cls) or (None if name.variable else self._through_class(cls))
+        if reduced is not None:
+            return reduced
+        if cls in special_types.UNNAMED_TYPES:
+            return special_types.type_made_by, (special_types.UNNAMED_TYPES[cls],)
+        if not cls.__flags__ & HEAP_TYPE:
+            return cloudpickle_internals.builtin_type_reduction(cls)
+        return self._class_by_value(cls, name)
+
+    def _class_by_value(self, cls: type, name: GlobalName) -> Any:
+        parts = classes.take_apart(cls)
+        self.classes.append(cls)
+        self._inside.add(id(cls))
+        if cls not in classes.received:
+            own_classes.add(cls)
+        args = (*parts.args[:-1], self._annotation_reads(cls, parts.attributes.get("__annotations__", {})))
+        return (
+            make_class,
+            (tuple(name), parts.make, args),
+            ((parts.attributes, {}), parts.members),
+            None,
+            None,
+            set_class,
+        )
+
+    def _annotation_reads(self, cls: type, annotations: dict[str, Any]) -> tuple[tuple[str, ...], ...] | None:
+        if cls.__module__ not in MAIN_MODULES:
+            return None
+        names = classes.names_in_annotations(annotations.values())
+        reads = tuple(GlobalName(MAIN, name) for name in names if name in globals_of(MAIN))
+        self.reads.update(dict.fromkeys(reads))
+        return tuple(map(tuple, reads)) or None
+
+
+_MADE_BY_IMPORT: Final = frozenset(("__builtins__", "__loader__", "__spec__", "__cached__"))
+
+
+def _has_pickling_hooks(value: Any) -> bool:
+    """Return whether it is a plain instance of one of the program's classes that interferes with pickling."""
+    kind = type(value)
+    own = {name for cls in kind.__mro__[:-1] for name in vars(cls)}
+    if own & {"__reduce__", "__reduce_ex__"} or not own & {"__getstate__", "__getattr__", "__new__"}:
+        return False
+    if "__setstate__" in own and "__getstate__" not in own:
+        return False
+    return all(map(classes.is_defined_by_program, kind.__mro__[:-1])) and is_plain_instance(value)
+
+
+def _by_name_if_exported(value: Any) -> Any:
+    name = exported_method(value)
+    return value if name is None else Reference(name)
+
+
+class TaskPickler(Pickler):
+    """For tasks: they share the program's objects of `multiprocessing`."""
+
+    _use: reducers.Use = "argument"
+
+    def dump(self, value: Any) -> None:
+        sharing = _sharing()
+        with nullcontext() if sharing is None else sharing.sending():
+            super().dump(value)
+
+
+class GlobalPickler(TaskPickler):
+    """For the value of a global: objects that other globals hold as well stay the same object.
+
+    Attributes:
+        aliases: set by a caller that wants `contents`, and tokens for shared objects.
+        contents: by id, the objects with an identity that were written.
+    """
+
+    _shares_data = True
+    _use = "global"
+
+    tokens: Mapping[int, int] | None = None
+    contents: dict[int, Any]
+    _tagged: Any = None
+
+    def dump(self, value: Any) -> None:
+        self.contents = {id(value): value}
+        super().dump(value)
+        del self.contents[id(value)]
+
+    def persistent_id(self, value: Any) -> Any:
+        kind = type(value)
+        if kind in PLAIN or kind is tuple or (self._root is not None and value is self._root.value):
+            return None
+        if value is self._tagged:
+            self._tagged = None
+            return None
+        name = self._name_of(value)
+        if name is not None:
+            return self._refer(name)[1] if kind in CONTAINERS else None
+        if self.tokens is None or not has_identity(value):
+            return None
+        self.contents[id(value)] = value
+        token = self.tokens.get(id(value))
+        if token is None:
+            return None
+        self._tagged = value  # the next object to be written, as a part of this id
+        return token, value
+
+
+class Contents:
+    """A list, dictionary or set that is written as the value of a global."""
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+
+    def __reduce__(self) -> Any:
+        value = self.value
+        if type(value) is dict:
+            return dict, (), None, None, iter(value.copy().items())
+        if type(value) is list:
+            return list, (), None, iter(value.copy())
+        return type(value), (value.copy(),)
+
+
+class LocalPickler(Pickler):
+    """For a receiver that has the classes: the program to which a home answers, or this process itself."""
+
+    def _class(self, cls: type, name: GlobalName) -> Any:
+        return by_number(cls) if cls.__flags__ & HEAP_TYPE and not is_importable(cls) else super()._class(cls, name)
+
+
+def dump_for_here(value: Any, keep: Callable[[pickle.PickleBuffer], Any] | None, lenient: bool) -> bytes:
+    """See `payload.DumpByValue`."""
+    file = io.BytesIO()
+    LocalPickler(file, {}, keep, lenient=lenient).dump(value)
+    return file.getvalue()
+
+
+class ResultPickler(Pickler):
+    """Classes that came from the program go back as the program's own."""
+
+    def _class(self, cls: type, name: GlobalName) -> Any:
+        return by_number(cls) if cls in classes.received else super()._class(cls, name)

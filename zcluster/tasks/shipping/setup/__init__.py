@@ -1,0 +1,1 @@
+"""Repeat the set-up of a program in its runners."""

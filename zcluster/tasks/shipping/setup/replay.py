@@ -1,0 +1,91 @@
+"""x"""
+
+from __future__ import annotations
+
+import marshal
+import os
+import re
+import sys
+import threading
+import types
+from typing import Any, Final, NamedTuple
+
+from zcluster.tasks.shipping.definitions import MAIN, GlobalName
+from zcluster.tasks.shipping.pickling.modules import globals_of
+
+HELPERS: Final = "_zcluster_helpers"
+_OUTSIDE_EFFECTS: Final = re.compile(
+    r"os\.(remove|rename|rmdir|mkdir|truncate|link|symlink|chmod|system|fork|exec|spawn|posix_spawn|kill)|shutil\..*"
+    r"|socket\.(connect|bind|sendto)|subprocess\.Popen|sqlite3\.connect|builtins\.input|_thread\.start_\w+"
+)
+_REQUESTS: Final = frozenset(("send", "sendall", "sendmsg", "execute", "executemany", "executescript", "_connect"))
+
+
+class Step(NamedTuple):
+    """An import (`code` is empty, `text` is the module), or a statement."""
+
+    line: int
+    text: str
+    code: bytes = b""
+    helpers: tuple[tuple[str, bytes], ...] = ()  # (module, definition) of the functions that were followed
+    reads: tuple[GlobalName, ...] = ()
+
+
+def run(step: Step) -> None:
+    """Repeat a statement. Raises: whatever it raises."""
+    helpers: list[Any] = []
+    for module, data in step.helpers:
+        defined: dict[str, Any] = {}
+        exec(marshal.loads(data), globals_of(module), defined)
+        helpers += defined.values()
+    if not _Guard.installed:  # a hook cannot be removed, so homes without such statements never get one
+        _Guard.installed = True
+        sys.addaudithook(_Guard.hook)
+    _Guard.thread, profile = threading.get_ident(), sys.getprofile()
+    try:
+        if profile is None:  # a profiler that is written in C could not be put back
+            sys.setprofile(_refuse_requests)
+        exec(marshal.loads(step.code), globals_of(MAIN), {HELPERS: helpers})
+    except _Request as request:
+        raise PermissionError(f"it acts outside its process, by {request}") from None
+    finally:
+        _Guard.thread = 0
+        if profile is None:
+            sys.setprofile(None)
+
+
+class _Guard:
+    """An audit hook that refuses effects outside the process while a statement is repeated. Imports may have them."""
+
+    thread = 0
+    installed = False
+
+    @staticmethod
+    def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        if not _Guard.thread or _Guard.thread != threading.get_ident():
+            return
+        writes = event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
+        if (writes or _OUTSIDE_EFFECTS.fullmatch(event)) and not _is_importing():
+            raise PermissionError(f"it acts outside its process, by {'writing a file' if writes else event}")
+
+
+class _Request(BaseException):
+    """Not an Exception, so that no library catches it and tries again."""
+
+
+def _refuse_requests(frame: types.FrameType, event: str, function: Any) -> None:
+    """A profile function. Using a connection that an import has opened raises no audit event."""
+    if event == "c_call":
+        owner = type(getattr(function, "__self__", None)).__name__
+        sends = function.__name__ in _REQUESTS and owner not in ("generator", "coroutine")
+        if (sends or (function.__name__, owner) == ("write", "_SSLSocket")) and not _is_importing():
+            raise _Request(function.__name__)
+
+
+def _is_importing() -> bool:
+    frame: types.FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code is not run.__code__:
+        if "importlib._bootstrap" in frame.f_code.co_filename:
+            return True
+        frame = frame.f_back
+    return False
