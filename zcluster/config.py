@@ -243,8 +243,8 @@ def check_accept_quorum(settings: Settings) -> None:
     """Whether the settings of a cluster go together: each by itself is sound. Raises: InvalidInput."""
     if settings.accept_quorum and settings.engine != "paxos":
         raise InvalidInput(
-            f"accept_quorum {settings.accept_quorum} is for the engine paxos; {settings.engine} commits by majorities: "
-            "leave it out, or choose --engine paxos"
+            f"accept_quorum {settings.accept_quorum} requires the engine paxos; {settings.engine} always uses "
+            "majorities. Omit it, or choose --engine paxos"
         )
     if settings.accept_quorum > settings.nodes:
         raise InvalidInput(
@@ -266,7 +266,9 @@ def with_fitting_quorum(settings: Settings) -> Settings:
 def check_name(name: str) -> str:
     """A cluster name is a file name of at most 64 plain characters. Raises: InvalidInput."""
     if not isinstance(name, str) or not _NAME.match(name):
-        raise InvalidInput(f"cluster name {name!r}: use letters, digits, '-', '_' and '.', at most 64, starting plain")
+        raise InvalidInput(
+            f"cluster name {name!r}: use at most 64 letters, digits, '-', '_' and '.', starting with a letter or digit"
+        )
     return name
 
 
@@ -417,12 +419,14 @@ def load_spec(directory: Path | str) -> ClusterSpec:
         raw = path.read_bytes()
     except (FileNotFoundError, NotADirectoryError):
         place = Path(directory).absolute()
-        advice = f"start it: {command(place)} up" if place.parent == home() else f"those with a name: {program()} ls"
+        advice = (
+            f"start it: {command(place)} up" if place.parent == home() else (f"list the named clusters: {program()} ls")
+        )
         raise NotRunning(f"there is no cluster {place.name!r} in {place.parent}; {advice}") from None
     except PermissionError as error:
         raise InvalidInput(
-            f"cannot read {path}: {error.strerror}; it is another user's, or protected. For clusters of your own set "
-            "ZCLUSTER_HOME to another directory"
+            f"cannot read {path}: {error.strerror}; it belongs to another user or is protected. To create your own "
+            "clusters, set ZCLUSTER_HOME to another directory"
         ) from None
     try:
         text = decode_text(raw)

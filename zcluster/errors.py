@@ -1,7 +1,7 @@
-"""One tree for everything that can go wrong while operating.
+"""The exceptions that zcluster raises, all derived from `Error`.
 
-`assert` is for our own bugs; these are for the world. Each message says what happened and what to do about it. The
-command line turns `exit_code` into its own.
+These report operating conditions and bad input; `assert` is for zcluster's own bugs. Each message says what happened
+and what to do about it. The command line exits with the exception's `exit_code`.
 """
 
 from __future__ import annotations
@@ -19,11 +19,16 @@ if TYPE_CHECKING:
     from zcluster.task_errors import WorkerDied as WorkerDied  # noqa: PLC0414
 
 TASK_ERRORS = ("InitializerFailed", "OverMemory", "TaskTimeout", "WorkerDied")
-"""Importable from here as well; see `zcluster.task_errors`."""
+"""Also importable from this module; see `zcluster.task_errors`."""
 
 
 class Error(Exception):
-    """Base of all errors that zcluster raises on purpose. `status`: what was wrong with the cluster, if that is why."""
+    """The base class of all zcluster errors.
+
+    Attributes:
+        exit_code: the exit code of the command line for this error.
+        status: the cluster's problems and their fixes, if they caused the error; else None.
+    """
 
     exit_code: ClassVar[int] = 1
     status: ClusterStatus | None = None
@@ -34,8 +39,13 @@ class Error(Exception):
 
 
 class _Refusal(Exception):
-    """Why a replica refuses a change of the members or of the leader, for programs: `code`, `replicas` (ids), `facts`
-    (numbers). `code` is empty where the text has to do."""
+    """Machine-readable details of a replica's refusal to change the membership or the leader.
+
+    Attributes:
+        code: the reason; empty if there is only the message.
+        replicas: the ids of the replicas concerned.
+        facts: numbers that belong to the reason.
+    """
 
     def __init__(self, text: str = "", *, code: str = "", replicas: Iterable[int] = (), **facts: int) -> None:
         super().__init__(text)
@@ -45,75 +55,76 @@ class _Refusal(Exception):
 
 
 class InvalidInput(_Refusal, Error, ValueError):
-    """A value that can never work: bad name, unknown option, key too long."""
+    """An argument is invalid, so retrying cannot help: a bad name, an unknown option, a key that is too long."""
 
     exit_code = 2
 
 
 class TooLarge(InvalidInput):
-    """A key, value or frame above its limit. The limit and the setting's name are in the message."""
+    """A key, value or frame exceeds its size limit. The message names the limit and its setting."""
 
 
 class PathTooLong(InvalidInput):
-    """A socket path above the 107 bytes that the operating system allows for ipc."""
+    """A socket path exceeds the 107 bytes that the operating system allows for ipc."""
 
 
 class WrongType(Error, TypeError):
-    """A value of the wrong Python type: keys are `str`, values are `bytes`."""
+    """An argument has the wrong Python type: keys are `str`, values are `bytes`."""
 
     exit_code = 2
 
 
 class Unpicklable(Error, TypeError, PicklingError):
-    """A function, argument or result that cannot be serialized; the cause is chained."""
+    """A function, argument or result cannot be serialized. The original exception is the `__cause__`."""
 
     exit_code = 2
 
 
 class NotRunning(Error):
-    """There is no such cluster, or it is stopped."""
+    """The cluster does not exist, or is stopped."""
 
     exit_code = 3
 
 
 class Degraded(Error):
-    """The cluster serves, but not all of it is up."""
+    """The cluster is available, but some of its processes are not."""
 
     exit_code = 4
 
 
 class NoQuorum(Error):
-    """No majority of the nodes is reachable. On a write: it was certainly not applied."""
+    """No majority of the nodes is reachable. A write that raises this error was not applied."""
 
     exit_code = 5
 
 
 class Conflict(Error):
-    """The request contradicts what is running: other settings, a second supervisor, a change in progress."""
+    """The request conflicts with the cluster's state: different settings, a second supervisor, a change in progress."""
 
     exit_code = 6
 
 
 class NotSupported(Error):
-    """The cluster cannot do this yet, because some of its nodes run an older zcluster; nothing was changed."""
+    """The cluster does not support this yet, because some nodes run an older zcluster. Nothing was changed."""
 
     exit_code = 6
 
 
 class LeaseExpired(Error):
-    """There is no such lease any more, and its keys went with it. Nothing was changed; take a new lease."""
+    """The lease has ended, and its keys were deleted. Nothing was changed; take a new lease."""
 
     exit_code = 6
 
 
 class Compacted(Error):
-    """The history has not all changes that a watch asked for. Read what there is, then watch `since=revision`."""
+    """The history no longer has all changes that a watch requested. Read the keys, then watch `since=revision`."""
 
     exit_code = 6
 
     def __init__(self, revision: int = 0) -> None:
         super().__init__(
-            f"the cluster's history lacks changes since then: read the keys, then go on from revision {revision}"
+            "the cluster's history no longer has all requested changes: read the keys again, then watch from "
+            f"revision {revision}"
         )
         self.revision = revision
 
@@ -122,31 +133,40 @@ class Compacted(Error):
 
 
 class Timeout(Error, TimeoutError):
-    """Not done within the time given; nothing was changed."""
+    """The operation did not finish within its time limit. Nothing was changed."""
 
     exit_code = 7
 
 
 class Unknown(Error):
-    """A write whose outcome cannot be known: it may have been applied, or may still be."""
+    """The outcome of a write is unknown: it may have been applied, or may be applied later."""
 
     exit_code = 7
 
 
 class Busy(_Refusal, Error):
-    """A bound was reached (queue, uncommitted bytes, sessions), or something else has to happen first. Retry later;
-    nothing was changed."""
+    """A bound was reached (queue, uncommitted bytes, sessions), or another operation must finish first.
+
+    Nothing was changed; retry later.
+    """
 
     exit_code = 7
 
 
 class LimitReached(Busy):
-    """A limit of the operating system (open files, threads) or a setting of the cluster (leases, watches, the quota).
-    Nothing was changed; the message says how to raise it."""
+    """A limit of the operating system (open files, threads) or of the cluster (leases, watches, quota) was reached.
+
+    Nothing was changed. The message says how to raise the limit.
+    """
 
 
 class NotLeader(Error):
-    """This replica does not lead. `leader` is its best guess (0: none known), `term` how fresh that is."""
+    """The replica is not the leader.
+
+    Attributes:
+        leader: the id of the replica that it believes to be the leader; 0 if it knows none.
+        term: the term of that information.
+    """
 
     def __init__(self, leader: int = 0, term: int = 0) -> None:
         super().__init__(f"not the leader (leader: {leader or 'unknown'}, term {term})")
@@ -159,11 +179,14 @@ class Closed(Error):
 
 
 class StorageError(Error):
-    """The disk refused: full, failed to sync, unreadable. A failed sync is never retried; the node stops."""
+    """A disk operation failed: the disk is full, unreadable, or did not sync.
+
+    A failed sync is never retried; the node stops.
+    """
 
 
 class Corrupt(StorageError):
-    """A file whose content is damaged other than by a torn tail."""
+    """A file is damaged in a way that an interrupted write (a torn tail) cannot explain."""
 
     def __init__(self, path: Path | str, offset: int, what: str) -> None:
         super().__init__(f"{path}: damaged at byte {offset}: {what}")
@@ -176,29 +199,29 @@ class Corrupt(StorageError):
 
 
 class DamagedBackup(StorageError):
-    """A backup file that is no longer what was written: cut off, changed, or never one."""
+    """A backup file is truncated, modified, or not a backup at all."""
 
     exit_code = 8
 
 
 class WrongCluster(StorageError):
-    """A data directory that belongs to another cluster, replica or engine, or is missing for a known replica."""
+    """A data directory belongs to another cluster, replica or engine, or a known replica's data is missing."""
 
     exit_code = 6
 
 
 class QuorumChanged(WrongCluster):
-    """A data directory made for another accept quorum than the description asks for."""
+    """A data directory was created for a different accept quorum than cluster.json specifies."""
 
 
 class FormatTooNew(StorageError):
-    """A file written by a newer version of zcluster."""
+    """A file was written by a newer version of zcluster."""
 
     exit_code = 6
 
 
 def __getattr__(name: str) -> Any:
-    """Errors of tasks, loaded when first used."""
+    """Import the task errors on first use."""
     if name not in TASK_ERRORS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from zcluster import task_errors

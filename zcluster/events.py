@@ -1,15 +1,16 @@
-"""What happened in a cluster: one file of lines that every process adds to.
+"""The event log: one file per cluster, to which all its processes append.
 
-    logs/events.jsonl    one JSON object a line, in the order of writing; rotated like the logs, with `events.jsonl.1`
+    logs/events.jsonl    one JSON object per line, in write order; rotated to `events.jsonl.1` like the logs
 
-Every line has `time_ms` (wall clock), `monotonic_ns` (the machine's clock since it started, the same for all processes)
-and `event`, mostly `node` or `process` and `pid`, and facts that depend on the event: see docs/events.md.
+Every event has `time_ms` (wall clock), `monotonic_ns` (time since boot, the same for all processes) and `event`. Most
+have `node`, or `process` and `pid`. The other fields depend on the event: see docs/events.md.
 
-Writing is beside service: `EventLog.record` only queues, a thread writes. Each line is one write to the end of the
-file, so lines of several processes do not mix. What cannot be written (a full disk, too many at once) is dropped in
-silence. Reading passes over what is no event; of a line that a full disk cut short, only that one is lost.
+Servers write in the background: `EventLog.record` only queues the event, and a thread writes it. Each line is a single
+append, so lines from different processes do not interleave. Events that cannot be written (a full disk, a full queue)
+are dropped without an error. Readers skip anything that is not an event, so a line truncated by a full disk loses only
+that event.
 
-Not here: how it is told to people (`cli.event_words`).
+`cli.history` turns events into sentences.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ Event = dict[str, Any]
 
 
 def new_event(event: str, node: str | None, facts: dict[str, Any]) -> Event:
-    """An event of now. Facts that are None are left out."""
+    """Create an event with the current time. Fields whose value is None are omitted."""
     found: Event = {"time_ms": time.time_ns() // 1_000_000, "monotonic_ns": time.monotonic_ns(), "event": event}
     if node is not None:
         found["node"] = node
@@ -44,7 +45,7 @@ def new_event(event: str, node: str | None, facts: dict[str, Any]) -> Event:
 
 
 def encode(event: Event) -> bytes:
-    """One line. What has no JSON is written as its text."""
+    """Encode an event as one line. A value without a JSON form is written as a string."""
     try:
         line = msgspec.json.encode(event, enc_hook=str).decode()
     except UnicodeEncodeError:  # a path that is not UTF-8
@@ -56,13 +57,16 @@ def encode(event: Event) -> bytes:
 
 
 def record(directory: Path | str, event: str, node: str | None = None, **facts: Any) -> None:
-    """Add one event to a cluster's file now, from a process that serves nobody (a command, say); never raises."""
+    """Append one event to a cluster's event log. Never raises.
+
+    The write is synchronous, which suits commands and scripts; servers use `EventLog`.
+    """
     with suppress(OSError):
         _append(Path(directory) / FILE, encode(new_event(event, node, facts)))
 
 
 def record_first(directory: Path | str, event: str, node: str | None = None, **facts: Any) -> None:
-    """The same for a cluster that has not been started yet, and so has no place for its logs."""
+    """Like `record`, for a cluster that has never been started and so has no log directory yet."""
     with suppress(OSError):
         (Path(directory) / FILE).parent.mkdir(mode=0o700, exist_ok=True)
     record(directory, event, node, **facts)
@@ -77,10 +81,10 @@ def _append(path: Path, line: bytes) -> None:
 
 
 class EventLog:
-    """For a process that serves: `record` costs microseconds and waits for nothing. Any thread may call it.
+    """An event writer for servers: `record` takes microseconds and never blocks. Thread-safe.
 
     Args:
-        directory: of the cluster.
+        directory: the cluster's directory.
     """
 
     def __init__(self, directory: Path | str) -> None:
@@ -91,7 +95,7 @@ class EventLog:
         self._thread: threading.Thread | None = None
 
     def record(self, event: str, node: str | None = None, **facts: Any) -> None:
-        """Queue one event; of more than QUEUE_MAX the oldest is dropped."""
+        """Queue one event. If the queue already holds QUEUE_MAX events, the oldest is dropped."""
         self._lines.append(encode(new_event(event, node, facts)))
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="zcluster-events", daemon=True)
@@ -99,7 +103,7 @@ class EventLog:
         self._wake.set()
 
     def close(self, timeout_s: float = 1.0) -> None:
-        """Write what is queued, if that is possible in time."""
+        """Write the queued events, as far as the time limit allows."""
         self._closing = True
         self._wake.set()
         if self._thread is not None:
@@ -116,7 +120,7 @@ class EventLog:
 
 # -- reading ----------------------------------------------------------------------------------------------------------
 def parse(line: bytes | str) -> Event | None:
-    """The event of a line; None if it is none. A line that follows the beginning of another one is found in it."""
+    """Return the event in a line, or None. An event that was appended to a truncated line is still found."""
     data = line.encode(errors="surrogateescape") if isinstance(line, str) else line
     start = data.rfind(_BEGINNING)
     for candidate in (data, data[start:] if start > 0 else b""):
@@ -132,7 +136,7 @@ def _is_time(time_ms: object) -> bool:
 
 
 def read(directory: Path | str, count: int | None = None) -> list[Event]:
-    """The last `count` events of a cluster (None: all that are kept), the oldest first."""
+    """Return the last `count` events of the cluster in `directory` (None: all that are kept), oldest first."""
     found: list[Event] = []
     path = Path(directory) / FILE
     for part in (path.with_name(path.name + ".1"), path):
@@ -146,7 +150,7 @@ CLOCKS_APART_NS: Final = 5_000_000_000
 
 
 def recent(directory: Path | str) -> list[Event]:
-    """The newest events, the oldest first: those in the last TAIL_BYTES of the file, so that it may be asked often."""
+    """Return the events in the last TAIL_BYTES of the file, oldest first. Cheap enough to poll."""
     try:
         descriptor = os.open(Path(directory) / FILE, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         with open(descriptor, "rb") as file:
@@ -158,17 +162,17 @@ def recent(directory: Path | str) -> list[Event]:
 
 
 def is_of_this_boot(event: Event) -> bool:
-    """Whether its monotonic time is of the clock that runs now, not of one before the machine was started."""
+    """Whether the event was recorded since the last boot, so that its monotonic time is comparable with ours."""
     at = event.get("monotonic_ns")
     clocks_ns = time.time_ns() - time.monotonic_ns()
     return type(at) is int and abs(event["time_ms"] * 1_000_000 - at - clocks_ns) <= CLOCKS_APART_NS
 
 
 def last_leader(directory: Path | str) -> tuple[str, int | None] | None:
-    """The last node that led, by the end of the file, and when it ceased to serve.
+    """Find the most recent leader in the tail of the file, and the time when it stopped serving.
 
-    Returns: (name, monotonic ns; None: it is not known to have ceased). None: nobody is known to have led since the
-    machine was started.
+    Returns: (name, monotonic ns), with None as the time if the leader is not known to have stopped; or None if no
+        leader is known since the last boot.
     """
     name: str | None = None
     ceased: int | None = None

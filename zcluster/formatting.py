@@ -1,4 +1,4 @@
-"""Rows as aligned text: two spaces between columns, nothing drawn, so that it reads well and cuts well."""
+"""Tables, sizes and counts as text. Columns are separated by two spaces, without borders, so scripts can cut them."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from zcluster.escaping import escape
 
 
 def width(text: str) -> int:
-    """Columns that a text takes on a terminal."""
+    """Return the number of terminal columns that the text takes."""
     return sum(2 if east_asian_width(c) in "WF" else 1 for c in text if category(c) not in ("Mn", "Me", "Cf"))
 
 
 def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Lines without trailing spaces, cells escaped; every row has as many cells as the header.
+    """Align rows under a header, with escaped cells and no trailing spaces. Every row must be as long as the header.
 
     >>> plain_table(["NODE", "PID"], [["n1", "41207"], ["n2", "-"]])
     ['NODE  PID', 'n1    41207', 'n2    -']
@@ -28,7 +28,7 @@ def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[st
 
 
 def size_text(size_bytes: float | None) -> str:
-    """Powers of 1024, about two figures.
+    """Format a size in powers of 1024, with about two significant digits.
 
     >>> size_text(512), size_text(4_300_000), size_text(44_040_192), size_text(None)
     ('512B', '4.1M', '42M', '-')
@@ -49,7 +49,7 @@ def count_text(count: int | None) -> str:
 
 
 def plural(count: int, noun: str) -> str:
-    """How many of what.
+    """Format a count with its noun.
 
     >>> plural(1, "node"), plural(1200, "key")
     ('1 node', '1,200 keys')

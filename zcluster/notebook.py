@@ -1,9 +1,9 @@
-"""What a notebook shows of clients, clusters, futures and statuses; `Live` keeps a cluster's form up to date.
+"""HTML views of clients, clusters, futures and statuses for notebooks. `Live` keeps a cluster's view up to date.
 
-Each `_repr_html_` calls a function here. They only look at what is known already, but for a cluster's, which asks the
-cluster. Whatever is put into a tag is escaped, unless it is `Html`, which only `tag` makes.
+Each `_repr_html_` calls a function here. Only the view of a cluster sends requests; the others use known values. The
+content of a tag is escaped unless it is `Html`, which only `tag` creates.
 
-IPython is imported by `Live` alone.
+Only `Live` imports IPython.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from zcluster.status import age_text
 
 EVERY_S_MIN: Final = 0.1
 MESSAGE_MAX: Final = 1_000
-"""Characters of an exception's message."""
+"""The maximum number of characters shown of an exception's message."""
 _COLOURS: Final = {"healthy": "#2a9d4a", "degraded": "#c98a00", "no_quorum": "#d1383d", "stopped": "#888"}
 _HEAD: Final = ("node", "role", "term", "entries behind", "CPU", "memory", "up")
 
 
 class Html(str):
-    """Markup, not text."""
+    """Markup, which is not escaped again."""
 
 
 def tag(name: str, *parts: str, style: str = "") -> Html:
-    """An element.
+    """Build an HTML element.
 
     >>> tag("b", "1 < 2", tag("i", "&"))
     '<b>1 &lt; 2<i>&amp;</i></b>'
@@ -51,7 +51,7 @@ def _mark(state: str) -> Html:
 
 # -- the forms --------------------------------------------------------------------------------------------------------
 class StatusReport(dict[str, Any]):
-    """What `Cluster.status` gives: a dict."""
+    """The dict that `Cluster.status` returns, with an HTML view."""
 
     def _repr_html_(self) -> str:
         return status_form(self)
@@ -67,10 +67,10 @@ def status_form(status: Mapping[str, Any]) -> Html:
     parts = [tag("div", _mark(status["state"]), *title)]
     if status["state"] != "stopped":
         parts.append(_table(_HEAD, [_node_row(node, engine) for node in status["nodes"]]))
-        tasks = f"{status['queued']:,} tasks wait, {status['tasks_per_s']:,.0f} end a second"
+        tasks = f"{status['queued']:,} tasks queued, {status['tasks_per_s']:,.0f} finished per second"
         parts.append(tag("div", f"{len(status['workers'])} workers · {tasks}"))
     parts += [tag("div", problem) for problem in status["problems"]]
-    parts += [tag("div", "What helps: ", tag("code", fix)) for fix in status["fix"]]
+    parts += [tag("div", "Fix: ", tag("code", fix)) for fix in status["fix"]]
     return tag("div", *parts)
 
 
@@ -89,7 +89,7 @@ def _node_row(node: Mapping[str, Any], engine: str) -> list[str]:
 
 
 def cluster_form(status: Callable[[], Mapping[str, Any]], name: str) -> Html:
-    """As `status_form`, or why there is no status: a notebook shows no traceback for a cluster that is gone."""
+    """Like `status_form`, but show the error instead of a traceback if the cluster is gone."""
     try:
         return status_form(status())
     except Error as error:
@@ -97,14 +97,14 @@ def cluster_form(status: Callable[[], Mapping[str, Any]], name: str) -> Html:
 
 
 def client_form(name: str, directory: str, options: Mapping[str, Any], closed: bool) -> Html:
-    """`options`: those of its tasks."""
+    """Render a client. `options`: its task options."""
     told = ", ".join(f"{key}={value!r}" for key, value in options.items())
     parts = [tag("div", "Client of ", tag("b", name), " (closed)" if closed else "", " in ", tag("code", directory))]
     return tag("div", *parts, *([tag("div", "Tasks: ", tag("code", told))] if told else []))
 
 
 def future_form(state: str, function: str, result: str, error: BaseException | None) -> Html:
-    """`function`: its name, while it is known; `result`: the type of what it returned."""
+    """Render a future. `function`: the task's name, if still known. `result`: the type of its return value."""
     colour = {"finished": "healthy", "raised": "no_quorum", "cancelled": "stopped"}.get(state, "degraded")
     about = " · ".join(part for part in (function, result) if part)
     parts = [_mark(colour), tag("b", f"Task {state}"), f" · {about}" if about else ""]
@@ -116,25 +116,25 @@ def future_form(state: str, function: str, result: str, error: BaseException | N
 def _message(error: BaseException) -> str:
     try:
         return str(error)[:MESSAGE_MAX]
-    except Exception:  # the user's own class
+    except Exception:  # the exception's class is user code
         return "(its message cannot be shown)"
 
 
 # -- kept up to date --------------------------------------------------------------------------------------------------
 class Live:
-    """A form in a notebook that is drawn anew every so often, until `stop` or the end of what it shows.
+    """A view in a notebook that is refreshed periodically, until `stop` is called or its subject is gone.
 
     Args:
-        name: there is one for each name; a second one, as after running a cell again, ends the first.
-        form: gives it. Raises: NotRunning, when there will be nothing more to show.
-    Raises: NotSupported (this is no notebook).
+        name: identifies the view. A second view with the same name, as after rerunning a cell, stops the first.
+        form: renders the view; raises NotRunning when there is nothing left to show.
+    Raises: NotSupported (not in a notebook).
     """
 
     _shown: Final[dict[str, Live]] = {}
 
     def __init__(self, name: str, form: Callable[[], str], every_s: float) -> None:
         if not every_s >= EVERY_S_MIN:
-            raise InvalidInput(f"every: at least {EVERY_S_MIN} seconds, not {every_s!r}")
+            raise InvalidInput(f"every must be at least {EVERY_S_MIN} seconds, not {every_s!r}")
         self._form = form
         self._every_s = every_s
         self._ended = threading.Event()
@@ -147,11 +147,11 @@ class Live:
         threading.Thread(target=self._run, name="zcluster-live", daemon=True).start()
 
     def stop(self) -> None:
-        """What is shown stays."""
+        """Stop refreshing. The last view stays visible."""
         self._ended.set()
 
     def _ipython_display_(self) -> None:
-        """It is shown already, also when the cell ends with it."""
+        """Display nothing: the view is already shown, even if it is the cell's last expression."""
 
     def _run(self) -> None:
         while not self._ended.wait(self._every_s):
@@ -166,14 +166,14 @@ class Live:
 
 
 def _notebook() -> tuple[Callable[[str], Any], Callable[..., Any]]:
-    """How this notebook makes an object of HTML, and shows one. Raises: NotSupported."""
+    """Return IPython's functions that wrap HTML and display it. Raises: NotSupported."""
     try:
         from IPython import get_ipython
         from IPython.display import HTML, display
     except ImportError:
         raise NotSupported(
-            "live() draws in a notebook, and IPython is not installed here; in a terminal use: zcluster top"
+            "live() needs a notebook, but IPython is not installed here; in a terminal use: zcluster top"
         ) from None
     if not hasattr(get_ipython(), "kernel"):
-        raise NotSupported("live() draws in a notebook, and this is none; in a terminal use: zcluster top")
+        raise NotSupported("live() works only in a notebook; in a terminal use: zcluster top")
     return HTML, display

@@ -143,7 +143,7 @@ def test_a_file_that_would_block_is_not_waited_for(directory: Path) -> None:
 def test_people_read_sentences() -> None:
     facts = {"term": 2, "previous": "n1", "since_exit_ms": 4.6, "without_service_ms": 31.1}
     told = sentence(new_event("leader", "n2", facts))
-    assert told == "leads term 2 after n1, which exited 4.6 ms before; at most 31.1 ms without service"
+    assert told == "leads term 2 after n1, which exited 4.6 ms earlier; at most 31.1 ms without service"
     assert sentence(new_event("leader", "n1", {"term": 1})) == "leads term 1"
     assert sentence(new_event("killed", "n1", {"signal": "SIGKILL"})) == "fault: SIGKILL sent"
     ballot = new_event("leader", "n3", {"term": (2 << 16) + 3, "previous": "n1"})
@@ -167,16 +167,16 @@ def test_faults_of_the_network_read_as_they_were_ordered() -> None:
     flaky = told("flaky", nodes=["n1", "n2"], loss=0.05, duplicate=0.02, seconds=2.5)
     assert flaky == "fault: n1 n2 flaky, 5% lost, 2% twice, for 2.5 s"
     assert told("heal") == "the network is healed"
-    assert told("heal", untold=["n3"]) == "the network is healed, but n3 could not be told"
-    over = "a fault of its network has ended, because"
+    assert told("heal", untold=["n3"]) == "the network is healed, but n3 could not be reached"
+    over = "a network fault ended because"
     assert told("network_over", "n1", why="its time is over", left=0) == (
-        f"{over} its time is over; its network is whole again"
+        f"{over} its time is over; no network faults remain"
     )
-    assert told("network_over", "n1", why="n2 has exited", left=1) == f"{over} n2 has exited; 1 more lasts"
+    assert told("network_over", "n1", why="n2 has exited", left=1) == f"{over} n2 has exited; 1 more remains"
 
 
 def test_chaos_and_changes_read_as_a_story() -> None:
-    assert told("chaos", faults=12, seconds=60.0, seed=7) == "chaos begins: 12 faults in 60 s, seed 7"
+    assert told("chaos", faults=12, seconds=60.0, seed=7) == "chaos started: 12 faults in 60 s, seed 7"
     assert told("chaos_fault", number=2, text="kill n1", nodes=["n1"], lasts_s=1.3) == "chaos 2: kill n1 for 1.3 s"
     assert told("chaos_measured", number=2, without_write_ms=93.2) == "chaos 2: 93 ms without an acknowledged write"
     ended = told(
@@ -189,14 +189,14 @@ def test_chaos_and_changes_read_as_a_story() -> None:
         problems=["n1 may be down"],
     )
     assert ended == (
-        "chaos has ended: 2 faults in 9.0 s, interrupted; what clients saw is not linearizable, 1,200 operations; "
+        "chaos ended: 2 faults in 9.0 s, interrupted; the client history is not linearizable, 1,200 operations; "
         "n1 may be down"
     )
     assert told("change_done", what="scale to 5", seconds=1.25) == "done: scale to 5, in 1.2 s"
-    assert told("node_phase", "n4", phase="member") == "votes from now on"
-    assert told("transfer", "n2", previous="n1") == "is asked to lead, after n1"
+    assert told("node_phase", "n4", phase="member") == "became a voter"
+    assert told("transfer", "n2", previous="n1") == "was asked to take over from n1"
     assert told("resumed", "n2", paused_ms=1500.0) == "resumed, after 1.500 s"
-    assert told("diverged", index=1200, odd=["n3"]) == "STATES DIFFER at entry 1,200: that of n3 is another one"
+    assert told("diverged", index=1200, odd=["n3"]) == "STATES DIFFER at entry 1,200: mismatch on n3"
 
 
 def test_unknown_events_and_odd_facts_are_told_as_they_are() -> None:
@@ -211,7 +211,7 @@ def test_a_line_shows_who_what_and_how_long_after_the_one_before() -> None:
     assert teller.line(first).split()[2:] == ["n1.w1", "fault:", "paused"]
     line = teller.line({**first, "monotonic_ns": 5_250_000_000, "event": "down", "process": None})
     assert "+0.250" in line
-    assert line.endswith("the cluster is going down")
+    assert line.endswith("the cluster is shutting down")
     assert "+" not in teller.line({**first, "monotonic_ns": 1}), "another start of the machine"
 
 

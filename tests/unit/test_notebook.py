@@ -122,7 +122,7 @@ def test_live_says_what_to_do_where_there_is_no_notebook(monkeypatch: pytest.Mon
         Live("mine", str, 1)
     for shell in (None, SimpleNamespace()):  # a script; IPython in a terminal
         Notebook(monkeypatch, shell)
-        with pytest.raises(NotSupported, match=r"this is none.*zcluster top"):
+        with pytest.raises(NotSupported, match=r"only in a notebook.*zcluster top"):
             Live("mine", str, 1)
     for every in (0, -1, float("nan")):
         with pytest.raises(InvalidInput):

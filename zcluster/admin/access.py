@@ -191,7 +191,7 @@ class Control:
             found.close()
             return True
         if time.monotonic() > give_up:
-            raise Conflict(f"{self.directory}: another supervisor runs this cluster, and neither answers nor ends")
+            raise Conflict(f"{self.directory}: another supervisor runs this cluster, and it neither responds nor exits")
         time.sleep(0.02)
         return False
 
@@ -301,7 +301,7 @@ class Control:
             if not supervisor.exited(max(0.0, give_up - time.monotonic())):
                 supervisor.signal(signal.SIGKILL)
                 again = f"{config.command(self.directory)} down"
-                raise Timeout(f"{self.directory}: not everything stopped in time; do it again: {again}")
+                raise Timeout(f"{self.directory}: some processes did not stop in time; try again: {again}")
         finally:
             supervisor.close()
             collect_supervisors()

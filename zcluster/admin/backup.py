@@ -80,7 +80,7 @@ def _check_free(target: Path, *, force: bool) -> None:
     if target.is_dir():
         raise InvalidInput(f"{target} is a directory; name a file")
     if target.exists() and not target.is_file():  # to replace a device by a file would harm the whole machine
-        raise InvalidInput(f"{target} is no ordinary file; name another one")
+        raise InvalidInput(f"{target} is not a regular file; name another one")
     if not force and target.exists():
         raise backup_file.refusal(target)
 
@@ -93,9 +93,8 @@ def _send(stream: BinaryIO, data: bytes) -> None:
 def read_barrier(access: Access, give_up: float) -> Index:
     """An index at or after every write that was acknowledged before the call. Raises: NoQuorum."""
     otherwise = (
-        f"no {access.spec.leader_word} that enough nodes follow: what one node has may lack acknowledged writes. "
-        f"What helps: {config.command(access.directory)} status; if nodes are lost for good: "
-        f"{config.program()} recover --help"
+        f"no {access.spec.leader_word} has a quorum, so a backup might lack acknowledged writes. See: "
+        f"{config.command(access.directory)} status; if nodes are permanently lost: {config.program()} recover --help"
     )
     return int(ask_leader(access, wire.READ, BARRIER, give_up, otherwise=otherwise)[0][0])
 

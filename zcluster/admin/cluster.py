@@ -1,8 +1,8 @@
-"""`Cluster`, the handle on a running cluster that the command line and users hold, and the handles on its parts.
+"""`Cluster`, the handle that users and the command line hold on a cluster, and the handles on its nodes and processes.
 
-A handle keeps nothing open and remembers nothing that may change: every property is asked afresh, in bounded time, so
-a handle may be used from any thread, survives a fork, and never shows a dead process. What it does, the supervisor or
-the replicas do for it.
+A handle keeps no connection open and caches nothing that can change: every property queries the cluster, with a time
+limit. A handle therefore works from any thread, survives a fork, and never reports a dead process as running. The
+supervisor and the replicas carry out its requests.
 """
 
 from __future__ import annotations
@@ -40,7 +40,13 @@ OnSteps = Callable[[tuple[ChangeStep, ...]], None]
 
 
 class Cluster(Access):
-    """A handle on the cluster in `directory`. Raises: NotRunning (there is none), FormatTooNew, InvalidInput."""
+    """A handle on the cluster in `directory`, for inspecting it, changing it and injecting faults.
+
+    Methods that take a `selector` accept a node ("n1"), "leader", "followers", "random", "all", a worker ("n1.w1"),
+    "router", or a comma-separated list of these.
+
+    Raises: NotRunning (there is no such cluster), FormatTooNew, InvalidInput.
+    """
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Cluster) or self.spec.cluster_id != other.spec.cluster_id:
@@ -65,7 +71,7 @@ class Cluster(Access):
 
     @property
     def routers(self) -> Sequence[ProcessHandle]:
-        """The running routers: one, or none while it restarts."""
+        """The running routers: one, or none while the router restarts."""
         return self._of_kind("router")
 
     @property
@@ -78,27 +84,26 @@ class Cluster(Access):
 
     @property
     def leader(self) -> Node | None:
-        """The running node that leads in the highest term, asked afresh; None when there is none right now."""
+        """The running node that leads in the highest term, or None if there is no leader right now. Not cached."""
         name = self.leader_name()
         return self.nodes[name] if name is not None else None
 
     def wait_leader(self, timeout: float = 30.0) -> Node:
-        """The leader, as soon as there is one. Raises: Timeout (a TimeoutError)."""
+        """Wait until there is a leader, and return it. Raises: Timeout (a TimeoutError)."""
         return self.nodes[self.wait_leader_name(timeout)]
 
     def status(self) -> dict[str, Any]:
-        """What `status --json` prints; see `report`. Adopts a cluster whose supervisor is gone."""
+        """Return the object that `zcluster status --json` prints. Starts a new supervisor if the old one has died."""
         from zcluster.notebook import StatusReport
 
         return StatusReport(look(self, measured=True))
 
     def live(self, every: float = 1.0) -> Live:
-        """Show the status in a notebook, and keep it up to date while the cluster exists, or until `stop()` of what is
-        returned.
+        """Show the status in a notebook and refresh it, until the cluster is gone or you call `stop()` on the result.
 
         Args:
-            every: so many seconds lie between two looks.
-        Raises: NotSupported (this is no notebook).
+            every: seconds between refreshes.
+        Raises: NotSupported (not in a notebook).
         """
         from zcluster.notebook import Live, status_form
 
@@ -106,25 +111,27 @@ class Cluster(Access):
         return Live(str(directory), lambda: status_form(Cluster(directory).status()), every)
 
     def events(self, count: int | None = None) -> list[dict[str, Any]]:
-        """What happened, the oldest first: the last `count` events, or all that are kept. See `zcluster.events`."""
+        """Return the last `count` events (default: all that are kept), oldest first. See `zcluster.events`."""
         return events.read(self.directory, count)
 
     # -- choosing -----------------------------------------------------------------------------------------------------
     def resolve(self, selector: str, *, chooser: random.Random | None = None) -> list[str]:
-        """Names that a selector stands for, without repetition; see `selectors`.
+        """Return the names that a selector matches, without duplicates.
 
         Args:
-            chooser: for `random`; a seeded one makes it repeatable.
-        Raises: InvalidInput, NoQuorum (`leader` or `followers` without a leader), NotRunning (`random` or `followers`,
-            none runs).
+            chooser: picks the node for `random`; pass a seeded one for repeatable runs.
+        Raises: InvalidInput, NoQuorum (`leader` or `followers` without a leader), NotRunning (`random` or `followers`
+            without a running candidate).
         """
         return resolve(self, selector, chooser=chooser)
 
     # -- acting -------------------------------------------------------------------------------------------------------
     def _call_on(self, selector: str, verb: str, **arguments: Any) -> list[str]:
-        """Ask for what is selected. Returns: the names. Raises: InvalidInput, and what `resolve` and the verb raise.
+        """Send a request for the selected processes, and return their names.
 
-        A node may go between the look at the names and the question, and even be back before the next look.
+        A node may be removed between resolving the selector and sending the request, and may even be back before the
+        retry.
+        Raises: InvalidInput, and the errors of `resolve` and of the request.
         """
         refusals = 0
         while True:
@@ -138,18 +145,18 @@ class Cluster(Access):
                     raise
 
     def kill(self, selector: str, signal_name: str = "SIGKILL") -> list[str]:
-        """See `Node.kill`. Returns: the names."""
+        """Kill the selected processes, and return their names. See `Node.kill`."""
         name = signal_name.upper() if signal_name.upper().startswith("SIG") else f"SIG{signal_name.upper()}"
         if name not in system.signal_names():
-            raise InvalidInput(f"no signal {signal_name!r}; for example KILL, TERM, INT, HUP, USR1")
+            raise InvalidInput(f"unknown signal {signal_name!r}; examples: KILL, TERM, INT, HUP, USR1")
         return self._call_on(selector, "kill", signal_name=name)
 
     def pause(self, selector: str) -> list[str]:
-        """See `Node.pause`. Returns: the names of those that run; the dead cannot be paused."""
+        """Pause the selected processes, and return the names of those that were alive. See `Node.pause`."""
         return [name for name in self._call_on(selector, "pause") if self.identity(name) is not None]
 
     def resume(self, selector: str) -> list[str]:
-        """See `Node.resume`. Returns: the names of those that run; the dead do not begin to."""
+        """Resume the selected processes, and return the names of those that are alive. Dead ones are not started."""
         return [name for name in self._call_on(selector, "resume") if self.identity(name) is not None]
 
     # -- the network among the replicas; see `network` for what these return ------------------------------------------
@@ -160,13 +167,13 @@ class Cluster(Access):
         direction: OneOrBoth = "both",
         seconds: float | None = None,
     ) -> dict[str, Any]:
-        """Cut the network between sides, instead of all cuts before. Clients still reach every node.
+        """Cut the network between the sides, replacing any earlier partition. Clients still reach every node.
 
         Args:
-            sides: selectors (see `resolve`) or names; the nodes on none of them form one side of their own.
-            bridge: nodes that stay in touch with all sides.
-            direction: of two sides, only what the first sends is cut ("out"), or only what it hears ("in").
-            seconds: then it heals by itself; None: `heal` ends it. A restarted node is in touch with all again.
+            sides: selectors or names. The nodes that are on no side form one more side.
+            bridge: nodes that stay connected to all sides.
+            direction: with two sides, cut only the messages that the first side sends ("out") or receives ("in").
+            seconds: heal automatically after this time; None: only `heal` does. A restarted node is fully connected.
         Raises: InvalidInput, Conflict, Degraded.
         """
         self._network.check_peers()
@@ -179,14 +186,14 @@ class Cluster(Access):
     def isolate(
         self, selector: str | Iterable[str], *, direction: OneOrBoth = "both", seconds: float | None = None
     ) -> dict[str, Any]:
-        """Cut each of these nodes off from all others: what it sends (out), what it hears (in), or both."""
+        """Cut each selected node off from all others: the messages it sends ("out"), receives ("in"), or both."""
         self._network.check_peers()
         nodes = [n.name for n in self.spec.nodes]
         _check_direction(direction)
         return self._network.cut(links_of_isolation(nodes, self._node_names(selector), direction), seconds)
 
     def slow(self, selector: str | Iterable[str], ms: float, *, seconds: float | None = None) -> dict[str, Any]:
-        """Delay what these nodes send to their peers and hear from them, each way; 0 ends it."""
+        """Delay the messages between the selected nodes and their peers, each way. A delay of 0 ends the fault."""
         return self._network.slow(self._node_names(selector), ms, seconds)
 
     def flaky(
@@ -197,11 +204,11 @@ class Cluster(Access):
         duplicate: float = 0.0,
         seconds: float | None = None,
     ) -> dict[str, Any]:
-        """Lose or double shares (0 to 1) of what these nodes send to their peers and hear from them; 0 ends it."""
+        """Drop or duplicate a fraction (0 to 1) of the messages between these nodes and their peers; 0 ends it."""
         return self._network.flaky(self._node_names(selector), loss, duplicate, seconds)
 
     def heal(self) -> dict[str, Any]:
-        """End all faults of the network. Raises: Degraded (a paused node cannot be told; the others are healed)."""
+        """End all network faults. Raises: Degraded (a paused node cannot be reached; the others are healed)."""
         return self._network.heal()
 
     @property
@@ -209,20 +216,20 @@ class Cluster(Access):
         return NetworkFaults(self.spec, self.replicas)
 
     def _node_names(self, selector: str | Iterable[str]) -> list[str]:
-        """Nodes only. Raises: InvalidInput."""
+        """Resolve a selector that may match only nodes. Raises: InvalidInput."""
         parts = [selector] if isinstance(selector, str) else [str(getattr(part, "name", part)) for part in selector]
         names = list(dict.fromkeys(name for part in parts for name in self.resolve(part)))
         for name in names:
             if name not in self.nodes:
-                raise InvalidInput(f"{name} is no node; the network among replicas has {', '.join(self.nodes)}")
+                raise InvalidInput(f"{name} is not a node; network faults apply to {', '.join(self.nodes)}")
         return names
 
     def stop(self, selector: str = "all", *, timeout: float = 10.0) -> list[str]:
-        """Stop nodes cleanly, all by default; router and supervisor go on (`down` ends the cluster)."""
+        """Stop nodes cleanly, all by default. The router and the supervisor keep running; `down` stops them too."""
         return self._call_on(selector, "stop", timeout_s=timeout, timeout=timeout + 10)
 
     def start(self, selector: str = "all") -> list[str]:
-        """Start nodes that are down; see `Node.start`."""
+        """Start nodes that are down. See `Node.start`."""
         return self._call_on(selector, "start", timeout_s=10, timeout=20)
 
     def restart(
@@ -232,14 +239,15 @@ class Cluster(Access):
         timeout: float = 10.0,
         progress: Callable[[str, float | None], None] = lambda name, seconds: None,
     ) -> list[str]:
-        """Restart nodes one after the other: the next only when the last one answers and there is a leader. Those on
-        their way out are not among "all".
+        """Restart nodes one at a time, waiting after each until it responds and there is a leader.
+
+        "all" excludes nodes that are being removed.
 
         Args:
-            timeout: seconds for a clean stop of each.
-            progress: called with each name: before (None), and after, with the seconds that it took.
-        Returns: the names.
-        Raises: Timeout, when a node does not come back; the next ones are left running.
+            timeout: seconds for each node's clean stop.
+            progress: called twice per node: with (name, None) before, and with (name, seconds taken) after.
+        Returns: the names of the restarted nodes.
+        Raises: Timeout, if a node does not come back; the remaining nodes are left running.
         """
         names = []
         selected = self.resolve(selector)
@@ -259,7 +267,7 @@ class Cluster(Access):
         return names
 
     def _wait_restarted(self, node: str) -> None:
-        """Until it answers. Raises: Timeout; without waiting it out, and with its reason, if it refuses to start."""
+        """Wait until the node responds. Raises: Timeout; immediately, with the reason, if the node refuses to start."""
         give_up = time.monotonic() + RESTART_S
         see = f"See: {config.command(self.directory)} logs {node}"
         while time.monotonic() < give_up:
@@ -267,7 +275,7 @@ class Cluster(Access):
                 return self.wait(node, timeout=RESTART_LOOK_S)
             for found in self.status()["nodes"]:
                 if found["name"] == node and found["failure"] and not found.get("disk_full"):
-                    raise Timeout(f"{node} does not start again: {found['failure']}. {see}")
+                    raise Timeout(f"{node} failed to restart: {found['failure']}. {see}")
         raise Timeout(f"{node} did not answer within {RESTART_S:g} s. {see}")
 
     def scale(
@@ -278,37 +286,40 @@ class Cluster(Access):
         progress: Callable[[str], None] | None = None,
         on_steps: OnSteps | None = None,
     ) -> dict[str, Any]:
-        """Let the cluster have that many nodes, 1 to 9; the highest numbers go. Return when it is so.
+        """Add or remove nodes until there are `nodes` (1 to 9), and wait for the change to finish.
 
-        New nodes vote once they have caught up. Workers of a node that goes finish what they run, within 30 s unless it
-        must not run twice. Whoever is killed meanwhile: the change goes on, and asking for the same again joins it.
+        New nodes vote once they have caught up. The nodes with the highest numbers are removed. Their workers get 30 s
+        to
+        finish running tasks, or unlimited time for a task that must not run twice. The change continues if any process
+        is
+        killed meanwhile, including the caller; a second call with the same count waits for the same change.
 
         Args:
-            timeout: seconds; None: 60, beside the time that running tasks take.
-            progress: called with what is being waited for, in words.
-            on_steps: the same for programs, as `zcluster.status.ChangeStep`s.
-        Returns: `nodes` (names), `changed`, and `absent`: names of those that are kept down, and join once started.
-        Raises: InvalidInput, NoQuorum (nothing changed), Conflict (another change runs), Timeout (whether it goes on),
-            Degraded (a new node cannot start).
+            timeout: seconds; None: 60, plus the time that running tasks need.
+            progress: called with a description of the current step.
+            on_steps: called with the same information as `zcluster.status.ChangeStep` records.
+        Returns: a dict with `nodes` (names), `changed`, and `absent` (nodes that are kept down and join once started).
+        Raises: InvalidInput, NoQuorum (nothing was changed), Conflict (another change is running), Timeout (the message
+            says whether the change continues), Degraded (a new node cannot start).
         """
         make_settings(nodes=nodes)
         wait_s, heard = (timeout or CHANGE_S) + 10, _heard_by(progress, on_steps)
         return self.control.call("scale", timeout=wait_s, progress=heard, nodes=nodes, timeout_s=timeout)
 
     def wipe(self, node: str, *, timeout: float = 60.0, progress: Callable[[str], None] | None = None) -> None:
-        """See `Node.wipe`."""
+        """Erase the data of a node that is down. See `Node.wipe`."""
         heard = _heard_by(progress, None)
         self.control.call("wipe", timeout=timeout + 10, progress=heard, node=node, timeout_s=timeout)
 
     def down(self, timeout: float = 10.0, *, purge: bool = False) -> bool:
-        """Stop everything; `purge`: remove the cluster with its data. Returns: whether anything ran."""
+        """Stop all processes; with `purge`, also remove the cluster and its data. Returns: whether any was running."""
         ran = self.control.down(timeout)
         if purge:
             run_files.remove_traces(self.directory, self.spec.socket_directory, everything=True)
         return ran
 
     def checkpoint(self, timeout: float = 30.0) -> dict[str, int]:
-        """Have every answering replica write a checkpoint now. Returns: node -> index of its checkpoint."""
+        """Write a checkpoint on every responding replica. Returns: the checkpoint's index for each node."""
         answers = ask(self.spec, self.answering(), wire.CHECKPOINT, timeout_s=timeout)
         done = {name: wire.decode(body) for name, (kind, body) in answers.items() if kind == wire.RESULT}
         if not done:
@@ -319,25 +330,31 @@ class Cluster(Access):
     def backup(
         self, path: Path | str, *, node: str | None = None, force: bool = False, timeout: float = 30.0
     ) -> dict[str, Any]:
-        """Write a consistent backup of all keys to a file, while the cluster serves; see `admin.backup`.
+        """Write a consistent backup of all keys to a file, without downtime.
 
         Args:
-            node: whose checkpoint it is made from; by default a follower's.
+            node: the node whose checkpoint is copied; by default a follower.
             force: replace an existing file.
-        Returns: its manifest. Raises: Conflict (the file exists), NoQuorum, Timeout, InvalidInput, StorageError.
+        Returns: the backup's manifest.
+        Raises: Conflict (the file exists), NoQuorum, Timeout, InvalidInput, StorageError.
         """
         from zcluster.admin.backup import backup
 
         return msgspec.structs.asdict(backup(self, Path(path), node=node, force=force, timeout=timeout))
 
     def transfer(self, selector: str, timeout: float = 10.0) -> Node:
-        """Let another node lead; return when it does. Raises: InvalidInput, Conflict (it cannot), Timeout."""
+        """Transfer the leadership to a node, and return that node once it leads.
+
+        Raises: InvalidInput, Conflict (the node cannot lead), Timeout.
+        """
         return self.nodes[transfer(self, selector, timeout)]
 
     def verify(self, timeout: float = 30.0) -> dict[str, Any]:
-        """Compare the states of all replicas at one index, beside service.
+        """Compare the states of all replicas at the same log index, without downtime.
 
-        Returns: {"index", "equal", "digests": node -> digest, "odd": those that differ, "missing": those not compared}.
+        Returns: a dict with `index`, `equal`, `digests` (by node), `odd` (the nodes that differ) and `missing` (the
+        nodes
+            that could not be compared).
         Raises: NoQuorum.
         """
         from zcluster.admin.inspect import verify
@@ -345,7 +362,7 @@ class Cluster(Access):
         return verify(self, timeout)
 
     def connect(self) -> Client:
-        """A client of this cluster."""
+        """Return a new client of this cluster."""
         from zcluster.api import new_client
 
         self.control.take_over()
@@ -353,7 +370,10 @@ class Cluster(Access):
 
     # -- waiting ------------------------------------------------------------------------------------------------------
     def wait(self, for_: str, timeout: float = 30.0) -> None:
-        """Until there is a `leader`, the cluster is `healthy`, or a node, named, answers. Raises: Timeout, Degraded."""
+        """Wait until there is a "leader", the cluster is "healthy", or the named node responds.
+
+        Raises: Timeout, Degraded.
+        """
         if for_ in selectors.LEADERS:
             self.wait_leader(timeout)
         elif for_ == "healthy":
@@ -362,15 +382,15 @@ class Cluster(Access):
             self.wait_node(for_, timeout)
         else:
             known = ", ".join((self.spec.leader_word, "healthy", *self.nodes))
-            raise InvalidInput(f"wait for one of {known}; not {for_!r}")
+            raise InvalidInput(f"cannot wait for {for_!r}; use one of {known}")
 
     def wait_healthy(self, timeout: float = 30.0, progress: Progress | None = None) -> dict[str, Any]:
-        """Until `status` says healthy. Returns: that status.
+        """Wait until the cluster is healthy, and return its status.
 
         Args:
-            progress: called once each with "nodes", "leader", "workers" and what is known then, `seconds` since the
-                one before included.
-        Raises: Timeout, and Degraded as soon as it is certain that it will not become so by itself.
+            progress: called once for each of the stages "nodes", "leader" and "workers", with a dict of the facts known
+                by then. Its `seconds` is the time since the previous stage.
+        Raises: Timeout; Degraded as soon as it is certain that the cluster will not recover by itself.
         """
         return wait_healthy(self, timeout, progress)
 
@@ -392,7 +412,7 @@ def _heard_by(progress: Callable[[str], None] | None, on_steps: OnSteps | None) 
 
 # -- its parts --------------------------------------------------------------------------------------------------------
 class ProcessHandle:
-    """One run of a worker or router process."""
+    """A handle on one worker or router process. It does not follow a restart."""
 
     def __init__(self, cluster: Cluster, identity: system.Identity) -> None:
         self._cluster = cluster
@@ -405,7 +425,7 @@ class ProcessHandle:
         return system.living(self._identity) is not None
 
     def kill(self) -> None:
-        """SIGKILL to its group; returns when it is dead. It is restarted at once. Does nothing to a dead one."""
+        """Send SIGKILL to the process group and wait for the exit, if still alive. The supervisor restarts it."""
         try:
             self._cluster.control.call("kill", targets=[self.name], pid=self.pid)
         except InvalidInput:  # its node is gone
@@ -413,11 +433,11 @@ class ProcessHandle:
                 raise
 
     def pause(self) -> None:
-        """SIGSTOP to its group."""
+        """Send SIGSTOP to the process group."""
         self._cluster.control.call("pause", targets=[self.name])
 
     def resume(self) -> None:
-        """SIGCONT to its group."""
+        """Send SIGCONT to the process group."""
         self._cluster.control.call("resume", targets=[self.name])
 
     def __repr__(self) -> str:
@@ -425,7 +445,7 @@ class ProcessHandle:
 
 
 class Node:
-    """One machine in miniature: a replica and its workers, which live, stop and die together."""
+    """One simulated machine: a replica and its workers, which start, stop and crash together."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self._cluster = cluster
@@ -433,12 +453,12 @@ class Node:
 
     @property
     def replica_id(self) -> int:
-        """Another one after `wipe`. Raises: InvalidInput (there is no such node any more)."""
+        """The id of the node's replica, which changes with `wipe`. Raises: InvalidInput (the node was removed)."""
         return self._cluster.spec.replica_id(self.name)
 
     @property
     def pid(self) -> int | None:
-        """Of the replica; None when it is dead."""
+        """The process id of the replica, or None if it is not running."""
         identity = self._cluster.identity(self.name)
         return identity.pid if identity is not None else None
 
@@ -454,31 +474,34 @@ class Node:
 
     @property
     def workers(self) -> list[ProcessHandle]:
-        """Its running workers."""
+        """The node's running workers."""
         mine = set(self._cluster.spec.worker_names(self.name))
         return [w for w in self._cluster.workers if w.name in mine]
 
     def kill(self, signal_name: str = "SIGKILL") -> None:
-        """Send the signal before anything else; return when its processes are dead. It stays down until `start`.
+        """Send the signal immediately, and wait until the node's processes have exited. It stays down until `start`.
 
-        Does nothing to a dead node. Signals that do not end a process (SIGHUP, ...) are only sent.
+        Does nothing if the node is down. For a signal that does not terminate a process (SIGHUP, ...), it does not
+        wait.
         """
         self._cluster.kill(self.name, signal_name)
 
     def start(self) -> None:
-        """Return when its processes run; never waits for a quorum. Does nothing to a running node."""
+        """Start the node unless it is running. Waits for its processes to start, but not for a quorum."""
         self._cluster.start(self.name)
 
     def stop(self, timeout: float = 10.0) -> None:
-        """Stop it cleanly (SIGKILL after `timeout` seconds). It stays down until `start`."""
+        """Stop the node cleanly, with SIGKILL after `timeout` seconds. It stays down until `start`."""
         self._cluster.stop(self.name, timeout=timeout)
 
     def wipe(self, timeout: float = 60.0) -> None:
-        """Empty its disk, and do what a lost disk needs; only while it is down. It stays down until `start`.
+        """Erase the node's data, as when replacing a lost disk. The node must be down, and stays down until `start`.
 
-        First the others agree that its replica is no member any more, so nothing is erased where a majority might miss
-        it. Its successor has the name and another replica id; once started it gets everything from the others, and
-        votes when it has it. Raises: Conflict (it runs, or another change does), NoQuorum, Timeout.
+        The replica is first removed from the membership, so no data that a majority depends on is erased. The new
+        replica
+        has the same name and a new replica id. Once started, it copies the state from the other nodes and then votes.
+
+        Raises: Conflict (the node or another change is running), NoQuorum, Timeout.
         """
         self._cluster.wipe(self.name, timeout=timeout)
 
@@ -486,7 +509,7 @@ class Node:
         self._cluster.control.call("restart", targets=[self.name], timeout_s=timeout, timeout=timeout + 10)
 
     def pause(self) -> None:
-        """Freeze its processes (SIGSTOP). Does nothing to a dead node."""
+        """Freeze the node's processes with SIGSTOP. Does nothing if the node is down."""
         self._cluster.pause(self.name)
 
     def resume(self) -> None:
@@ -504,7 +527,7 @@ class Node:
 
 
 class Nodes(Mapping[str, Node]):
-    """The nodes by name, in order of their numbers."""
+    """A mapping from names to nodes, ordered by node number."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._nodes = {n.name: Node(cluster, n.name) for n in cluster.spec.nodes}

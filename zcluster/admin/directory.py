@@ -126,7 +126,7 @@ def remove_unfinished(directory: Path) -> None:
     remnant = (directory / run_files.REMNANT).exists()
     if not remnant and (foreign or ((directory / "data").is_dir() and os.listdir(directory / "data"))):
         raise Conflict(
-            f"{directory} holds no cluster, but other files ({[*foreign, 'data'][0]}, ...); they are left alone"
+            f"{directory} contains no cluster, but other files ({[*foreign, 'data'][0]}, ...); they were not removed"
         )
     _remove_empty_sockets(directory)
     run_files.remove_cluster(directory)
@@ -140,7 +140,7 @@ def _fill(path: Path, name: str, settings: Settings, *, ephemeral: bool) -> Clus
         run_files.remove_remnant(path)
     foreign = sorted(set(os.listdir(path)) - {run_files.CREATION_LOCK, "cluster.tmp", *_PARTS})
     if foreign or ((path / "data").exists() and os.listdir(path / "data")):
-        raise Conflict(f"{path} holds other files ({[*foreign, 'data'][0]}, ...); choose an empty directory")
+        raise Conflict(f"{path} contains other files ({[*foreign, 'data'][0]}, ...); choose an empty directory")
     path.chmod(0o700)
     sockets = config.socket_directory(path)
     for part in _PARTS:
@@ -201,18 +201,18 @@ def refuse_differences(spec: ClusterSpec, different: Mapping[str, tuple[Any, Any
         up = "" if running else f"{config.command(spec.path)} up, then "
         advice = f"to change that: {up}{config.command(spec.path)} scale {different['nodes'][1]}"
     elif safe:
-        advice = f"stop it first ({command}), then `up` again with the new value"
+        advice = f"stop it first ({command}), then run `up` with the new value"
     elif set(different) <= {"engine", "accept_quorum", "nodes"}:
         flags = " ".join(f"--{name.replace('_', '-')} {asked}" for name, (_, asked) in sorted(different.items()))
         up = "" if running else f"{config.command(spec.path)} up, then "
         advice = (
-            f"use another name, or take what it holds to a new cluster: {up}{config.command(spec.path)} backup FILE, "
-            f"then {config.program()} -c NEW_NAME restore FILE {flags}"
+            f"use another name, or move its data to a new cluster: {up}{config.command(spec.path)} backup FILE, then "
+            f"{config.program()} -c NEW_NAME restore FILE {flags}"
         )
     else:
         advice = f"use another name, or discard it and its data: {command} --purge"
     raise Conflict(
-        f"cluster {spec.name!r} {'is running' if running else 'exists'} with other settings: {listed}; {advice}"
+        f"cluster {spec.name!r} {'is running' if running else 'exists'} with different settings: {listed}; {advice}"
     )
 
 
@@ -364,7 +364,7 @@ def find() -> list[tuple[str, ClusterSpec | Error]]:
             spec = load_spec(config.home() / name)
         except NotRunning:
             if (config.home() / name / run_files.REMNANT).exists():
-                problem = f"its removal was cut off; finish it: {config.command(config.home() / name)} down --purge"
+                problem = f"its removal was interrupted; finish it: {config.command(config.home() / name)} down --purge"
                 found.append((name, Error(problem)))
         except Error as error:
             found.append((name, error))

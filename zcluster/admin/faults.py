@@ -65,9 +65,9 @@ def links_of_partition(
             side_of.setdefault(name, rest)
     count = len(set(side_of.values()))
     if count < 2:
-        raise InvalidInput("all nodes are on one side: nothing would be cut; name fewer of them, or a second side")
+        raise InvalidInput("all nodes are on one side, so nothing would be cut; name fewer nodes, or a second side")
     if direction != "both" and count != 2:
-        raise InvalidInput(f"one direction needs exactly two sides, and there are {count}; or use isolate")
+        raise InvalidInput(f"a one-way partition needs exactly two sides, not {count}; or use isolate")
     return frozenset(
         (a, b)
         for a, side_a in side_of.items()
@@ -148,7 +148,7 @@ class NetworkFaults:
     def slow(self, names: Sequence[str], ms: float, seconds: float | None = None) -> dict[str, Any]:
         """Everything that these nodes send to and hear from their peers comes `ms` later; 0: no more."""
         if not 0 <= ms <= DELAY_MAX / MS:
-            raise InvalidInput(f"a delay is from 0 to {DELAY_MAX // MS:,} ms, not {ms:,.10g} ms")
+            raise InvalidInput(f"the delay must be from 0 to {DELAY_MAX // MS:,} ms, not {ms:,.10g} ms")
         until = _until(seconds)
         rules = _both_ways(Rule("slow", "in", until=until, delay=int(ms * MS))) if ms else ()
         self._tell_each(names, Order(("slow",), rules))
@@ -161,7 +161,7 @@ class NetworkFaults:
         """Of what these nodes send to and hear from their peers, a share is lost, another comes twice; 0: none."""
         for share, what in ((loss, "loss"), (duplicate, "duplicate")):
             if not 0 <= share <= 1:
-                raise InvalidInput(f"{what} is a share from 0 to 1 (5% is 0.05), not {share:g}")
+                raise InvalidInput(f"{what} must be a fraction from 0 to 1 (5% is 0.05), not {share:g}")
         until = _until(seconds)
         wanted = loss or duplicate
         rules = _both_ways(Rule("flaky", "in", until=until, loss=loss, duplicate=duplicate)) if wanted else ()
@@ -178,10 +178,10 @@ class NetworkFaults:
         self._record("heal", untold=[*paused, *silent] or None)
         if paused:
             why = ClusterStatus.absent(paused, "paused", Fix("heal"))
-            raise self._refusal(Degraded, "not all could be told; the others are healed", why)
+            raise self._refusal(Degraded, "some nodes could not be reached; the others are healed", why)
         if silent:
             why = ClusterStatus.absent(silent, "silent", Fix("heal"))
-            raise self._refusal(Degraded, "not all could be told; the others are healed", why)
+            raise self._refusal(Degraded, "some nodes could not be reached; the others are healed", why)
         return {"healed": up}
 
     def _record(self, event: str, nodes: Sequence[str] = (), **facts: Any) -> None:
@@ -194,15 +194,14 @@ class NetworkFaults:
         """Raises: InvalidInput, if there is no network to break."""
         if len(self.names) < 2:
             raise InvalidInput(
-                f"cluster {self._spec.name!r} has one node: there is no network among replicas to break; "
-                "faults for one node are kill and pause"
+                f"cluster {self._spec.name!r} has one node, so there is no network between replicas; use kill or pause"
             )
 
     def _check_kept(self, links: Iterable[Link], told: Collection[str], condition: str) -> None:
         """Every link needs one end that keeps the cut. `condition` of those that were not told: paused or silent."""
         for pair in links:
             if not any(node in told for node in pair):
-                what = "nobody can cut the link between them"
+                what = "neither node can cut the link between them"
                 if condition == "paused":
                     raise self._refusal(Conflict, what, ClusterStatus.absent(pair, condition))
                 raise self._refusal(Degraded, what, ClusterStatus.absent(pair, condition, Fix("heal")))
@@ -214,11 +213,11 @@ class NetworkFaults:
         """Nodes that alone keep the rule: all must be there. Raises: Conflict, Timeout."""
         self.check_peers()
         if not names:
-            raise InvalidInput("no node is named")
+            raise InvalidInput("no node was given")
         seen = self._look()
         for condition in ("down", "paused"):
             if absent := [n for n in names if seen[n].condition == condition]:
-                raise self._refusal(Conflict, "not all can be told", ClusterStatus.absent(absent, condition))
+                raise self._refusal(Conflict, "some nodes cannot be reached", ClusterStatus.absent(absent, condition))
         silent = self._tell(dict.fromkeys(names, order))
         if silent:
             why = ClusterStatus.absent(silent, "silent", Fix("status"))
@@ -243,7 +242,7 @@ def _until(seconds: float | None) -> int:
     if seconds is None:
         return NEVER
     if not 0 < seconds <= SECONDS_MAX:
-        raise InvalidInput(f"a fault of the network lasts more than 0 s and at most a day, not {seconds:g} s")
+        raise InvalidInput(f"a network fault must last more than 0 s and at most a day, not {seconds:g} s")
     return time.monotonic_ns() + int(seconds * 1e9)
 
 
@@ -295,7 +294,7 @@ def find_problems(network: Mapping[str, Any], names: Sequence[str]) -> list[Prob
     >>> for problem in find_problems({"cuts": cuts, "slow": {"n2": 50}, "flaky": {}}, ["n1", "n2", "n3"]):
     ...     print(text(problem))
     n1 | n2 cut off from each other
-    n1 cannot hear n3
+    n1 cannot receive from n3
     n2 slow: 50 ms each way
     """
     cuts = {(a, b) for a, b in network["cuts"]}

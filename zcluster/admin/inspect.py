@@ -97,7 +97,7 @@ def read_files(directory: Path, cluster_id: str, *, whole: bool) -> Map:
         "unreadable": [],
     }
     if not (directory / "identity.json").exists():
-        found["unreadable"].append(f"there are no data in {directory}")
+        found["unreadable"].append(f"there is no data in {directory}")
         return found
     steps = [(CHECKPOINTS, _read_checkpoints), (WAL, _read_log if whole else _read_proof)]
     for part, read in steps:
@@ -105,7 +105,7 @@ def read_files(directory: Path, cluster_id: str, *, whole: bool) -> Map:
             found["set_aside"] += sorted(n for n in os.listdir(directory / part) if n.endswith(SET_ASIDE))
             read(directory / part, cluster_id, found, whole)
         except FileNotFoundError as error:
-            found["unreadable"].append(f"{error.filename} is not there, or has just been replaced")
+            found["unreadable"].append(f"{error.filename} is missing, or has just been replaced")
         except (Error, OSError) as error:
             found["unreadable"].append(str(error))
     return found
@@ -242,7 +242,7 @@ def verify(cluster: Access, timeout: float) -> dict[str, Any]:
 def _mark(cluster: Access, give_up: float) -> Index:
     """Have a mark written. Returns: the index of its entry. Raises: NoQuorum."""
     otherwise = (
-        f"no {cluster.spec.leader_word} that enough nodes follow: there is no index at which all replicas could be "
-        f"compared; see: {config.command(cluster.directory)} status"
+        f"no {cluster.spec.leader_word} has a quorum, so there is no index at which to compare the replicas; see: "
+        f"{config.command(cluster.directory)} status"
     )
     return int(ask_leader(cluster, wire.WRITE, wire.MARK_FRAME, give_up, otherwise=otherwise)[0])

@@ -1,10 +1,11 @@
-"""`LocalCluster`: a private cluster that belongs to one Python process and ends with it.
+"""`LocalCluster`: a private cluster that belongs to one Python process and stops with it.
 
-    with LocalCluster(nodes=3) as cluster: ...          ready when `with` returns; nothing is left when it ends
+    with LocalCluster(nodes=3) as cluster: ...          ready inside the block; nothing is left after it
 
-However the process ends: on exit, by SIGKILL, with the supervisor dead or alive. The supervisor watches it by pidfd.
-Only the process that made it can close it; in a forked child closing does nothing. Threads: usable from any; one of
-its own waits, asleep, for the supervisor's end, to start another one if that was no clean end.
+The cluster stops however its owner exits, even by SIGKILL, and whether or not the supervisor is alive. The supervisor
+watches the owner through a pidfd. Only the owner can close the cluster; in a forked child, closing does nothing.
+
+Threads: usable from any thread. One background thread waits for the supervisor, and replaces it if it crashes.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from zcluster.system.control import collect_supervisors
 
 READY_S: Final = 60.0
 STOP_S: Final = 5.0
-"""For a clean stop of a cluster whose data are kept; then SIGKILL, which loses nothing acknowledged either."""
+"""Time for a clean stop of a cluster whose data is kept. SIGKILL follows, which loses no acknowledged write either."""
 
 
 class OtherSettings(TypedDict, total=False):
@@ -62,24 +63,24 @@ class OtherSettings(TypedDict, total=False):
 
 
 class LocalCluster(Cluster):
-    """Start a private cluster and return when it is ready.
+    """Start a private cluster, and wait until it is ready. The cluster stops when it is closed or this process exits.
 
     Args:
-        nodes: 1 to 9.
-        workers: per node.
-        engine: the consensus protocol, raft or paxos. With paxos, `accept_quorum` (one of `settings`) is how many nodes
-            accept a write before it counts; a new proposer then takes nodes - accept_quorum + 1. Default: majorities.
-        durability: fsync, interval:10ms or none.
-        balance: how tasks are spread: round_robin, random, least_loaded, power_of_two.
+        nodes: number of nodes, 1 to 9.
+        workers: number of workers per node.
+        engine: the consensus protocol, raft or paxos. With paxos, the setting `accept_quorum` is the number of nodes
+            that must accept a write; a new proposer then needs nodes - accept_quorum + 1. Default: majorities.
+        durability: when writes are synced to disk: fsync, interval:10ms or none.
+        balance: how tasks are spread over workers: round_robin, random, least_loaded or power_of_two.
         transport: ipc, or tcp (127.0.0.1, encrypted).
-        data_dir: keep the data there; a later LocalCluster on it goes on with them. Default: a private directory in
-            $ZCLUSTER_HOME or the temporary directory, removed at the end.
-        restore: a backup file to begin with. Settings that are no parameter here are then those of the cluster that was
-            backed up.
+        data_dir: a directory that keeps the data, so that a later LocalCluster can continue with it. Default: a
+            private directory in $ZCLUSTER_HOME or the temporary directory, removed at the end.
+        restore: a backup file to start from. Settings that are not parameters here then default to those of the
+            original cluster.
         settings: any other field of `config.Settings`.
-    Raises: DamagedBackup, FormatTooNew (restore); Conflict (data_dir: used by a running cluster, made with other
-        settings, or not empty although there is something to restore); InvalidInput, Timeout, Degraded. Nothing is
-        left running then.
+    Raises: DamagedBackup or FormatTooNew (for `restore`); Conflict (`data_dir` is used by a running cluster, was
+        created with different settings, or is not empty although `restore` is given); InvalidInput, Timeout,
+        Degraded. No process is left running after an error.
     """
 
     def __init__(
@@ -136,7 +137,7 @@ class LocalCluster(Cluster):
             raise
 
     def close(self) -> None:
-        """End it: no process and, without `data_dir`, no file is left. Idempotent; nothing in a forked child."""
+        """Stop all processes and, without `data_dir`, remove all files. Idempotent; does nothing in a forked child."""
         if os.getpid() != self._creator_pid or self._closed:
             return
         with self._closing:
@@ -161,7 +162,7 @@ class LocalCluster(Cluster):
         return self._closed
 
     def down(self, timeout: float = 10.0, *, purge: bool = False) -> bool:
-        """`close`, and with `purge` the data go too."""
+        """Close the cluster; with `purge`, also remove its data."""
         ran = not self._closed
         self.close()
         if purge and os.getpid() == self._creator_pid:
@@ -191,7 +192,7 @@ def _close_all() -> None:
 
 
 def _restore(backup: Path, data_dir: str | os.PathLike[str] | None, given: dict[str, Any]) -> ClusterSpec:
-    """A stopped cluster with the state of a backup, in a new private directory or in one that the user keeps."""
+    """Create a stopped cluster from a backup, in a new private directory or in the user's `data_dir`."""
     from zcluster.admin.restore import seed_from_backup
 
     backup = backup.expanduser().absolute()
@@ -208,7 +209,7 @@ def _restore(backup: Path, data_dir: str | os.PathLike[str] | None, given: dict[
 
 
 def _open_kept(path: Path, wanted: Settings) -> ClusterSpec:
-    """The cluster in a directory that the user keeps; a new one if there is none."""
+    """Open the cluster in the user's `data_dir`, or create one there."""
     path = path.expanduser().absolute()
     try:
         return load_spec(path)
@@ -217,7 +218,7 @@ def _open_kept(path: Path, wanted: Settings) -> ClusterSpec:
 
 
 class _Guardian:
-    """A sleeping thread that starts a new supervisor when the old one was killed."""
+    """A background thread that starts a new supervisor if the old one is killed."""
 
     def __init__(self, control: Control, owner: str) -> None:
         self._control = control
@@ -243,7 +244,7 @@ class _Guardian:
                 return
 
     def stop(self) -> None:
-        """Returns when the thread has ended."""
+        """Stop the thread and wait for it."""
         os.write(self._write_end, b"x")
         if threading.current_thread() is not self._thread:
             self._thread.join(10)

@@ -111,7 +111,7 @@ def check_hopeless(spec: ClusterSpec, status: dict[str, Any], processes: list[di
         if process["quick_deaths"] >= GIVE_UP_DEATHS:
             log = spec.path / "logs" / f"{process['name']}.log"
             last_words = run_files.log_tail(log, 5) or f"(empty; if the disk is full: {config.program()} doctor)"
-            raise Degraded(f"{process['name']} keeps dying ({process['exit']}); the end of {log}:\n{last_words}")
+            raise Degraded(f"{process['name']} keeps crashing ({process['exit']}); the end of {log}:\n{last_words}")
 
 
 def wait_started(access: Access, timeout: float) -> None:

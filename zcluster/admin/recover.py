@@ -88,7 +88,7 @@ def force_new(
     _refuse_running(cluster)
     finding, rebuilt = _examine(cluster.spec, node)
     if rebuilt is None or rebuilt.index == 0:
-        raise StorageError(f"the data of {node} hold nothing to recover: {finding.problem or 'they are empty'}")
+        raise StorageError(f"the data of {node} has nothing to recover: {finding.problem or 'it is empty'}")
     began = time.monotonic()
     spec = cluster.spec
     kept = _place_aside(cluster.directory)
@@ -114,11 +114,11 @@ def _refuse_running(cluster: Cluster) -> None:
         fixes = ClusterStatus.read(cluster.status()).fixes
         helps = "; ".join(text(fix, command) for fix in fixes if fix.verb != "recover")
         first = (
-            f"if a majority of its nodes can be brought back, nothing is lost: {helps}. Only if not, stop"
+            f"if a majority of its nodes can be brought back, nothing is lost: {helps}. Otherwise, stop"
             if helps
             else "stop"
         )
-        raise Conflict(f"cluster {cluster.name!r} runs; {first} it first: {command} down")
+        raise Conflict(f"cluster {cluster.name!r} is running; {first} it first: {command} down")
 
 
 def _place_aside(directory: Path) -> Path:
@@ -127,13 +127,13 @@ def _place_aside(directory: Path) -> Path:
     for name in (base, *(f"{base}-{number}" for number in range(2, 100))):
         if not os.path.lexists(directory.with_name(name)):
             return directory.with_name(name)
-    raise Conflict(f"{directory.with_name(base)} exists, and so do its followers; try again in a second")
+    raise Conflict(f"{directory.with_name(base)} and its numbered variants already exist; try again in a second")
 
 
 def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None]:
     """Open a copy: opening repairs what it can, and the original is to stay as it is."""
     if not (spec.data_directory(node) / "identity.json").exists():
-        return Finding(node=node, state=MISSING, problem="its data are gone"), None
+        return Finding(node=node, state=MISSING, problem="its data is missing"), None
     disk = PosixDisk()
     with staging_directory(spec.path.parent) as place:
         copy = msgspec.structs.replace(spec, directory=str(place))
@@ -156,7 +156,7 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None]:
     if found.repair or found.wiped or found.damage is not None:
         state, problem = DAMAGED, (rebuilt.lost or "a repair is pending").replace(str(place), str(spec.path))
     elif found.suspect_after is not None:
-        state, problem = SUSPECT, "a power cut may have taken the end of its log (weak durability)"
+        state, problem = SUSPECT, "a power failure may have truncated its log (weak durability)"
     return (
         Finding(
             node=node,
@@ -182,28 +182,28 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
     if not chosen.usable:
         raise InvalidInput(f"nothing can be recovered from {node}: {chosen.problem}")
     lines = [
-        f"{node} becomes the only node of a new cluster, with what its data hold: everything up to entry "
-        f"{chosen.index:,}, last written {_when(chosen.log_time_ms)}."
+        f"{node} becomes the only node of a new cluster, with all its data: everything up to entry {chosen.index:,}, "
+        f"last written {_when(chosen.log_time_ms)}."
     ]
     if chosen.problem:
-        lines.append(f"Its data are {chosen.state}: {chosen.problem}.")
+        lines.append(f"Its data is {chosen.state}: {chosen.problem}.")
     lines.append(
-        f"Writes that had not reached {node} are LOST, acknowledged ones too. Writes that had reached it are kept, "
-        "also those that were never acknowledged."
+        f"Writes that had not reached {node} are LOST, even acknowledged ones. Writes that had reached it are kept, "
+        "even if they were never acknowledged."
     )
     if chosen.left_out:
         lines.append(
-            f"{chosen.left_out:,} later entries that it holds are LOST too: entry {chosen.index + 1:,}, which comes "
+            f"{chosen.left_out:,} later entries in its log are LOST too: entry {chosen.index + 1:,}, which comes "
             f"before them, never reached {node}."
         )
     best = _furthest(findings, settings)
     if best is not None and _reach(best, settings.engine) > _reach(chosen, settings.engine):
-        lines.append(f"{best.node} reaches further, up to entry {best.index:,}: recover from that one instead.")
+        lines.append(f"{best.node} has more data, up to entry {best.index:,}: recover from that node instead.")
     if enough := _sound_and_enough(findings, settings):
-        they = f"{enough[0]} is sound, and is" if len(enough) == 1 else f"{', '.join(enough)} are sound, and are"
+        they = f"{enough[0]} is intact, and is" if len(enough) == 1 else f"{', '.join(enough)} are intact, and are"
         lines.append(f"{they} enough: `up` needs no recovery and loses nothing.")
     if settings.accept_quorum > 1:
-        lines.append("The new cluster goes by majorities, for one node cannot be an accept quorum of more.")
+        lines.append("The new cluster uses majority quorums, because one node cannot form a larger accept quorum.")
     return lines
 
 
@@ -211,11 +211,17 @@ def advise(findings: dict[str, Finding], spec: ClusterSpec) -> str:
     """What to do next, in one line, after a look at all nodes' data."""
     command = config.command(spec.path)
     if enough := _sound_and_enough(findings, spec.settings):
-        return f"{', '.join(enough)} {'is' if len(enough) == 1 else 'are'} enough: nothing is lost with: {command} up"
+        return (
+            f"{', '.join(enough)} {'is' if len(enough) == 1 else 'are'} enough; start the cluster without loss: "
+            f"{command} up"
+        )
     best = _furthest(findings, spec.settings)
     if best is None:
-        return f"nothing can be recovered from these; if you have a backup: {command} down --purge, then: restore FILE"
-    return f"if the other data are lost for good: {command} recover --force-new {best.node}"
+        return (
+            f"nothing can be recovered from these nodes; if you have a backup: {command} down --purge, then: "
+            "restore FILE"
+        )
+    return f"if the other nodes' data is permanently lost: {command} recover --force-new {best.node}"
 
 
 def _sound_and_enough(findings: dict[str, Finding], settings: Settings) -> list[str]:

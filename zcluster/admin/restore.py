@@ -159,7 +159,7 @@ def _move(made: Path, directory: Path, aside: Path | None) -> None:
             _take_place(made, directory, aside)
     except OSError as error:
         if error.errno in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):
-            raise Conflict(f"{directory}: somebody else has just made something there; nothing was changed") from None
+            raise Conflict(f"{directory}: another process has just created files there; nothing was changed") from None
         raise run_files.unwritable(directory, error) from None
     disk.fsync_directory(directory.parent)
 
@@ -220,7 +220,7 @@ def _receive(source: Path | BinaryIO, beside: Path) -> IO[bytes]:
             copy.flush()
             on_failure.pop_all()
     except OSError as error:
-        raise StorageError(f"cannot keep the received backup in {place}: {error.strerror or error}") from error
+        raise StorageError(f"cannot store the received backup in {place}: {error.strerror or error}") from error
     return copy
 
 
@@ -232,7 +232,7 @@ def check_backup(source: Path | BinaryIO) -> Manifest:
         except ValueError as error:
             raise _unusable(path, error) from None
         if (found.revision, found.keys) != (opened.manifest.revision, opened.manifest.keys):
-            raise DamagedBackup(f"{path}: its manifest describes another state; use another backup")
+            raise DamagedBackup(f"{path}: its manifest does not match its state; use another backup")
         return opened.manifest
 
 

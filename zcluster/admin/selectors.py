@@ -44,7 +44,7 @@ def resolve(
     Raises: InvalidInput, WrongType, NoQuorum (nobody leads), NotRunning (`random` or `followers`, none runs).
     """
     if not isinstance(selector, str):
-        raise WrongType(f'name processes with a str, such as "n1", "leader" or "n1,n2"; not with {selector!r}')
+        raise WrongType(f'a selector must be a str, such as "n1", "leader" or "n1,n2", not {selector!r}')
     nodes = [node.name for node in spec.nodes]
 
     def named(part: str) -> Sequence[str]:
@@ -59,7 +59,7 @@ def resolve(
             others = [name for name in answering() if name != leads]
             if not others:
                 command = config.command(spec.path)
-                raise NotRunning(f"no node but {leads} answers. What helps: {command} start, or {command} scale 3")
+                raise NotRunning(f"only {leads} responds. Fix: {command} start, or {command} scale 3")
             return others
         if part == "random":
             alive = [node for node in nodes if runs(node)]

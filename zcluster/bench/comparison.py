@@ -96,19 +96,21 @@ def run_of(result: Result) -> Run:
 def read_runs(path: Path) -> list[Run]:
     """At least one. Raises: InvalidInput, for a file that is no result; OSError."""
     with open(path, "rb") as file:
-        raw = read_limited(file, RESULT_BYTES_MAX, str(path), "the result of a measurement")
+        raw = read_limited(file, RESULT_BYTES_MAX, str(path), "a benchmark result")
     try:
         data = decode_text(raw)
         check_nesting(data, str(path))
         found = msgspec.json.decode(data, type=_File)
         if found.version != VERSION:
-            raise InvalidInput(f"{path} has version {found.version}, this zcluster knows {VERSION}: measure again")
+            raise InvalidInput(
+                f"{path} has format version {found.version}, but this zcluster reads {VERSION}; measure again"
+            )
         if found.steps:
             return [msgspec.structs.replace(step, settings=found.settings) for step in found.steps]
         return list(found.engines.values()) or [msgspec.json.decode(data, type=Run)]
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidInput(
-            f"{path} is no result of a measurement ({error}); make one: {program()} bench kv -o FILE"
+            f"{path} is not a benchmark result ({error}); create one: {program()} bench kv -o FILE"
         ) from None
 
 
@@ -151,7 +153,7 @@ def difference_lines(found: dict[str, tuple[Any, Any]]) -> list[str]:
 
     forbids = [name for name in found if name not in MAY_DIFFER]
     beside = [name for name in found if name in MAY_DIFFER]
-    lines = [f"NOT LIKE WITH LIKE, the settings differ (A / B): {named(forbids)}"] if forbids else []
+    lines = [f"NOT COMPARABLE, the settings differ (A / B): {named(forbids)}"] if forbids else []
     return lines + ([f"{'also ' if forbids else ''}different (A / B): {named(beside)}"] if beside else [])
 
 
@@ -172,12 +174,14 @@ def find_worse(pairs: Sequence[Pair], tolerance: float) -> list[str]:
     """
     forbids = [name for name in differences(pairs) if name not in MAY_DIFFER]
     if forbids:
-        raise InvalidInput(f"no judgement: the settings differ ({', '.join(forbids)}); measure B as A was measured")
+        raise InvalidInput(
+            f"cannot compare: the settings differ ({', '.join(forbids)}); measure B with the settings of A"
+        )
     worse = []
     for engine in dict.fromkeys(pair.a.engine for pair in pairs):
         alike = [pair for pair in pairs if pair.a.engine == engine]
         if ratio(alike, THROUGHPUT) is None:
-            raise InvalidInput("no judgement: in A no request succeeded; measure it again")
+            raise InvalidInput("cannot compare: no request succeeded in A; measure it again")
         for name in JUDGED:
             found = ratio(alike, name)
             if found is not None and (found < 1 - tolerance if name == THROUGHPUT else found > 1 + tolerance):

@@ -49,9 +49,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         if not 1 <= self.rounds <= ROUNDS_MAX:
             raise InvalidInput(f"rounds must be from 1 to {ROUNDS_MAX}, not {self.rounds}")
         if not 0 <= self.kills <= KILLS_MAX:
-            raise InvalidInput(f"fail-overs must be from 0 to {KILLS_MAX} a round, not {self.kills}")
+            raise InvalidInput(f"fail-overs must be from 0 to {KILLS_MAX} per round, not {self.kills}")
         if self.kills and self.settings.nodes < NODES_TO_LOSE_ONE:
-            raise InvalidInput(f"a fail-over needs {NODES_TO_LOSE_ONE} nodes or more: with fewer, nobody can take over")
+            raise InvalidInput(
+                f"a fail-over needs {NODES_TO_LOSE_ONE} nodes or more: with fewer, no node can take over"
+            )
         self.load.check()
         check_fits(self.settings, self.work.check())
         return self
@@ -218,7 +220,7 @@ def conditions_line(plan: Plan, measured: Mapping[str, Measured]) -> str:
         done = [f"{len(each.results)} of {engine}" for engine, each in measured.items()]
         rounds = f"complete rounds of {seconds}: {', '.join(done)}"
     shared = header(results[0].callers, results[0].settings, engines)
-    return f"{shared}\n{rounds}; private clusters, taking turns; medians"
+    return f"{shared}\n{rounds}; temporary clusters, taking turns; medians"
 
 
 def engine_table(plan: Plan, measured: Mapping[str, Measured]) -> list[list[str]]:

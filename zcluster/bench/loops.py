@@ -99,7 +99,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
         if not 1 <= self.callers <= CALLERS_MAX:
             raise InvalidInput(f"callers must be from 1 to {CALLERS_MAX}, not {self.callers}")
         if self.rate is not None and not 1e-6 <= self.rate <= 10_000_000:
-            raise InvalidInput(f"rate must be above 0 and at most 10,000,000 requests a second, not {self.rate}")
+            raise InvalidInput(f"rate must be above 0 and at most 10,000,000 requests per second, not {self.rate}")
         if not 0 < self.duration_s <= 86_400 or not 0 <= self.warmup_s <= 86_400:
             raise InvalidInput("duration must be above 0 and warm-up not below 0, both at most a day")
         return self

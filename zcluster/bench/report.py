@@ -47,7 +47,9 @@ def parse_objective(text: str) -> Objective:
     match = re.fullmatch(r"(p\d+(?:\.\d+)?|max)=(\d+(?:\.\d+)?)(us|µs|ms|s)", text.strip())
     percentile = match[1].replace(".", "") if match else ""
     if match is None or percentile not in PERCENTILES:
-        raise InvalidInput(f"objective {text!r}: write e.g. p99=20ms (p50, p90, p99, p99.9 or max; us, ms or s)")
+        raise InvalidInput(
+            f"objective {text!r}: expected a form like p99=20ms (p50, p90, p99, p99.9 or max; us, ms or s)"
+        )
     return Objective(percentile, float(match[2]) * _UNITS_US[match[3]], text.strip())
 
 

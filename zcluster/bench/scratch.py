@@ -30,6 +30,6 @@ def scratch_prefix(client: Any) -> Iterator[str]:
         except (Error, KeyboardInterrupt) as error:
             remedy = f"{command(client.spec.path)} del --prefix {prefix}"
             reason = str(error) or "interrupted"
-            LOGGER.warning("keys of the measurement may be left (%s); remove them: %s", reason, remedy)
+            LOGGER.warning("some benchmark keys may remain (%s); remove them: %s", reason, remedy)
             if isinstance(error, KeyboardInterrupt):
                 raise

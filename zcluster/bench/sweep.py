@@ -101,7 +101,7 @@ def knee_line(steps: Sequence[Result]) -> str:
     knee, best = find_knee(steps), max(steps, key=lambda step: step.throughput_per_s)
     lines = [f"knee  {_figures(knee)}"]
     if best is not knee:
-        lines.append(f"most  {_figures(best)}")
+        lines.append(f"peak  {_figures(best)}")
     return "\n".join(lines)
 
 
@@ -218,7 +218,12 @@ def _axes(rates: list[float], waits: list[float], x: Scale, y: Scale) -> list[st
     return [
         *parts,
         _line(LEFT, BOTTOM, RIGHT, BOTTOM, "axis"),
-        _text((LEFT + RIGHT) / 2, HEIGHT - 12, "throughput, operations/s; each point: its callers", anchor="middle"),
+        _text(
+            (LEFT + RIGHT) / 2,
+            HEIGHT - 12,
+            "throughput, operations/s; labels show the number of callers",
+            anchor="middle",
+        ),
         f'<text transform="translate(18 {(TOP + BOTTOM) / 2}) rotate(-90)" text-anchor="middle">latency, ms</text>',
     ]
 

@@ -148,8 +148,8 @@ def check_fits(settings: Settings, work: KvWork) -> None:
         raise InvalidInput(f"value size {work.value_size}: value_bytes_max of this cluster is {limit}")
     if settings.key_bytes_max < KEY_BYTES:
         raise InvalidInput(
-            f"a measurement has keys of {KEY_BYTES} bytes, and key_bytes_max of this cluster is "
-            f"{settings.key_bytes_max}; measure a private one with --engine {settings.engine}"
+            f"benchmark keys have {KEY_BYTES} bytes, but key_bytes_max of this cluster is {settings.key_bytes_max}; "
+            f"measure a temporary cluster with --engine {settings.engine}"
         )
 
 

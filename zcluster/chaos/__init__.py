@@ -1,16 +1,16 @@
-"""Faults on a running cluster, on purpose, while clients of its own watch whether it keeps its word.
+"""Inject faults into a running cluster while recorded clients check that it stays linearizable.
 
-    schedule   which faults, when, for how long, to whom: drawn from a seed. Pure
-    traffic    callers that use the store under a prefix of their own, and record what they saw
-    run        injects one fault after the other, ends all of them whatever happens, and judges the history
+    schedule   pure: draws the kind, time, duration and target of each fault from a seed
+    traffic    callers that use the store under a private prefix and record their operations
+    run        injects the faults one at a time, always ends them, and checks the history
 
-Purpose: to show on real processes and real disks what the simulator shows in worlds of its own. Not here: what a fault
-is (`admin`), what a history means (`checker.verdict`).
+The purpose is to test on real processes and disks what the simulator tests in virtual ones. The faults themselves are
+implemented in `admin`, and the check of a history in `checker`.
 
-Trade-offs. One fault at a time: so a majority always stays (but for the kinds in `STOPPING`, which nobody gets without
-asking), and each measured time without service belongs to one fault. The same seed gives the same schedule, not the
-same run: the scheduler of the operating system has no seed. Callers are paced, so that the history of some minutes can
-be judged in seconds.
+Trade-offs. Only one fault is active at a time, so a majority stays available (except with the kinds in `STOPPING`,
+which are off by default) and each measured outage belongs to one fault. The same seed gives the same schedule, but not
+the same run, because the operating system's scheduler is not seeded. Callers are paced, so that a history of several
+minutes can be checked in seconds.
 """
 
 from zcluster.chaos.run import Chaos, Outcome, run_chaos

@@ -166,9 +166,9 @@ class Chaos:
         watcher: Watcher | None = None,
     ) -> None:
         if not 1 <= callers <= CALLERS_MAX:
-            raise InvalidInput(f"from 1 to {CALLERS_MAX} callers, not {callers}")
+            raise InvalidInput(f"callers must be from 1 to {CALLERS_MAX}, not {callers}")
         if not 0 < rate <= RATE_MAX:
-            raise InvalidInput(f"more than 0 and at most {RATE_MAX:,.0f} operations a second, not {rate:g}")
+            raise InvalidInput(f"rate must be above 0 and at most {RATE_MAX:,.0f} operations per second, not {rate:g}")
         self._callers = callers
         self._rate = rate
         self.cluster = cluster
@@ -219,7 +219,7 @@ class Chaos:
         try:
             held = run_files.lock(self.cluster.directory / "run" / "chaos.lock")
         except Conflict:
-            raise Conflict(f"chaos runs on {self.cluster.name!r} already; wait until it has ended") from None
+            raise Conflict(f"chaos is already running on {self.cluster.name!r}; wait until it has ended") from None
         try:
             yield
         finally:
@@ -253,7 +253,7 @@ class Chaos:
         try:
             traffic.start()
             if not traffic.wait_writes(1, FIRST_WRITE_S):
-                raise Timeout(f"no write was acknowledged within {FIRST_WRITE_S:g} s; nothing was done to the cluster")
+                raise Timeout(f"no write was acknowledged within {FIRST_WRITE_S:g} s; no fault was injected")
             self._began_ns = time.monotonic_ns()
             self._watcher.begins(self.schedule)
             self._tell("chaos", faults=len(self.schedule), seconds=self.for_s, seed=self.seed)
@@ -278,16 +278,16 @@ class Chaos:
         """End everything that is under way. Returns: what is not as it should be."""
         with _uninterrupted():
             if self._stopped == TAKEN_DOWN:
-                return attempt(lambda: traffic.stop(abandon=True), "the history may lack its end")
+                return attempt(lambda: traffic.stop(abandon=True), "the end of the history may be missing")
             if self._stopped:
-                self._watcher.says("ending what is under way")
+                self._watcher.says("ending the active faults")
             problems = self._injector.end()
             problems += self._wait_healthy()
             problems += attempt(traffic.stop, "the last reads are missing")
-            return problems + attempt(self._remove_keys, "the keys of the run are left")
+            return problems + attempt(self._remove_keys, "the run's keys were not removed")
 
     def _wait_healthy(self) -> list[str]:
-        return attempt(lambda: self.cluster.wait_healthy(HEALTHY_S), "the cluster is not healthy again")
+        return attempt(lambda: self.cluster.wait_healthy(HEALTHY_S), "the cluster did not become healthy again")
 
     def _remove_keys(self) -> None:
         """Remove the keys of this run and of earlier ones that were killed; only one run is active at a time."""
@@ -297,7 +297,7 @@ class Chaos:
                     client.kv.delete(key)
 
     def _judge(self, path: Path, history: Path | None, judge_s: float, problems: list[str], seconds: float) -> Outcome:
-        self._watcher.says("judging the history")
+        self._watcher.says("checking the history")
         with open(path, "rb") as file:
             operations = parse_history(file)
         verdict = check_record(operations, judge_s)
@@ -436,7 +436,7 @@ class FaultInjector:
             self._killed = self._killed if found else []
             problems += found
         if self._network_touched:
-            found = attempt(cluster.heal, f"the network heals by itself within {LEFT_ALONE_S:g} s")
+            found = attempt(cluster.heal, f"the network heals automatically within {LEFT_ALONE_S:g} s")
             self._network_touched = bool(found)
             problems += found
         return problems

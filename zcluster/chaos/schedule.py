@@ -57,14 +57,14 @@ def describe(fault: Fault, nodes: Sequence[str]) -> str:
     """In words, with the nodes that it met.
 
     >>> describe(Fault(1, 0.0, 2.0, "partition", ("leader",), "out"), ["leader n3"])
-    'partition: nobody hears leader n3'
+    'partition: leader n3 cannot send'
     """
     names = " ".join(nodes)
     if fault.kind == "partition":
         shapes = {
-            "in": "{} hears nobody",
-            "out": "nobody hears {}",
-            "bridge": "two halves, {} in touch with both",
+            "in": "{} cannot receive",
+            "out": "{} cannot send",
+            "bridge": "two halves, {} connected to both",
         }
         return "partition: " + shapes.get(fault.shape, "{} cut off").format(names)
     if fault.kind == "slow":
@@ -85,9 +85,9 @@ def parse_kinds(text: str) -> tuple[str, ...]:
     names = [name.strip() for name in text.split(",") if name.strip()]
     for name in names:
         if name not in KINDS:
-            raise InvalidInput(f"no fault {name!r}; there are {', '.join(KINDS)}, with commas between")
+            raise InvalidInput(f"unknown fault {name!r}; use a comma-separated list of {', '.join(KINDS)}")
     if not names:
-        raise InvalidInput(f"name some faults: {', '.join(KINDS)}, with commas between")
+        raise InvalidInput(f"no faults given; use a comma-separated list of {', '.join(KINDS)}")
     return tuple(kind for kind in KINDS if kind in names)
 
 
@@ -97,8 +97,8 @@ def usable_kinds(kinds: Sequence[str], nodes: int) -> tuple[str, ...]:
     usable = tuple(k for k in kinds if nodes > 2 or k in OF_PROCESSES or (nodes == 2 and k in ("slow", "flaky")))
     if not usable:
         raise InvalidInput(
-            f"a cluster of {nodes} node{'s' * (nodes > 1)} cannot have {', '.join(kinds)}; "
-            f"it can have {', '.join(usable_kinds(KINDS, nodes))}"
+            f"a cluster of {nodes} node{'s' * (nodes > 1)} does not support {', '.join(kinds)}; it supports "
+            f"{', '.join(usable_kinds(KINDS, nodes))}"
         )
     return usable
 
@@ -108,9 +108,11 @@ def draw_schedule(
 ) -> list[Fault]:
     """The same arguments give the same faults. Raises: InvalidInput."""
     if every_s < EVERY_S_MIN:
-        raise InvalidInput(f"a fault at most every {EVERY_S_MIN:g} s: an election takes that long; not {every_s:g} s")
+        raise InvalidInput(
+            f"faults must be at least {EVERY_S_MIN:g} s apart, the time that an election takes, not {every_s:g} s"
+        )
     if for_s < every_s:
-        raise InvalidInput(f"a run of {for_s:g} s has no room for a fault every {every_s:g} s")
+        raise InvalidInput(f"a run of {for_s:g} s is too short for a fault every {every_s:g} s")
     if for_s / every_s > FAULTS_MAX:
         raise InvalidInput(f"more than {FAULTS_MAX:,} faults in one run; make it shorter")
     kinds = usable_kinds(kinds, len(nodes))

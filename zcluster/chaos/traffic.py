@@ -1,17 +1,17 @@
-"""Recorded traffic: threads of clients at work on a few keys of a cluster, while faults are injected into it.
+"""Recorded traffic: client threads that work on a few keys of a cluster while faults are injected.
 
     with Traffic(cluster.connect) as traffic:
         cluster.wait_leader().kill()
         traffic.wait_progress()
     assert traffic.verdict().result == "linearizable"
 
-Each caller has one operation under way: a read (with the value's revision or without), put, append, cas or delete of
-one of a few keys, or a transaction on two of them, drawn from a seed; the last key is a number, which is read,
-incremented and deleted. What is written or added is unique in a run, so that an answer tells whose write it saw. When
-the traffic ends, every key is read once more: a history whose last acknowledged writes are lost has no order either.
+Each caller has one operation in flight, drawn from a seed: a read (with or without the revision), put, append, cas or
+delete of one key, or a transaction on two keys. The last key holds a number, which is read, incremented and deleted.
+Every written value is unique within a run, so a response identifies the write that it saw. At the end every key is read
+once more, so that the loss of the last acknowledged writes is detected too.
 
-Threads: a `Traffic` is used by one thread, and has one for each caller. What does not live here: recording itself
-(`zcluster.checker.history`), judging (`zcluster.checker.verdict`), the faults.
+Threads: a `Traffic` is used from one thread, and starts one thread per caller. Recording is in
+`zcluster.checker.history` and checking in `zcluster.checker.verdict`; this module injects no faults.
 """
 
 from __future__ import annotations
@@ -33,25 +33,25 @@ from zcluster.errors import Error, NotSupported, Timeout
 
 INCREMENT_MAX: Final = 1 << 30
 JOIN_S: Final = 10.0
-"""Beyond an operation's own time limit, for a caller to end."""
+"""Time for a caller to finish, in addition to its operation's own time limit."""
 SHARES: Final = {"get": 40, "put": 25, "append": 12, "cas": 12, "transact": 6, "delete": 5}
 
 
 class Traffic:
-    """Callers at work from the beginning of the block to its end.
+    """Callers that use the store from the start of a `with` block to its end.
 
     Args:
-        connect: makes a client, e.g. `cluster.connect`. Several: clients are made with each in turn.
-        clients: with a connection (and so a session) of their own.
-        callers: threads that share one client, and so its frames.
-        keys: their number, shared by all. They must not exist when the traffic begins; `prefix` keeps them apart from
-            what the cluster holds already. In the history they stand without it.
-        seed: of every caller's choices.
-        consistency: of reads, drawn anew for each: "linearizable", "lease".
-        read_share: of all operations; None: as in SHARES.
-        pace_s: mean time from one operation of a caller to the next; with slow answers it is longer.
-        timeout_s: of an operation.
-        stream: where the history is written while it happens, one JSON line an operation.
+        connect: a function that creates a client, such as `cluster.connect`; or several, which are used in turn.
+        clients: the number of clients, each with its own connection and session.
+        callers: the number of threads per client, which share its frames.
+        keys: the number of keys, shared by all callers. They must not exist at the start; `prefix` separates them from
+            the cluster's other keys. The history names them without the prefix.
+        seed: the seed of all callers' choices.
+        consistency: the read consistencies to draw from for each read: "linearizable", "lease".
+        read_share: the fraction of operations that are reads; None: as in SHARES.
+        pace_s: the mean time between a caller's operations; slow responses lengthen it.
+        timeout_s: the time limit of each operation.
+        stream: receives the history as it happens, one JSON line per operation.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class Traffic:
         connects = [connect] if callable(connect) else list(connect)
         self.recorder = Recorder(stream)
         self.errors: Counter[str] = Counter()
-        """Errors that callers were given, by name; each is in the history, too."""
+        """The number of errors that callers received, by class name. Each is also in the history."""
         self.keys = [f"k{number}" for number in range(keys)]
         self._prefix = prefix
         self._last_connect = connects[0]
@@ -98,9 +98,9 @@ class Traffic:
         return self
 
     def wait_progress(self, answers: int = 2, timeout: float = 30.0, *, callers: Sequence[int] | None = None) -> float:
-        """Until each caller (of `callers`: their numbers) has got this many more answers; errors are none.
+        """Wait until each caller (or each one numbered in `callers`) has received `answers` more successful responses.
 
-        Returns: how many seconds that took. Raises: Timeout, or what a caller failed with.
+        Returns: the seconds that it took. Raises: Timeout, or the exception that ended a caller.
         """
         chosen = range(len(self._threads)) if callers is None else callers
         began = time.monotonic()
@@ -116,7 +116,10 @@ class Traffic:
         return time.monotonic() - began
 
     def wait_writes(self, more: int, timeout: float) -> bool:
-        """Until so many more writes are acknowledged. Returns: whether they are. Raises: what a caller failed with."""
+        """Wait until this many more writes are acknowledged.
+
+        Returns: whether that happened in time. Raises: the exception that ended a caller.
+        """
         with self._changed:
             goal = self.writes + more
             done = self._changed.wait_for(lambda: self._failure is not None or self.writes >= goal, timeout)
@@ -125,16 +128,17 @@ class Traffic:
 
     @property
     def writes(self) -> int:
-        """Acknowledged so far."""
+        """The number of writes acknowledged so far."""
         return sum(self._written)
 
     def stop(self, *, final_reads: bool = True, abandon: bool = False, timeout: float = 30.0) -> None:
-        """End the callers, read every key once more, close the history. Idempotent.
+        """Stop the callers, read every key once more, and close the history. Idempotent.
 
         Args:
-            final_reads: False if the cluster may be unable to answer. timeout: of each of them.
-            abandon: nobody will answer any more: do not wait for what is under way, and read nothing.
-        Raises: what a caller, or a last read, failed with.
+            final_reads: pass False if the cluster may be unable to respond.
+            timeout: the time limit of each final read.
+            abandon: the cluster is gone: do not wait for operations in flight, and skip the final reads.
+        Raises: the exception that ended a caller or a final read.
         """
         if self._stop.is_set():
             return
@@ -156,7 +160,7 @@ class Traffic:
             self.recorder.close()
 
     def verdict(self, timeout_s: float = 60.0) -> Verdict:
-        """On all that happened so far."""
+        """Check the history so far, and return the verdict."""
         return check_record(self.operations(), timeout_s)
 
     def operations(self) -> list[Operation]:
@@ -177,10 +181,10 @@ class Traffic:
                 thread.join(max(0.0, give_up - time.monotonic()))
         hung = [thread.name for thread in self._threads if thread.is_alive()]
         if hung:
-            raise Timeout(f"{', '.join(hung)} did not end {JOIN_S:g} s after the time limit of an operation")
+            raise Timeout(f"{', '.join(hung)} did not finish within {JOIN_S:g} s after an operation's time limit")
 
     def check(self) -> None:
-        """Raises: what a caller failed with, which is a bug."""
+        """Raise the exception that ended a caller, if any; such an exception is a bug."""
         if self._failure is not None:
             raise self._failure
 
@@ -217,7 +221,7 @@ class Traffic:
 
 
 class _Caller:
-    """Draws operations and carries them out, one at a time."""
+    """One caller: draws operations and runs them one at a time."""
 
     def __init__(
         self,
@@ -243,7 +247,7 @@ class _Caller:
         self._knows_revisions = True
 
     def act(self) -> bool:
-        """One operation. Returns: whether it was a write. Raises: Error."""
+        """Run one operation. Returns: whether it was a write. Raises: Error."""
         draw, timeout = self._draw, self._timeout_s
         key = draw.choice(self._keys)
         kind = draw.choices(self._kinds, self._weights)[0]
@@ -268,7 +272,7 @@ class _Caller:
             self._seen[key] = value
         return True
 
-    # Where some replicas run older code, the cluster does not know what came with later cluster versions.
+    # While some replicas run older code, the cluster refuses the operations of later cluster versions.
     def _read(self, key: str, consistency: Strong) -> bytes | None:
         if self._draw.random() < 0.5 and self._knows_revisions:
             try:
@@ -278,7 +282,7 @@ class _Caller:
         return self._store.get(key, consistency=consistency, timeout=self._timeout_s)
 
     def _transact(self, key: str, value: bytes) -> bool:
-        """If the key is as it was seen last, put it and another one, which is read before."""
+        """If the key still has the value last seen, read a second key and then put both."""
         other = self._draw.choice(self._keys[:-1] or self._keys)
         then = [("get", other), ("put", key, value), ("put", other, value + b"also;")]
         try:
@@ -306,7 +310,7 @@ def _shares(read_share: float | None) -> dict[str, float]:
 
 
 def longest_gap_ns(operations: Iterable[Operation], begin: int, end: int) -> int:
-    """The longest time without an acknowledged write between two moments (monotonic ns)."""
+    """Return the longest time without an acknowledged write between two moments (monotonic ns)."""
     answered = [o.returned for o in operations if o.kind != "get" and o.status == "ok" and o.returned is not None]
     moments = sorted([begin, *(moment for moment in answered if begin < moment < end), end])
     return max(after - before for before, after in pairwise(moments))

@@ -139,7 +139,7 @@ class App:
 
         cluster = self.running_cluster(waits_for)
         if workers and cluster.spec.settings.workers == 0:
-            raise Conflict(f"cluster {cluster.name!r} has no workers (--workers 0): no task can run on it")
+            raise Conflict(f"cluster {cluster.name!r} has no workers (--workers 0), so it cannot run tasks")
         return cluster.connect()
 
     # -- speaking -----------------------------------------------------------------------------------------------------
@@ -281,7 +281,7 @@ def pause(seconds: float) -> None:
     poller = select.poll()
     poller.register(output, 0)  # errors and hang-ups are reported in any case; a file or /dev/null has none
     if poller.poll(max(0.0, seconds * 1000)):
-        raise BrokenPipeError("nobody reads the output")
+        raise BrokenPipeError("the output has no reader")
 
 
 def check_reader() -> None:

@@ -35,7 +35,7 @@ def parse_duration(text: str) -> float:
     """
     spans = text.strip() + ("s" if re.fullmatch(_NUMBER, text.strip()) else "")
     if not re.fullmatch(f"(?:{_SPAN}){{1,6}}", spans):
-        raise ValueError(f"{reprlib.repr(text)} is no duration; write e.g. 500ms, 10s, 2m, 1h30m or 7d")
+        raise ValueError(f"{reprlib.repr(text)} is not a duration; examples: 500ms, 10s, 2m, 1h30m or 7d")
     seconds = sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_SPAN, spans))
     if seconds > DURATION_S_MAX:
         raise ValueError(f"{text!r} is more than 100 years")
@@ -50,7 +50,7 @@ def parse_size(text: str) -> int:
     """
     match = re.fullmatch(rf"(\d{{1,18}}) ?B?|({_NUMBER}) ?([KMGT])(?:I?B|I)?", text.strip().upper())
     if match is None:
-        raise ValueError(f"{reprlib.repr(text)} is no size; write e.g. 65536, 512M or 2G")
+        raise ValueError(f"{reprlib.repr(text)} is not a size; examples: 65536, 512M or 2G")
     return int(match[1]) if match[1] else int(float(match[2]) * (1 << 10 * " KMGT".index(match[3])))
 
 
@@ -89,7 +89,8 @@ quota_option = click.option(
     "quota_bytes",
     type=Size(),
     metavar="SIZE",
-    help="Refuse writes that add data beyond it: 512M, 2G. 0: derived from memory.",
+    help="Storage quota, such as 512M or 2G; writes that would exceed it are refused. 0: derive it from the "
+    "machine's memory.",
 )
 
 
@@ -103,7 +104,7 @@ class Share(_FloatType):
         match = re.fullmatch(r"(\d{1,3}(?:\.\d{1,6})?)%|(0?\.\d{1,9}|0|1(?:\.0)?)", text)
         share = float(match[1]) / 100 if match and match[1] else float(match[2]) if match else 2.0
         if share > 1:
-            self.fail(f"{text!r} is no share; write e.g. 5% or 0.05", param, ctx)
+            self.fail(f"{text!r} is not a fraction; examples: 5% or 0.05", param, ctx)
         return share
 
 
@@ -171,7 +172,7 @@ class _NewFile(click.Path):
 NEW_FILE: Final = _NewFile()
 
 output_option = click.option(
-    "-o", "--output", type=NEW_FILE, callback=take_output, metavar="FILE", help="Write the JSON there too."
+    "-o", "--output", type=NEW_FILE, callback=take_output, metavar="FILE", help="Also write the result to FILE as JSON."
 )
 
 

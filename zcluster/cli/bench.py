@@ -40,13 +40,23 @@ OF_PRIVATE_CLUSTERS: Final = {
 }
 
 _LOAD_OPTIONS: Final = (
-    click.option("--callers", type=int, default=16, metavar="N", help="Requests in flight (default 16)."),
+    click.option("--callers", type=int, default=16, metavar="N", help="Number of concurrent requests (default 16)."),
     click.option(
-        "--rate", type=float, metavar="R", help="Open loop: requests a second, counted from when they were due."
+        "--rate",
+        type=float,
+        metavar="R",
+        help="Open loop: send R requests per second, and measure latency from each request's scheduled time.",
     ),
-    click.option("--duration", type=DURATION, default=10.0, metavar="TIME", help="Default 10s."),
-    click.option("--warmup", type=DURATION, default=1.0, metavar="TIME", help="Not measured (default 1s)."),
-    click.option("--slo", multiple=True, metavar="P=TIME", help="E.g. p99=20ms; exit 8 if missed. Repeatable."),
+    click.option("--duration", type=DURATION, default=10.0, metavar="TIME", help="How long to measure (default 10s)."),
+    click.option(
+        "--warmup", type=DURATION, default=1.0, metavar="TIME", help="Warm-up time, not measured (default 1s)."
+    ),
+    click.option(
+        "--slo",
+        multiple=True,
+        metavar="P=TIME",
+        help="Latency objective, such as p99=20ms; exit 8 if it is missed. Repeatable.",
+    ),
     output_option,
 )
 
@@ -60,7 +70,7 @@ def load_options(function: F) -> F:
 @click.group("bench", cls=VerbGroup)
 @click.pass_context
 def bench(ctx: click.Context) -> None:
-    """Measure throughput and latency: `bench kv`, `bench tasks`; rising load: `bench sweep`."""
+    """Measure throughput and latency: `bench kv`, `bench tasks`, or `bench sweep` for a rising load."""
     import logging
 
     from zcluster.bench.scratch import LOGGER
@@ -73,34 +83,45 @@ def bench(ctx: click.Context) -> None:
 
 @bench.command("kv")
 @load_options
-@click.option("--read-ratio", type=float, default=0.0, metavar="X", help="0 to 1 (default 0: writes only).")
-@click.option("--value-size", type=int, default=256, metavar="BYTES", help="Default 256.")
 @click.option(
-    "--engine", type=click.Choice(["raft", "paxos", "both"]), help="Private clusters of it; both: side by side."
+    "--read-ratio", type=float, default=0.0, metavar="X", help="Fraction of reads, 0 to 1 (default 0: writes only)."
 )
-@click.option("-n", "--nodes", type=int, metavar="N", help="With --engine: nodes (default 3).")
+@click.option("--value-size", type=int, default=256, metavar="BYTES", help="Size of each value (default 256).")
+@click.option(
+    "--engine",
+    type=click.Choice(["raft", "paxos", "both"]),
+    help="Measure temporary clusters with this consensus engine; `both` compares the two.",
+)
+@click.option("-n", "--nodes", type=int, metavar="N", help="With --engine: number of nodes (default 3).")
 @click.option("--durability", metavar="MODE", help="With --engine: fsync (default), interval:10ms, none.")
 @click.option("--transport", metavar="KIND", help="With --engine: ipc (default), tcp.")
-@click.option("--rounds", type=int, metavar="N", help="With --engine: a fresh cluster each (both: 3, else 1).")
+@click.option(
+    "--rounds",
+    type=int,
+    metavar="N",
+    help="With --engine: number of rounds, each on a new cluster (default: 3 for `both`, else 1).",
+)
 @click.option(
     "--failover",
     type=int,
     is_flag=False,
     flag_value=KILLS,
     metavar="[N]",
-    help="With --engine: then kill the leader N times a round (5), and measure the time without service.",
+    help="With --engine: also kill the leader N times per round (default 5), and measure the time without service.",
 )
 @pass_app
 @click.pass_context
 def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **given: Any) -> None:
-    """Durable writes (and reads) of random keys, from callers of one process.
+    """Measure durable writes (and reads) of random keys, from concurrent callers in one process.
 
-    Of the running cluster, on new keys under zcluster-bench/ that are removed at the end, also after Ctrl-C.
+    By default the running cluster is measured. The keys are created under zcluster-bench/ and removed at the end, also
+    after Ctrl-C.
 
-    With --engine of private clusters that are started for it and gone afterwards; with `both` the engines take turns,
-    and are shown side by side. Ctrl-C ends it and shows the rounds that were complete.
+    With --engine, temporary clusters are started and removed afterwards. With `both`, the engines take turns and are
+    shown side by side. Ctrl-C stops the benchmark and shows the completed rounds.
 
-    With `both` and --json each engine's figures are below `engines`; those on top are Raft's: see `settings.engine`.
+    With `both` and --json, each engine's figures are under `engines`. The top-level figures are Raft's, as
+    `settings.engine` says.
     """
     from zcluster.bench.workload import KvWork
 
@@ -122,7 +143,7 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
 @pass_app
 @click.pass_context
 def tasks(ctx: click.Context, app: App, /, **given: Any) -> None:
-    """Tasks that do nothing, through the router to the workers and back."""
+    """Measure the round trip of no-op tasks, through the router to the workers and back."""
     ctx.exit(_measure(app, given, None))
 
 
@@ -189,14 +210,17 @@ RESULT: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
 @bench.command("compare")
 @click.argument("a", type=RESULT)
 @click.argument("b", type=RESULT)
-@click.option("--tolerance", type=SHARE, metavar="SHARE", help="E.g. 10%: exit 8 if B is worse than A by more.")
+@click.option(
+    "--tolerance", type=SHARE, metavar="SHARE", help="Exit 8 if B is worse than A by more than this, such as 10%."
+)
 @pass_app
 @click.pass_context
 def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float | None) -> None:
-    """Two files that `bench … -o FILE` wrote, side by side, and what differs in their settings.
+    """Compare two result files of `bench … -o FILE`, and show how their settings differ.
 
-    Worse is less throughput, or a higher p50 or p99; of sweeps the median over the numbers of callers that both have.
-    Runs under different settings are shown, but not judged: with --tolerance that is an error.
+    "Worse" means lower throughput, or a higher p50 or p99. Sweeps are compared by the median over the caller counts
+    that
+    both have. Runs with different settings are shown but not judged; with --tolerance they are an error.
     """
     from zcluster.bench import comparison
 
@@ -225,13 +249,13 @@ def check_belongs_together(app: App, engine: str | None, given: dict[str, Any]) 
         for name, option in OF_PRIVATE_CLUSTERS.items():
             if given.get(name) is not None:
                 raise click.UsageError(
-                    f"{option} is about clusters that the measurement starts itself: add --engine raft or paxos."
-                    f" Without --engine cluster {app.name!r} is measured as it runs"
+                    f"{option} applies only to temporary clusters: add --engine raft or paxos. Without --engine, the "
+                    f"running cluster {app.name!r} is measured with its own settings"
                 )
     elif app.cluster_given is not None:
         raise click.UsageError(
-            f"--engine and -c contradict each other: with --engine private clusters are measured, and cluster"
-            f" {app.name!r} is not asked. Leave out one of them"
+            f"--engine and -c contradict each other: --engine measures temporary clusters, not cluster {app.name!r}. "
+            "Use only one of them"
         )
 
 
@@ -348,7 +372,7 @@ def _show_engines(app: App, wanted: Plan, measured: dict[str, Measured]) -> None
     result = each.result()
     app.show(header(result.callers, result.settings))
     if len(each.results) > 1:
-        app.show(f"{len(each.results)} rounds, a fresh private cluster each; medians")
+        app.show(f"{len(each.results)} rounds, each on a new temporary cluster; medians")
     app.show(table(result))
     if each.outages:
         app.show(f"recovery {recovery_text(each)} ms · {len(each.outages)} × SIGKILL of the {leader_word(engine)}")
@@ -359,29 +383,41 @@ def _show_engines(app: App, wanted: Plan, measured: dict[str, Measured]) -> None
 
 @bench.command("sweep")
 @click.argument("what", type=click.Choice(["kv", "tasks"]), default="kv", metavar="[kv|tasks]")
-@click.option("--callers-max", type=int, default=4096, metavar="N", help="Go no further than that (default 4096).")
-@click.option("--duration", type=DURATION, default=2.0, metavar="TIME", help="Of each step (default 2s).")
+@click.option("--callers-max", type=int, default=4096, metavar="N", help="Maximum number of callers (default 4096).")
 @click.option(
-    "--warmup", type=DURATION, default=0.5, metavar="TIME", help="Of each step, not measured (default 500ms)."
+    "--duration", type=DURATION, default=2.0, metavar="TIME", help="How long to measure each step (default 2s)."
 )
-@click.option("--read-ratio", type=float, metavar="X", help="With kv: 0 to 1 (default 0: writes only).")
-@click.option("--value-size", type=int, metavar="BYTES", help="With kv: default 256.")
+@click.option(
+    "--warmup",
+    type=DURATION,
+    default=0.5,
+    metavar="TIME",
+    help="Warm-up time of each step, not measured (default 500ms).",
+)
+@click.option(
+    "--read-ratio", type=float, metavar="X", help="With kv: fraction of reads, 0 to 1 (default 0: writes only)."
+)
+@click.option("--value-size", type=int, metavar="BYTES", help="With kv: size of each value (default 256).")
 @output_option
-@click.option("--svg", type=NEW_FILE, callback=take_output, metavar="FILE", help="Draw the curve there.")
-@click.option("--engine", type=click.Choice(["raft", "paxos"]), help="A private cluster of it, gone afterwards.")
-@click.option("-n", "--nodes", type=int, metavar="N", help="With --engine: nodes (default 3).")
+@click.option("--svg", type=NEW_FILE, callback=take_output, metavar="FILE", help="Draw the curve to FILE as SVG.")
+@click.option(
+    "--engine", type=click.Choice(["raft", "paxos"]), help="Measure a temporary cluster with this consensus engine."
+)
+@click.option("-n", "--nodes", type=int, metavar="N", help="With --engine: number of nodes (default 3).")
 @click.option("--durability", metavar="MODE", help="With --engine: fsync (default), interval:10ms, none.")
 @click.option("--transport", metavar="KIND", help="With --engine: ipc (default), tcp.")
 @pass_app
 @click.pass_context
 def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:
-    """A curve of throughput and latency: 1, 2, 4, … callers, until two steps in a row bring less than 5% more.
+    """Measure throughput against latency with 1, 2, 4, … callers, until two steps in a row gain less than 5%.
 
-    The loop is closed: each caller waits for its answer before it asks again. So each step is a state that the cluster
-    can be in for good. An open loop (bench kv --rate) shows what a stall costs those who would have come meanwhile.
+    The loop is closed: each caller waits for its response before it sends the next request, so each step is a load that
+    the cluster can sustain. Use an open loop (bench kv --rate) to see how a stall delays the requests that arrive in
+    it.
 
-    The knee is the step with the most throughput per latency (p50). Up to there, doubling the callers brings more
-    throughput than waiting. Ctrl-C ends it and shows the steps that were complete.
+    The knee is the step with the highest ratio of throughput to latency (p50). Up to the knee, doubling the callers
+    adds
+    more throughput than latency. Ctrl-C stops the sweep and shows the completed steps.
     """
     from zcluster.bench.report import subject
     from zcluster.bench.sweep import curve_to_json, find_knee, knee_line, to_svg, to_text
@@ -433,7 +469,9 @@ def _understood_steps(app: App, what: str, given: dict[str, Any]) -> tuple[Load,
     if what == "kv":
         return load, KvWork(**chosen).check()
     if chosen:
-        raise click.UsageError(f"--{next(iter(chosen)).replace('_', '-')} is about kv: tasks read and write no values")
+        raise click.UsageError(
+            f"--{next(iter(chosen)).replace('_', '-')} applies only to kv: tasks do not read or write values"
+        )
     return load, None
 
 

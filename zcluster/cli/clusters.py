@@ -34,29 +34,59 @@ SETTING_FLAGS: Final = (
 
 
 @verb("up")
-@click.option("-n", "--nodes", type=int, metavar="N", help="Nodes (default 3).")
-@click.option("-w", "--workers", type=int, metavar="N", help="Workers a node (default 1).")
+@click.option("-n", "--nodes", type=int, metavar="N", help="Number of nodes (default 3).")
+@click.option("-w", "--workers", type=int, metavar="N", help="Workers per node (default 1).")
 @click.option("--engine", metavar="NAME", help="Consensus protocol: raft (default) or paxos.")
-@click.option("--accept-quorum", type=int, metavar="N", help="Paxos: nodes that accept a write (default: a majority).")
-@click.option("--durability", metavar="MODE", help="fsync (default), interval:10ms, none.")
-@click.option("--balance", metavar="POLICY", help="round_robin (default), random, least_loaded, power_of_two.")
-@click.option("--transport", metavar="KIND", help="ipc (default), tcp.")
-@click.option("--preferred-leader", metavar="NODE", help="Who leads whenever it can (default: nobody is preferred).")
-@quota_option
-@click.option("--wait", "wait_s", type=DURATION, default=30.0, metavar="TIME", help="Until it is ready (default 30s).")
-@click.option("-f", "--foreground", is_flag=True, help="Stay, show the logs; Ctrl-C stops the cluster, twice at once.")
 @click.option(
-    "--config", "config_file", type=click.Path(path_type=Path), metavar="FILE", help="In place of ./zcluster.toml."
+    "--accept-quorum",
+    type=int,
+    metavar="N",
+    help="Paxos only: number of nodes that must accept a write (default: a majority).",
+)
+@click.option(
+    "--durability", metavar="MODE", help="When writes are synced to disk: fsync (default), interval:10ms, none."
+)
+@click.option(
+    "--balance",
+    metavar="POLICY",
+    help="How tasks are spread over workers: round_robin (default), random, least_loaded, power_of_two.",
+)
+@click.option("--transport", metavar="KIND", help="Socket type: ipc (default), tcp.")
+@click.option(
+    "--preferred-leader", metavar="NODE", help="Node that takes the leadership whenever it can (default: none)."
+)
+@quota_option
+@click.option(
+    "--wait",
+    "wait_s",
+    type=DURATION,
+    default=30.0,
+    metavar="TIME",
+    help="How long to wait for the cluster to be ready (default 30s).",
+)
+@click.option(
+    "-f",
+    "--foreground",
+    is_flag=True,
+    help="Stay in the foreground and show the logs. Ctrl-C stops the cluster; a second Ctrl-C kills it.",
+)
+@click.option(
+    "--config",
+    "config_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Read settings from FILE instead of ./zcluster.toml.",
 )
 @pass_app
 def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, **flags: Any) -> None:
-    """Start a cluster, or find it running; return when it is ready.
+    """Start a cluster, unless it is already running, and wait until it is ready.
 
-    A second `up` changes nothing and says so; with other settings it exits 6 and shows the difference. Nodes that were
-    killed, stopped or paused run again. Settings also come from ZCLUSTER_<SETTING>, ./zcluster.toml and
-    $XDG_CONFIG_HOME/zcluster/config.toml (see: zcluster config show --origin).
+    On a running cluster, `up` starts the nodes that were killed or stopped and resumes paused ones. If the settings
+    differ
+    from the cluster's, it shows the difference and exits 6. Settings also come from ZCLUSTER_<SETTING>, ./zcluster.toml
+    and $XDG_CONFIG_HOME/zcluster/config.toml (see: zcluster config show --origin).
 
-    With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster has crashed.
+    With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster crashed.
     """
 
     def start() -> Cluster:
@@ -69,7 +99,7 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
         start()
     except KeyboardInterrupt:
         app.clear_transient()
-        app.say(f"interrupted; what was started goes on: {app.command} status, {app.command} down")
+        app.say(f"interrupted; processes that were started keep running: {app.command} status, {app.command} down")
         raise
 
 
@@ -106,7 +136,7 @@ class StepReporter:
         app, seconds = self._app, facts.get("seconds")
         if event == "found":
             self._found = True
-            app.transient(f'   cluster "{app.name}" is running; waiting for all of it …')
+            app.transient(f'   cluster "{app.name}" is running; waiting until it is ready …')
         elif event == "nodes":
             nodes = facts["nodes"]
             done = "up" if self._found else "started"
@@ -148,13 +178,20 @@ def _short(path: str) -> str:
 
 
 @verb("down")
-@click.option("--purge", is_flag=True, help="Remove the data too.")
-@click.option("--all", "every", is_flag=True, help="All clusters; with --purge the stopped ones too.")
-@click.option("-t", "--timeout", type=DURATION, default=10.0, metavar="TIME", help="Then SIGKILL (default 10s).")
+@click.option("--purge", is_flag=True, help="Also remove the cluster's data.")
+@click.option("--all", "every", is_flag=True, help="Stop all clusters; with --purge, also remove the stopped ones.")
+@click.option(
+    "-t",
+    "--timeout",
+    type=DURATION,
+    default=10.0,
+    metavar="TIME",
+    help="Time for a clean stop before SIGKILL (default 10s).",
+)
 @pass_app
 @click.pass_context
 def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float) -> None:
-    """Stop a cluster; its data are kept. One that does not run is fine."""
+    """Stop a cluster and keep its data. It is not an error if the cluster is not running."""
     from zcluster.admin import lifecycle
     from zcluster.api import find_directory
     from zcluster.errors import Error, InvalidInput
@@ -166,7 +203,7 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
         names = [c["cluster"] for c in lifecycle.clusters() if purge or c["running"]]
     doomed = [name for name in names if purge and find_directory(name).exists()]
     if doomed:
-        app.confirm(f"Remove {', '.join(doomed)} with all data?")
+        app.confirm(f"Remove {', '.join(doomed)} and all data?")
     done: list[dict[str, Any]] = []
     failed: Error | None = None
     for name in names:
@@ -185,7 +222,7 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
         app.clear_transient()
         done.append({"cluster": name, "was_running": ran, "purged": purge and existed})
         what = "stopped" if ran else "was not running" if existed else "does not exist"
-        kept = "; its data are removed" if purge and existed else "; its data are kept" if ran else ""
+        kept = "; its data was removed" if purge and existed else "; its data is kept" if ran else ""
         app.say(f'Cluster "{name}" {what}{kept}')
     if every and not names:
         app.say("There is no cluster" if purge else "No cluster is running")
@@ -196,7 +233,14 @@ def down(ctx: click.Context, app: App, purge: bool, every: bool, timeout: float)
 
 @verb("stop")
 @nodes_argument
-@click.option("-t", "--timeout", type=DURATION, default=10.0, metavar="TIME", help="Then SIGKILL (default 10s).")
+@click.option(
+    "-t",
+    "--timeout",
+    type=DURATION,
+    default=10.0,
+    metavar="TIME",
+    help="Time for a clean stop before SIGKILL (default 10s).",
+)
 @pass_app
 def stop(app: App, nodes: tuple[str, ...], timeout: float) -> None:
     """Stop nodes cleanly, all by default; they stay down until `start`."""
@@ -211,13 +255,15 @@ def stop(app: App, nodes: tuple[str, ...], timeout: float) -> None:
 
 @verb("start")
 @nodes_argument
-@click.option("--wipe", is_flag=True, help="Empty its disk first: it gets everything from the others.")
+@click.option(
+    "--wipe", is_flag=True, help="Erase the node's data first; it then copies the state from the other nodes."
+)
 @pass_app
 def start(app: App, nodes: tuple[str, ...], wipe: bool) -> None:
-    """Start nodes that are down, all by default; does nothing to running ones.
+    """Start nodes that are down, all by default. Running nodes are not affected.
 
-    With --wipe one node comes back without its data, under a new replica id: the others agree that the old one is no
-    member any more, then its disk is emptied, and it votes again once it has caught up. So a lost disk is replaced.
+    Use --wipe to replace a lost disk. The node's old replica is removed from the membership, its data is erased, and it
+    rejoins under a new replica id. It votes again once it has caught up.
     """
     selector = ",".join(nodes) or "all"
     cluster = app.running_cluster(f"{selector} to start")
@@ -226,7 +272,7 @@ def start(app: App, nodes: tuple[str, ...], wipe: bool) -> None:
     names = cluster.start(selector)
     app.say(f"running: {' '.join(names)}")
     if wipe:
-        app.say(f"{names[0]} catches up, then it votes; wait for it: {app.command} wait --for healthy")
+        app.say(f"{names[0]} is catching up and will then vote; wait for it: {app.command} wait --for healthy")
     app.emit({"cluster": cluster.name, "running": names, "wiped": names if wipe else []})
 
 
@@ -234,24 +280,30 @@ def _wipe(app: App, cluster: Cluster, nodes: tuple[str, ...]) -> None:
     names = {*cluster.nodes, *(f"n{i + 1}" for i in range(cluster.spec.settings.nodes))}  # one may just be being wiped
     if len(nodes) != 1 or nodes[0] not in names:
         raise click.UsageError(f"--wipe takes the name of one node: {', '.join(cluster.nodes)}")
-    app.confirm(f"Empty the disk of {nodes[0]}?")
+    app.confirm(f"Erase the data of {nodes[0]}?")
     began = time.monotonic()
     cluster.wipe(nodes[0], progress=lambda text: app.transient(f"   wiping {nodes[0]}: {text} …"))
-    app.step(f"{nodes[0]} is empty", "", time.monotonic() - began)
+    app.step(f"{nodes[0]} was wiped", "", time.monotonic() - began)
 
 
 @verb("scale")
 @click.argument("nodes", type=int, metavar="N")
 @click.option(
-    "-t", "--timeout", type=DURATION, metavar="TIME", help="Then exit 7 (default 60s, beside the time for tasks)."
+    "-t",
+    "--timeout",
+    type=DURATION,
+    metavar="TIME",
+    help="Exit 7 after this time (default 60s, plus the time that running tasks need).",
 )
 @pass_app
 def scale(app: App, nodes: int, timeout: float | None) -> None:
-    """Add or remove nodes until there are N, 1 to 9. The cluster serves on meanwhile.
+    """Add or remove nodes until there are N (1 to 9). The cluster stays available.
 
-    New nodes vote once they have caught up. The nodes with the highest numbers go: their workers finish what they run,
-    then their data are removed. A task that takes longer than 30 s is run again elsewhere; one that must not run twice
-    has the time it needs. When it is interrupted it goes on by itself; to undo it, scale back.
+    New nodes vote once they have caught up. The nodes with the highest numbers are removed: their workers finish their
+    running tasks, and then their data is deleted. A task that takes longer than 30 s is rerun on another worker, unless
+    it
+    must not run twice; such a task may take as long as it needs. If you interrupt the command, the change continues; to
+    undo it, scale back.
     """
     cluster = app.running_cluster()
     from zcluster.status import text
@@ -271,7 +323,9 @@ def scale(app: App, nodes: int, timeout: float | None) -> None:
         done = cluster.scale(nodes, timeout=timeout, on_steps=tell)
     except KeyboardInterrupt:
         app.clear_transient()
-        app.say(f"interrupted; it goes on: {app.command} status. To undo it: {app.command} scale {len(before)}")
+        app.say(
+            f"interrupted; the change continues: {app.command} status. To undo it: {app.command} scale {len(before)}"
+        )
         raise
     seconds = time.monotonic() - began
     now = done["nodes"]
@@ -288,10 +342,17 @@ def scale(app: App, nodes: int, timeout: float | None) -> None:
 
 @verb("restart")
 @nodes_argument
-@click.option("-t", "--timeout", type=DURATION, default=10.0, metavar="TIME", help="For a clean stop (default 10s).")
+@click.option(
+    "-t",
+    "--timeout",
+    type=DURATION,
+    default=10.0,
+    metavar="TIME",
+    help="Time for each node's clean stop before SIGKILL (default 10s).",
+)
 @pass_app
 def restart(app: App, nodes: tuple[str, ...], timeout: float) -> None:
-    """Restart nodes one after the other, all by default; the cluster serves on meanwhile."""
+    """Restart nodes one at a time, all by default (a rolling restart). The cluster stays available."""
     cluster = app.running_cluster()
 
     def show(name: str, seconds: float | None) -> None:
@@ -307,14 +368,18 @@ def restart(app: App, nodes: tuple[str, ...], timeout: float) -> None:
 # -- leadership -------------------------------------------------------------------------------------------------------
 @verb("transfer")
 @click.argument("node", metavar="NODE", shell_complete=complete_selector)
-@click.option("-t", "--timeout", type=DURATION, default=10.0, metavar="TIME", help="Then exit 7 (default 10s).")
+@click.option(
+    "-t", "--timeout", type=DURATION, default=10.0, metavar="TIME", help="Exit 7 after this time (default 10s)."
+)
 @pass_app
 def transfer(app: App, node: str, timeout: float) -> None:
-    """Let NODE lead (n2, followers, random); return when it does. Nothing is lost, and no election timeout passes.
+    """Transfer the leadership to NODE (n2, followers, random), and wait until it is the leader.
 
-    For good, as long as it can: zcluster up --preferred-leader NODE, after a `down`.
+    No write is lost, and the cluster does not wait for an election timeout. To prefer a node permanently, run `down`
+    and
+    then: zcluster up --preferred-leader NODE
     """
-    cluster = app.running_cluster(f"{node} to lead")
+    cluster = app.running_cluster(f"{node} to become the leader")
     began = time.monotonic()
     leader = cluster.transfer(node, timeout)
     seconds = time.monotonic() - began
@@ -364,13 +429,15 @@ def list_clusters(app: App) -> None:
     "condition",
     default="healthy",
     metavar="WHAT",
-    help="leader (or proposer), healthy (default), or a node that is to answer.",
+    help="leader (or proposer), healthy (default), or the name of a node that must respond.",
     shell_complete=lambda c, p, i: [n for n in ("healthy", *complete_selector(c, p, i)) if n.startswith(i)],
 )
-@click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Then exit 7 (default 30s).")
+@click.option(
+    "-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Exit 7 after this time (default 30s)."
+)
 @pass_app
 def wait(app: App, condition: str, timeout: float) -> None:
-    """Wait until there is a leader, all is healthy, or a node answers."""
+    """Wait until there is a leader, the cluster is healthy, or a node responds."""
     cluster = app.running_cluster("everything" if condition == "healthy" else condition)
     began = time.monotonic()
     cluster.wait(condition, timeout)

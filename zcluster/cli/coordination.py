@@ -54,16 +54,30 @@ def _needs_next_word(word: str, with_value: set[str]) -> bool:
 @click.command("lock", cls=_RunsCommand)
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="[--] COMMAND [ARGUMENT]...")
-@click.option("--ttl", type=DURATION, default=10.0, metavar="TIME", help="How long it outlives us (default 10s).")
-@click.option("--timeout", type=DURATION, default=None, metavar="TIME", help="Give up waiting (default: never).")
+@click.option(
+    "--ttl",
+    type=DURATION,
+    default=10.0,
+    metavar="TIME",
+    help="Release the lock this long after the holder dies (default 10s).",
+)
+@click.option(
+    "--timeout",
+    type=DURATION,
+    default=None,
+    metavar="TIME",
+    help="Stop waiting for the lock after this time (default: never).",
+)
 @pass_app
 @click.pass_context
 def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl: float, timeout: float | None) -> None:
-    """Run COMMAND while holding the lock NAME; exit with its code.
+    r"""Run COMMAND while holding the lock NAME, and exit with its exit code.
 
-    The lock is held until COMMAND and everything that it started have ended. If the lock is lost, they are ended and
-    the exit code is 6. COMMAND has the lock's token in ZCLUSTER_LOCK_TOKEN. With --json its output goes to standard
-    error.
+    The lock is held until COMMAND and all processes that it started have exited. If the lock is lost, they are
+    terminated
+    and the exit code is 6. COMMAND finds the lock's fencing token in ZCLUSTER_LOCK_TOKEN. With --json, its output goes
+    to
+    standard error.
 
     \b
     zcluster lock backups -- rsync -a data/ elsewhere/
@@ -73,8 +87,8 @@ def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl:
 
     if shutil.which(command[0]) is None:
         if os.sep in command[0] and os.path.isfile(command[0]):
-            raise InvalidInput(f"{command[0]!r} is not executable; allow that with chmod +x")
-        raise InvalidInput(f"there is no command {command[0]!r}")
+            raise InvalidInput(f"{command[0]!r} is not executable; fix that with chmod +x")
+        raise InvalidInput(f"command not found: {command[0]!r}")
     cluster = app.running_cluster()
     client = cluster.connect()  # before the fork: a supervisor that this starts must not descend from the keeper
     app.clear_transient()  # its timer is a thread, and a fork follows
@@ -132,7 +146,7 @@ class _Job:
         finally:
             kill_descendants()
         if keeper.lost:
-            raise LeaseExpired(f"lock {self._name!r} was lost: the command was ended")
+            raise LeaseExpired(f"lock {self._name!r} was lost: the command was terminated")
         try:
             held.release()
         except LeaseExpired:
@@ -149,7 +163,7 @@ class _Job:
             for holder in self._lock._holders(timeout=LOOK_S):
                 self._app.say(f"{waiting}, held by {line_text(holder.value)}")
         except (Timeout, NoQuorum):
-            self._app.say(f"{waiting}: the cluster does not answer yet")
+            self._app.say(f"{waiting}: the cluster has not responded yet")
         return self._lock.acquire(timeout)
 
     def _start(self, environment: dict[str, str]) -> None:

@@ -35,7 +35,7 @@ READ_BYTES_MAX: Final = 16 << 20
 
 key_argument = click.argument("key")
 timeout_option = click.option(
-    "--timeout", type=DURATION, default=10.0, metavar="TIME", help="With all retries (default 10s)."
+    "--timeout", type=DURATION, default=10.0, metavar="TIME", help="Time limit, including retries (default 10s)."
 )
 
 
@@ -44,7 +44,7 @@ def value_bytes(text: str) -> bytes:
     if text != "-":
         return os.fsencode(text)
     if sys.stdin is None:
-        raise click.UsageError("the value is to come from standard input, which is closed")
+        raise click.UsageError("cannot read the value from standard input: it is closed")
     data = sys.stdin.buffer.read(READ_BYTES_MAX + 1)
     if len(data) > READ_BYTES_MAX:
         from zcluster.errors import TooLarge
@@ -68,12 +68,12 @@ def value_fields(value: bytes | None, prefix: str = "value") -> dict[str, Any]:
 @key_argument
 @click.argument("value", required=False)
 @click.option(
-    "--ttl", type=DURATION, metavar="TIME", help="Let the key go after so long (10m, 1d), unless it is put again."
+    "--ttl", type=DURATION, metavar="TIME", help="Delete the key after this time (10m, 1d), unless it is put again."
 )
 @timeout_option
 @pass_app
 def put(app: App, key: str, value: str | None, ttl: float | None, timeout: float) -> None:
-    """Store VALUE under KEY; returns when a majority (or accept quorum) has it on disk.
+    r"""Store VALUE under KEY, and wait until a majority (or accept quorum) has it on disk.
 
     \b
     zcluster put greeting hello
@@ -82,7 +82,9 @@ def put(app: App, key: str, value: str | None, ttl: float | None, timeout: float
     what = "stored"
     if value is None:
         if sys.stdin is None or sys.stdin.isatty():
-            raise click.UsageError(f"VALUE is missing; give one, or a file: {app.command} put KEY < FILE")
+            raise click.UsageError(
+                f"VALUE is missing; pass it as an argument or from a file: {app.command} put KEY < FILE"
+            )
         app.notice("   reading the value from standard input …")
         value = "-"
         what = "stored {:,} bytes of standard input"
@@ -116,15 +118,15 @@ def parse_consistency(text: str) -> Any:
     "--consistency",
     default="linearizable",
     metavar="HOW",
-    help="linearizable (default), lease, bounded:50ms, eventual.",
+    help="Read consistency: linearizable (default), lease, bounded:50ms, eventual.",
 )
-@click.option("--meta", is_flag=True, help="Also say which revision of the store made it.")
+@click.option("--meta", is_flag=True, help="Also print the revision that wrote the value.")
 @timeout_option
 @pass_app
 def get(app: App, key: str, consistency: str, meta: bool, timeout: float) -> None:
-    """Write the value of KEY to standard output, byte for byte; exit 9 if there is none.
+    """Write the value of KEY to standard output, byte for byte; exit 9 if the key does not exist.
 
-    Only on a terminal are control characters escaped.
+    Control characters are escaped only if the output is a terminal.
     """
     from zcluster.errors import Timeout
 
@@ -164,18 +166,18 @@ def _why_late(app: App, late: Timeout) -> Error:
 
 @verb("keys", context_settings=LITERAL)
 @click.argument("prefix", default="")
-@click.option("--values", is_flag=True, help="Show the values, too.")
-@click.option("--count", is_flag=True, help="Only say how many there are.")
-@click.option("--after", metavar="KEY", help="Only keys that sort after this one.")
-@click.option("--limit", type=click.IntRange(0), metavar="N", help="At most so many keys.")
+@click.option("--values", is_flag=True, help="Also print the values.")
+@click.option("--count", is_flag=True, help="Print only the number of keys.")
+@click.option("--after", metavar="KEY", help="List only keys that sort after KEY.")
+@click.option("--limit", type=click.IntRange(0), metavar="N", help="List at most N keys.")
 @timeout_option
 @pass_app
 def keys(
     app: App, prefix: str, values: bool, count: bool, after: str | None, limit: int | None, timeout: float
 ) -> None:
-    """List the keys that begin with PREFIX (all, without one) at one moment, in order, a line each.
+    r"""List the keys that begin with PREFIX (default: all keys), sorted, one per line, from a consistent snapshot.
 
-    A key or value that would not fit into a line stands there as JSON has it; --json gives all of them exactly.
+    A key or value that cannot be printed on one line is shown as a JSON string. Use --json for exact output.
 
     \b
     zcluster keys user/ --limit 100                     the first page
@@ -222,15 +224,15 @@ def line_text(text: str) -> str:
 
 @verb("incr", context_settings=LITERAL)
 @key_argument
-@click.option("--by", type=int, default=1, metavar="N", help="How much; may be negative (default 1).")
-@click.option("--ttl", type=DURATION, metavar="TIME", help="Let the key go after so long; a running ttl is kept.")
+@click.option("--by", type=int, default=1, metavar="N", help="Amount to add; may be negative (default 1).")
+@click.option("--ttl", type=DURATION, metavar="TIME", help="Delete the key after this time; an existing ttl is kept.")
 @timeout_option
 @pass_app
 def incr(app: App, key: str, by: int, ttl: float | None, timeout: float) -> None:
-    """Add to the number under KEY, and print the new one. A missing key counts as 0.
+    r"""Increment the number under KEY, and print the result. A missing key counts as 0.
 
     \b
-    zcluster incr requests/ada --ttl 1m      requests in the minute since the first one
+    zcluster incr requests/ada --ttl 1m      count requests for one minute from the first
     """
     with app.connect() as client:
         number = client.kv.increment(key, by, ttl=ttl, timeout=timeout)
@@ -249,7 +251,7 @@ def _not_found(app: App, text: str) -> NoReturn:
 @timeout_option
 @pass_app
 def show_ttl(app: App, key: str, timeout: float) -> None:
-    """Print the seconds until KEY expires, or `never`; exit 9 if there is no such key. `renew` changes them."""
+    """Print the seconds until KEY expires, or `never`; exit 9 if the key does not exist. See also `renew`."""
     with app.connect() as client:
         seconds = client.kv.ttl(key, timeout=timeout)
         exists = seconds is not None or client.kv.get(key, timeout=timeout) is not None
@@ -263,11 +265,13 @@ def show_ttl(app: App, key: str, timeout: float) -> None:
 
 @verb("renew", context_settings=LITERAL)
 @key_argument
-@click.option("--ttl", type=DURATION, metavar="TIME", help="A new ttl (default: the one it has, from now).")
+@click.option(
+    "--ttl", type=DURATION, metavar="TIME", help="New ttl, counted from now (default: the key's current ttl)."
+)
 @timeout_option
 @pass_app
 def renew(app: App, key: str, ttl: float | None, timeout: float) -> None:
-    """Restart the ttl of KEY, or give it a new one; its value stays. Exit 9 if there is no such key."""
+    """Restart the ttl of KEY, or set a new one, without changing its value; exit 9 if the key does not exist."""
     with app.connect() as client:
         renewed = client.kv.renew(key, ttl, timeout=timeout)
     app.emit({"key": key, "renewed": renewed})
@@ -278,23 +282,24 @@ def renew(app: App, key: str, ttl: float | None, timeout: float) -> None:
 
 @verb("del", context_settings=LITERAL)
 @click.argument("key", required=False)
-@click.option("--prefix", metavar="TEXT", help="In place of KEY: all keys that begin so, in one step.")
-@click.option("--dry-run", is_flag=True, help="With --prefix: list the keys, and delete nothing.")
+@click.option("--prefix", metavar="TEXT", help="Instead of KEY: delete all keys with this prefix, atomically.")
+@click.option("--dry-run", is_flag=True, help="With --prefix: list the keys without deleting them.")
 @timeout_option
 @pass_app
 def delete(app: App, key: str | None, prefix: str | None, dry_run: bool, timeout: float) -> None:
-    """Delete KEY, or all keys that begin with a text; exit 9 if there was none.
+    """Delete KEY, or all keys with a prefix; exit 9 if no key matches.
 
-    On a terminal --prefix asks first. In a script an empty prefix, which means every key, needs --yes. The prefix
-    `user` also covers `users/ada`: end it with the separator, as in `user/`.
+    On a terminal, --prefix asks for confirmation. In a script, an empty prefix (every key) needs --yes. The prefix
+    `user`
+    also matches `users/ada`, so end it with the separator, as in `user/`.
     """
     if (key is None) == (prefix is None):
-        raise click.UsageError("del takes a KEY or --prefix TEXT, one of them")
+        raise click.UsageError("del takes either a KEY or --prefix TEXT")
     if key is None:
         _delete_prefix(app, prefix or "", dry_run, timeout)
         return
     if dry_run:
-        raise click.UsageError("--dry-run goes with --prefix")
+        raise click.UsageError("--dry-run requires --prefix")
     with app.connect() as client:
         existed = client.kv.delete(key, timeout=timeout)
     app.emit({"key": key, "existed": existed})
@@ -307,7 +312,7 @@ def _delete_prefix(app: App, prefix: str, dry_run: bool, timeout: float) -> None
     from zcluster.client.kv.bulk import delete_all
 
     if not (prefix or dry_run or app.yes or app.can_ask):  # as from --prefix "$UNSET"
-        raise click.UsageError("an empty --prefix means every key; nothing was deleted. If you mean it: --yes")
+        raise click.UsageError("an empty --prefix matches every key; nothing was deleted. To confirm, add --yes")
     with app.connect() as client:
         names = list(client.kv.list(prefix, timeout=timeout)) if dry_run or app.can_ask else None
         if names and not dry_run:
@@ -327,20 +332,20 @@ def _delete_prefix(app: App, prefix: str, dry_run: bool, timeout: float) -> None
 @verb("cas", context_settings=LITERAL)
 @key_argument
 @click.argument("values", nargs=-1, metavar="[EXPECTED] [NEW]")
-@click.option("--absent", is_flag=True, help="In place of EXPECTED: the key must not exist.")
-@click.option("--delete", "remove", is_flag=True, help="In place of NEW: delete the key.")
+@click.option("--absent", is_flag=True, help="Instead of EXPECTED: require that the key does not exist.")
+@click.option("--delete", "remove", is_flag=True, help="Instead of NEW: delete the key.")
 @timeout_option
 @pass_app
 @click.pass_context
 def cas(
     ctx: click.Context, app: App, key: str, values: tuple[str, ...], absent: bool, remove: bool, timeout: float
 ) -> None:
-    """Replace the value of KEY if it is EXPECTED now; exit 6, changing nothing, if it is not.
+    r"""Set KEY to NEW if its current value is EXPECTED; otherwise change nothing and exit 6.
 
     \b
-    zcluster cas lock --absent me        take it if nobody has it
+    zcluster cas lock --absent me        take it if it is free
     zcluster cas lock me you             hand it over
-    zcluster cas lock you --delete       give it back
+    zcluster cas lock you --delete       release it
     """
     wanted = 2 - absent - remove
     if len(values) != wanted:
@@ -358,16 +363,16 @@ def cas(
     app.emit({"key": key, "swapped": swapped})
     if not swapped:
         if not app.json:
-            app.error(f"not swapped: {key!r} {'exists' if absent else 'has another value, or none'}")
+            app.error(f"not swapped: {key!r} {'exists' if absent else 'has a different value or does not exist'}")
         ctx.exit(NOT_SWAPPED)
     app.say("deleted" if remove else "swapped")
 
 
 @verb("checkpoint")
-@click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Default 30s.")
+@click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Time limit (default 30s).")
 @pass_app
 def checkpoint(app: App, timeout: float) -> None:
-    """Have every running node write a checkpoint now, beside its normal service."""
+    """Write a checkpoint on every running node. The nodes keep serving requests."""
     cluster = app.running_cluster("checkpoints")
     indices = cluster.checkpoint(timeout)
     for node, index in indices.items():
@@ -392,7 +397,7 @@ def _source(file: str) -> Path | BinaryIO:
     if file != STDIO:
         return Path(file)
     if sys.stdin is None or sys.stdin.isatty():
-        raise click.UsageError("no backup comes from standard input; name a file, or send one there: < FILE")
+        raise click.UsageError("standard input has no backup; name a file, or redirect one: < FILE")
     return sys.stdin.buffer
 
 
@@ -400,23 +405,28 @@ def _target(app: App, file: str) -> Path | BinaryIO:
     if file not in STDIO_NAMES:
         return Path(file)
     if sys.stdout.isatty():
-        raise click.UsageError("a backup is not for a terminal; name a file, or send it on: backup - > FILE")
+        raise click.UsageError("refusing to write a backup to a terminal; name a file, or redirect it: backup - > FILE")
     app.output_taken = True
     return sys.stdout.buffer
 
 
 @verb("backup")
 @file_argument
-@click.option("--node", metavar="NODE", help="From this node (default: a follower).", shell_complete=complete_selector)
+@click.option(
+    "--node",
+    metavar="NODE",
+    help="Take the backup from this node (default: a follower).",
+    shell_complete=complete_selector,
+)
 @click.option("--force", is_flag=True, help="Replace FILE if it exists (as --yes does).")
-@click.option("--verify", "only_verify", is_flag=True, help="Back nothing up: check that FILE is whole.")
-@click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Default 30s.")
+@click.option("--verify", "only_verify", is_flag=True, help="Check the integrity of FILE instead of writing a backup.")
+@click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Time limit (default 30s).")
 @pass_app
 def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool, timeout: float) -> None:
-    """Save all keys of a running cluster to FILE (`-`: standard output), while it serves.
+    r"""Save all keys of a running cluster to FILE (`-`: standard output), without downtime.
 
-    Everything acknowledged before the call is in it. An existing file is left alone (exit 6) unless --force is given;
-    a backup that was changed or cut off is found out (exit 8) by --verify, and by `restore`.
+    The backup contains every write that was acknowledged before the command started. An existing file is not replaced
+    (exit 6) unless you pass --force. --verify and `restore` detect a modified or truncated backup (exit 8).
 
     \b
     zcluster backup - | gzip > monday.zb.gz
@@ -428,7 +438,7 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
     if only_verify:
         manifest = check_backup(_source(file))
         app.emit(_manifest_fields(file, manifest))
-        app.show(f"{'the backup' if file == STDIO else file} is whole: {_manifest_text(manifest)}")
+        app.show(f"{'the backup' if file == STDIO else file} is intact: {_manifest_text(manifest)}")
         return
     target = _target(app, file)
     cluster = app.running_cluster()
@@ -470,24 +480,42 @@ def _manifest_fields(file: str, manifest: Manifest) -> dict[str, Any]:
 
 @verb("restore")
 @file_argument
-@click.option("-n", "--nodes", type=int, metavar="N", help="Nodes (default: as many as were backed up).")
-@click.option("-w", "--workers", type=int, metavar="N", help="Workers a node.")
-@click.option("--engine", metavar="NAME", help="Consensus protocol; may be another one than before.")
-@click.option("--accept-quorum", type=int, metavar="N", help="Paxos: nodes that accept a write; 0: a majority.")
-@click.option("--durability", metavar="MODE", help="fsync, interval:10ms, none.")
-@click.option("--balance", metavar="POLICY", help="round_robin, random, least_loaded, power_of_two.")
-@click.option("--transport", metavar="KIND", help="ipc, tcp.")
+@click.option("-n", "--nodes", type=int, metavar="N", help="Number of nodes (default: as in the original cluster).")
+@click.option("-w", "--workers", type=int, metavar="N", help="Workers per node.")
+@click.option("--engine", metavar="NAME", help="Consensus protocol; may differ from the original cluster's.")
+@click.option(
+    "--accept-quorum",
+    type=int,
+    metavar="N",
+    help="Paxos only: number of nodes that must accept a write; 0: a majority.",
+)
+@click.option("--durability", metavar="MODE", help="When writes are synced to disk: fsync, interval:10ms, none.")
+@click.option(
+    "--balance",
+    metavar="POLICY",
+    help="How tasks are spread over workers: round_robin, random, least_loaded, power_of_two.",
+)
+@click.option("--transport", metavar="KIND", help="Socket type: ipc, tcp.")
 @quota_option
-@click.option("--wait", "wait_s", type=DURATION, default=30.0, metavar="TIME", help="Until it is ready (default 30s).")
+@click.option(
+    "--wait",
+    "wait_s",
+    type=DURATION,
+    default=30.0,
+    metavar="TIME",
+    help="How long to wait for the cluster to be ready (default 30s).",
+)
 @pass_app
 def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
-    """Make a new cluster (-c NAME) from the backup in FILE (`-`: standard input); return when it is ready.
+    """Create a new cluster (-c NAME) from the backup in FILE (`-`: standard input), and wait until it is ready.
 
-    Settings not given are those of the cluster that was backed up. A cluster of that name is never touched (exit 6).
-    A damaged file (exit 8) or one of a newer zcluster (exit 6) is refused, and nothing is made then.
+    Settings default to those of the original cluster. An existing cluster of that name is never changed (exit 6). A
+    damaged
+    file (exit 8) or a backup from a newer zcluster (exit 6) is refused, and nothing is created.
 
-    Keys, their revisions, ttls and leases are kept. Clients' sessions and the history for watchers are dropped, and the
-    store's revision jumps above any that the old cluster can have issued.
+    Keys keep their revisions, ttls and leases. Client sessions and the watch history are dropped, and the store's
+    revision
+    jumps above any revision that the original cluster can have issued.
     """
     from zcluster.admin import restore
     from zcluster.cli.clusters import StepReporter, show_ending
@@ -510,7 +538,7 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
     except KeyboardInterrupt:
         app.clear_transient()
         if made:
-            app.say(f"interrupted; the new cluster goes on: {app.command} status, {app.command} down --purge")
+            app.say(f"interrupted; the new cluster keeps running: {app.command} status, {app.command} down --purge")
         raise
     app.emit({**report, "restored": _manifest_fields(file, manifest)})
     show_ending(app, cluster, report, time.monotonic() - began)
@@ -519,18 +547,30 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
 # -- recover ----------------------------------------------------------------------------------------------------------
 @verb("recover")
 @click.option(
-    "--force-new", "node", metavar="NODE", help="Make the new cluster from it.", shell_complete=complete_selector
+    "--force-new",
+    "node",
+    metavar="NODE",
+    help="Create the new cluster from this node's data.",
+    shell_complete=complete_selector,
 )
-@click.option("--wait", "wait_s", type=DURATION, default=30.0, metavar="TIME", help="Until it is ready (default 30s).")
+@click.option(
+    "--wait",
+    "wait_s",
+    type=DURATION,
+    default=30.0,
+    metavar="TIME",
+    help="How long to wait for the cluster to be ready (default 30s).",
+)
 @pass_app
 def recover(app: App, node: str | None, wait_s: float) -> None:
-    """Make a new one-node cluster from one node's data when a majority of the nodes is lost for good.
+    """Create a one-node cluster from one node's data, after a majority of the nodes is permanently lost.
 
-    (Or, with another accept quorum than a majority, so many that nobody can become the proposer.)
+    Without --force-new, the command only shows what each node's data contains. With it, the command explains which
+    writes
+    may be lost and asks for confirmation. The cluster must be stopped; it is kept under another name.
 
-    Without --force-new it only looks: what each node's data hold. With it, it says what may be lost, and asks. The old
-    cluster is kept under another name. For a stopped cluster only. Also the way out when, after a power cut, a
-    cluster of weak durability (interval, none) has lost a node whose vote it would need.
+    Use it also when a Paxos cluster with a custom accept quorum has lost too many nodes to elect a proposer, or when a
+    cluster with weak durability (interval, none) has lost a node whose vote it needs after a power failure.
     """
     from zcluster.admin import recover
     from zcluster.cli.clusters import StepReporter, show_ending
@@ -553,8 +593,8 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
     if not app.yes:
         if app.json or not sys.stdin.isatty():
             details = f": {' '.join(lines[1:])}" if app.json else "; nothing was changed."
-            raise InvalidInput(f"this may lose acknowledged writes{details} If you mean it: --yes")
-        click.confirm(f"Make a new cluster of {node} alone?", abort=True, err=True)
+            raise InvalidInput(f"this may lose acknowledged writes{details} To confirm, add --yes")
+        click.confirm(f"Create a new cluster from {node} alone?", abort=True, err=True)
     began = time.monotonic()
     recovered, report, kept = recover.force_new(cluster, node, wait_s, StepReporter(app))
     app.emit({**report, "recovered_from": _finding_fields(findings[node]), "kept": str(kept)})

@@ -133,18 +133,23 @@ def library_files() -> list[str]:
 
 
 @verb("demo")
-@click.option("-n", "--nodes", type=click.IntRange(3, 9), default=3, metavar="N", help="Nodes (default 3).")
-@click.option("-w", "--workers", type=click.IntRange(1, 16), default=1, metavar="N", help="Workers a node (default 1).")
+@click.option("-n", "--nodes", type=click.IntRange(3, 9), default=3, metavar="N", help="Number of nodes (default 3).")
+@click.option(
+    "-w", "--workers", type=click.IntRange(1, 16), default=1, metavar="N", help="Workers per node (default 1)."
+)
 @click.option("--engine", type=click.Choice(["raft", "paxos"]), default="raft", help="Consensus protocol.")
 @pass_app
 @click.pass_context
 def demo(ctx: click.Context, app: App, nodes: int, workers: int, engine: Engine) -> None:
-    """See a cluster survive its leader's death: private, on this machine, gone afterwards.
+    """Start a temporary cluster on this machine, and watch it survive a leader crash.
 
-    Counts words with Python tasks, writes keys, kills the leader with SIGKILL under a writer, measures the time without
-    service, and reads every key back. Exits 8 if anything was lost.
+    The demo counts words with Python tasks, writes keys, and kills the leader with SIGKILL while a client is writing.
+    It
+    then measures the time without service and reads every key back. Exits 8 if a write was lost.
     """
-    app.say("A private cluster on this machine: real processes, real disks, a real crash. Nothing of it stays.\n")
+    app.say(
+        "A temporary cluster on this machine: real processes, real disks, a real crash. It is removed afterwards.\n"
+    )
     app.transient("   starting …")
     story = Story(nodes, nodes * workers, engine)
     began = time.monotonic()
@@ -179,12 +184,12 @@ def _count(app: App, client: Client, story: Story) -> Counter[str]:
     story.files, story.words, story.most_common = len(files), counts.total(), counts.most_common(4)
     story.count_s = time.monotonic() - began
     app.step("words counted", f"{len(files):,} files as tasks", story.count_s)
-    app.say(f"     {story.words:,} words in Python's own library; {_often(story)}")
+    app.say(f"     {story.words:,} words in Python's standard library; {_often(story)}")
     return counts
 
 
 def _often(story: Story) -> str:
-    return "most often " + ", ".join(f"{word} ({count:,})" for word, count in story.most_common)
+    return "most frequent: " + ", ".join(f"{word} ({count:,})" for word, count in story.most_common)
 
 
 def _write(app: App, client: Client, counts: Counter[str], story: Story) -> dict[str, bytes]:
@@ -214,7 +219,7 @@ def _kill(app: App, cluster: LocalCluster, client: Client, written: dict[str, by
         leader.kill()
         writer.expect_more()
         app.step(f"{words.leader_word(story.engine)} killed", f"{leader.name}, pid {pid}, SIGKILL")
-        app.transient("   writing on …")
+        app.transient("   still writing …")
         if not writer.wait(RECOVERY_S_MAX):
             from zcluster.errors import NoQuorum
 
@@ -227,7 +232,7 @@ def _kill(app: App, cluster: LocalCluster, client: Client, written: dict[str, by
     written |= writer.acknowledged
     app.step("service is back", f"{story.new_leader} leads now")
     text = styled(f"{story.without_service_ms:.0f} ms", bold=True)
-    app.say("     " + text + " without service, as the writer saw it")
+    app.say("     " + text + " without service, measured by the writer")
 
 
 def _read_back(app: App, client: Client, written: dict[str, bytes], story: Story) -> None:
@@ -242,7 +247,7 @@ def _read_back(app: App, client: Client, written: dict[str, bytes], story: Story
     story.read_back = len(written) - len(story.lost)
     if story.lost:
         app.clear_transient()
-        app.error(f"{len(story.lost)} acknowledged keys are lost or wrong, among them {story.lost[0]}")
+        app.error(f"{len(story.lost)} acknowledged keys are lost or wrong, including {story.lost[0]}")
     else:
         app.step("every key read back", f"{story.read_back:,} of {len(written):,}", time.monotonic() - began)
 
@@ -265,11 +270,11 @@ def _summary(app: App, story: Story) -> None:
         )
     app.show("Try next:")
     commands: list[tuple[str, str]] = [
-        ("up", "a cluster that stays"),
+        ("up", "start a persistent cluster"),
         ("kill leader && {} status", "the same crash, by hand"),
         ("submit math:factorial 20", "a Python function on a worker"),
         ("bench kv --callers 64", "how fast it is here"),
-        ("down", "stop it; the data are kept"),
+        ("down", "stop it; the data is kept"),
     ]
     lines = [(f"{app.program} {arguments.format(app.program)}", what) for arguments, what in commands]
     longest = max(len(command) for command, _ in lines)

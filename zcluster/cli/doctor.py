@@ -72,7 +72,7 @@ def check_pidfd() -> Finding:
         require_pidfds()
     except Error as error:
         return Finding("pidfd", FAIL, str(error))
-    return Finding("pidfd", OK, "available: a killed leader is noticed at once")
+    return Finding("pidfd", OK, "available: a killed leader is detected immediately")
 
 
 def check_boot_id() -> Finding:
@@ -87,7 +87,7 @@ def check_libraries() -> Finding:
         import msgspec
         import zmq
     except ImportError as error:
-        return Finding("libraries", FAIL, f"{error}; install zcluster again")
+        return Finding("libraries", FAIL, f"{error}; reinstall zcluster")
     return Finding(
         "libraries", OK, f"libzmq {zmq.zmq_version()} · pyzmq {zmq.__version__} · msgspec {msgspec.__version__}"
     )
@@ -104,19 +104,19 @@ def check_installation() -> Finding:
             return None
 
     ours, other = find(DISTRIBUTION), find("zcluster")
-    found = f"{DISTRIBUTION} {ours.version}" if ours else f"not installed, {Path(__file__).parents[2]} is used as it is"
+    found = f"{DISTRIBUTION} {ours.version}" if ours else f"not installed; running from {Path(__file__).parents[2]}"
     if other is None:
         return Finding("installed", OK, found)
     packages = (other.read_text("top_level.txt") or "").split()
     if packages and "zcluster" not in packages:
         return Finding(
-            "installed", OK, f"{found}; zcluster {other.version} is another project's (import {packages[0]})"
+            "installed", OK, f"{found}; zcluster {other.version} belongs to a different project (import {packages[0]})"
         )
     return Finding(
         "installed",
         WARN,
-        f"{found}, and zcluster {other.version} with the same files: to remove one breaks the other. Remove both, then "
-        f"install {DISTRIBUTION} again: {sys.executable} -m pip uninstall zcluster {DISTRIBUTION}",
+        f"{found} and zcluster {other.version} share the same files, so uninstalling one breaks the other. Remove "
+        f"both, then install {DISTRIBUTION} again: {sys.executable} -m pip uninstall zcluster {DISTRIBUTION}",
     )
 
 
@@ -126,15 +126,17 @@ def check_home() -> Finding:
     path = home()
     base = existing(path)
     if not base.is_dir() or not os.access(base, os.W_OK | os.X_OK):
-        return Finding("home", FAIL, f"{path} cannot be written; set ZCLUSTER_HOME to a directory of your own")
+        return Finding("home", FAIL, f"{path} is not writable; set ZCLUSTER_HOME to a directory that you own")
     kind = file_system(base)
     if kind in ("tmpfs", "ramfs"):
         return Finding(
-            "home", WARN, f"{path} lies in memory ({kind}): nothing there survives a reboot; set ZCLUSTER_HOME"
+            "home", WARN, f"{path} is in memory ({kind}): nothing there survives a reboot; set ZCLUSTER_HOME"
         )
     if kind in ("nfs", "nfs4", "cifs", "9p", "fuse.sshfs"):
         return Finding(
-            "home", WARN, f"{path} lies on a network ({kind}): locks and syncs may not hold; set ZCLUSTER_HOME"
+            "home",
+            WARN,
+            f"{path} is on a network file system ({kind}): locks and syncs may be unreliable; set ZCLUSTER_HOME",
         )
     return Finding("home", OK, f"{path} ({kind or 'unknown file system'})")
 
@@ -190,7 +192,7 @@ def check_cluster(name: str) -> Finding:
             return Finding("cluster", FAIL, f"{directory} is not a directory; move it away, or choose another name")
         return Finding("cluster", OK, f"{name} does not exist yet")
     if not os.access(directory, os.W_OK | os.X_OK):
-        return Finding("cluster", FAIL, f"{directory} cannot be written; it is another user's, or protected")
+        return Finding("cluster", FAIL, f"{directory} is not writable; it belongs to another user or is read-only")
     return Finding("cluster", OK, str(directory))
 
 
@@ -276,11 +278,11 @@ def check_trial() -> Finding:
             if workers:
                 client.submit(abs, -1).result(TRIAL_TASK_S)
     except TimeoutError as error:
-        return Finding("trial", FAIL, f"a private cluster did not work: {str(error) or 'its task never ended'}")
+        return Finding("trial", FAIL, f"a temporary cluster failed: {str(error) or 'its task never finished'}")
     except (Error, OSError) as error:
-        return Finding("trial", FAIL, f"a private cluster did not work: {error}")
+        return Finding("trial", FAIL, f"a temporary cluster failed: {error}")
     done = "stored a key and ran a task" if workers else "stored a key"
-    return Finding("trial", OK, f"a private cluster started, {done} in {time.monotonic() - began:.1f}s")
+    return Finding("trial", OK, f"a temporary cluster started, {done} in {time.monotonic() - began:.1f}s")
 
 
 def examine(name: str) -> list[Finding]:
@@ -319,9 +321,9 @@ _MARKS: Final = {OK: ("✓", "green"), WARN: ("!", "yellow"), FAIL: ("✗", "red
 @pass_app
 @click.pass_context
 def doctor(ctx: click.Context, app: App) -> None:
-    """Check whether this machine can run zcluster, and how fast its disk is; exit 8 if it cannot.
+    """Check that this machine can run zcluster, and measure its disk; exit 8 if it cannot.
 
-    The last check starts a private cluster with your settings and removes it again. Your own clusters are only read.
+    The last check starts a temporary cluster with your settings and removes it again. Your own clusters are only read.
     """
     ctx.with_resource(on_termination())
     app.notice("   checking …")

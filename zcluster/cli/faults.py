@@ -17,14 +17,16 @@ selector_argument = click.argument(
 
 @verb("kill")
 @selector_argument
-@click.option("--signal", "signal_name", default="KILL", metavar="NAME", help="KILL (default), TERM, HUP, ...")
+@click.option(
+    "--signal", "signal_name", default="KILL", metavar="NAME", help="Signal to send: KILL (default), TERM, HUP, ..."
+)
 @pass_app
 def kill(app: App, selectors: tuple[str, ...], signal_name: str) -> None:
     """Kill nodes, workers or the router.
 
-    SELECTOR: n1, leader, followers, random, all, a worker (n1.w1), router, or several. (With Paxos the leader may be
-    called proposer, the followers acceptors.) A killed node stays down until `start`; a worker or the router is
-    restarted at once.
+    SELECTOR is n1, leader, followers, random, all, a worker (n1.w1) or router; you can give several. With Paxos,
+    proposer
+    and acceptors also work. A killed node stays down until `start`. A killed worker or router is restarted immediately.
     """
     cluster = app.running_cluster()
     names = cluster.kill(",".join(selectors), signal_name)
@@ -40,11 +42,11 @@ def kill(app: App, selectors: tuple[str, ...], signal_name: str) -> None:
 @selector_argument
 @pass_app
 def pause(app: App, selectors: tuple[str, ...]) -> None:
-    """Freeze nodes (SIGSTOP): they hang but do not die."""
+    """Freeze nodes with SIGSTOP. Their processes stay alive but do not respond until `resume`."""
     cluster = app.running_cluster()
     names = cluster.pause(",".join(selectors))
     if names:
-        app.say(f"paused {' '.join(names)}; go on: {app.command} resume {' '.join(names)}")
+        app.say(f"paused {' '.join(names)}; to continue: {app.command} resume {' '.join(names)}")
     else:
         app.say(f"paused nothing: {','.join(selectors)} is down; see: {app.command} status")
     app.emit({"cluster": cluster.name, "paused": names})
@@ -54,7 +56,7 @@ def pause(app: App, selectors: tuple[str, ...]) -> None:
 @click.argument("selectors", nargs=-1, metavar="[SELECTOR]...", shell_complete=complete_selector)
 @pass_app
 def resume(app: App, selectors: tuple[str, ...]) -> None:
-    """Let paused nodes go on, all by default."""
+    """Resume paused nodes, all by default."""
     cluster = app.running_cluster()
     selector = ",".join(selectors) or "all"
     names = cluster.resume(selector)
@@ -69,19 +71,23 @@ def resume(app: App, selectors: tuple[str, ...]) -> None:
 
 
 for_option = click.option(
-    "--for", "seconds", type=DURATION, metavar="TIME", help="Heal by itself after that, whatever happens to us."
+    "--for",
+    "seconds",
+    type=DURATION,
+    metavar="TIME",
+    help="End the fault automatically after this time, even if this command has exited.",
 )
 
 
 @verb("partition", short_help="Cut the network between nodes.")
 @click.argument("sides", nargs=-1, metavar="[SIDE]...", shell_complete=complete_selector)
-@click.option("--isolate", metavar="SELECTOR", help="Cut each of these off from all others.", multiple=True)
-@click.option("--bridge", metavar="SELECTOR", help="These stay in touch with every side.", multiple=True)
+@click.option("--isolate", metavar="SELECTOR", help="Cut each of these nodes off from all others.", multiple=True)
+@click.option("--bridge", metavar="SELECTOR", help="Nodes that stay connected to every side.", multiple=True)
 @click.option(
     "--direction",
     type=click.Choice(["in", "out", "both"]),
     default="both",
-    help="Cut only what the first side, or the isolated, hears (in) or sends (out).",
+    help="Cut only the messages that the first side (or the isolated node) receives (in) or sends (out).",
 )
 @for_option
 @pass_app
@@ -93,24 +99,26 @@ def partition(
     direction: Any,
     seconds: float | None,
 ) -> None:
-    """Cut the network between replicas, instead of all cuts before.
+    r"""Cut the network between replicas. This replaces any earlier partition.
 
-    SIDE: nodes with commas between (n1,n2), or leader, followers, random. Nodes that are not named form one side of
-    their own. What is cut is the network among the replicas, checkpoints on their way included: clients still reach
-    every node, on both sides, and so do workers and the router.
+    SIDE is a comma-separated list of nodes (n1,n2), or leader, followers, random. The nodes that you do not name form
+    one
+    more side. Only traffic between replicas is cut, including checkpoint transfers. Clients, workers and the router
+    still
+    reach every node.
 
-    A node that is started anew has a whole network. A paused one need not be told: its peers keep the cut.
+    A restarted node is fully connected again. A paused node can be partitioned too: its peers enforce the cut.
 
     \b
       zcluster partition n1,n2 n3             two sides
       zcluster partition --isolate leader     the leader alone
-      zcluster partition n1 --direction out   n1 hears the others, they do not hear it
+      zcluster partition n1 --direction out   n1 receives messages, but cannot send any
       zcluster partition n1,n2 n4,n5 --bridge n3
     """
     if bool(sides) == bool(isolate):
         raise click.UsageError("name the sides (n1,n2 n3), or --isolate SELECTOR")
     if isolate and bridge:
-        raise click.UsageError("--bridge goes with sides, not with --isolate")
+        raise click.UsageError("--bridge requires sides; it cannot be used with --isolate")
     cluster = app.running_cluster()
     if isolate:
         done = cluster.isolate(isolate, direction=direction, seconds=seconds)
@@ -122,9 +130,9 @@ def partition(
     for problem in find_problems({"cuts": done["cuts"], "slow": {}, "flaky": {}}, list(cluster.nodes)):
         app.say(text(problem))
     if done["down"]:
-        app.say(f"down, and in touch with all once started: {' '.join(done['down'])}")
+        app.say(f"down, and fully connected once started: {' '.join(done['down'])}")
     if done["untold"]:
-        app.say(f"could not be told, so their peers alone keep the cut: {' '.join(done['untold'])}")
+        app.say(f"could not be reached, so only their peers enforce the cut: {' '.join(done['untold'])}")
     _say_end(app, seconds)
     app.emit({"cluster": cluster.name, **done})
 
@@ -135,9 +143,9 @@ def partition(
 @for_option
 @pass_app
 def slow(app: App, selector: str, delay: float, seconds: float | None) -> None:
-    """Delay what nodes send to their peers and hear from them, by DELAY (50ms) each way; 0 ends it.
+    """Delay the messages between these nodes and their peers by DELAY (such as 50ms) each way; 0 ends the fault.
 
-    The network among the replicas is slow then; clients notice it only by what takes longer.
+    Only traffic between replicas is delayed. Clients notice it through slower responses.
     """
     cluster = app.running_cluster()
     done = cluster.slow(selector, delay * 1000, seconds=seconds)
@@ -151,17 +159,19 @@ def slow(app: App, selector: str, delay: float, seconds: float | None) -> None:
 @verb("flaky")
 @click.argument("selector", shell_complete=complete_selector)
 @click.argument("loss", type=SHARE, default=None, metavar="[LOSS]")
-@click.option("--duplicate", type=SHARE, metavar="SHARE", help="So many come twice, the second time late.")
+@click.option(
+    "--duplicate", type=SHARE, metavar="SHARE", help="Fraction of messages to deliver twice; the copy arrives late."
+)
 @for_option
 @pass_app
 def flaky(app: App, selector: str, loss: float | None, duplicate: float | None, seconds: float | None) -> None:
-    """Lose a share (5%) of what nodes send to their peers and hear from them; 0 ends it.
+    """Drop the fraction LOSS (such as 5%) of the messages between these nodes and their peers; 0 ends the fault.
 
-    Only messages among the replicas are lost. A checkpoint on its way to a replica is not: it takes a stream, where
-    the system would send again what was lost.
+    Only messages between replicas are dropped. Checkpoint transfers are not affected: they use a stream, on which the
+    operating system would resend lost data.
     """
     if loss is None and duplicate is None:
-        raise click.UsageError("how many? LOSS (5%; 0 ends it), or --duplicate SHARE")
+        raise click.UsageError("give LOSS (such as 5%; 0 ends the fault) or --duplicate SHARE")
     loss, duplicate = loss or 0.0, duplicate or 0.0
     cluster = app.running_cluster()
     done = cluster.flaky(selector, loss, duplicate=duplicate, seconds=seconds)
@@ -176,12 +186,12 @@ def flaky(app: App, selector: str, loss: float | None, duplicate: float | None, 
 @verb("heal")
 @pass_app
 def heal(app: App) -> None:
-    """End all faults of the network: partition, slow, flaky."""
+    """End all network faults: partition, slow, flaky."""
     cluster = app.running_cluster()
     done = cluster.heal()
-    app.say(f"the network is whole again: {' '.join(done['healed'])}")
+    app.say(f"the network is healed: {' '.join(done['healed'])}")
     app.emit({"cluster": cluster.name, **done})
 
 
 def _say_end(app: App, seconds: float | None) -> None:
-    app.say(f"it heals by itself in {seconds_text(seconds)}" if seconds else f"end it: {app.command} heal")
+    app.say(f"it heals automatically in {seconds_text(seconds)}" if seconds else f"end it: {app.command} heal")

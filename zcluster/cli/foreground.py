@@ -50,7 +50,7 @@ def _stay(app: App, cluster: Cluster) -> None:
     from zcluster.errors import NotRunning
 
     follower = Follower(log_files(cluster, ()))
-    app.say("\nIn the foreground: Ctrl-C stops the cluster, twice at once.")
+    app.say("\nRunning in the foreground. Ctrl-C stops the cluster; a second Ctrl-C kills it.")
     check_at = time.monotonic() + CHECK_S
     wait = time.sleep if app.json else pause  # --json prints nothing more, so its reader may leave
     for lines in follower.lines(wait):
@@ -99,11 +99,11 @@ def _stop(app: App) -> None:
     from zcluster.admin import lifecycle
 
     try:
-        app.say("\nstopping (Ctrl-C again: at once)")
+        app.say("\nstopping (press Ctrl-C again to kill it)")
         lifecycle.down(app.name, CLEAN_STOP_S)
     except KeyboardInterrupt:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             with suppress(ValueError):
                 signal.signal(number, signal.SIG_IGN)
         lifecycle.down(app.name, 0)
-    app.say("stopped; the data are kept")
+    app.say("stopped; the data is kept")

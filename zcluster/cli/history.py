@@ -35,15 +35,23 @@ if TYPE_CHECKING:
 
 
 @verb("events")
-@click.option("-f", "--follow", is_flag=True, help="Go on with what happens, until Ctrl-C.")
-@click.option("-n", "--lines", "count", type=click.IntRange(0), default=50, metavar="N", help="Last ones (default 50).")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@click.option(
+    "-n",
+    "--lines",
+    "count",
+    type=click.IntRange(0),
+    default=50,
+    metavar="N",
+    help="Number of recent events to show (default 50).",
+)
 @pass_app
 def events(app: App, follow: bool, count: int) -> None:
-    """Tell what happened: starts and exits, elections, leaders, faults, members, checkpoints.
+    """Show the cluster's events: starts and exits, elections, leaders, faults, membership changes, checkpoints.
 
-    A line that names a new leader says how long there was no service, as that leader saw it. With -f and --json each
-    event is an object on a line of its own, for a stream has no end: `time_ms`, `event`, and the facts of that
-    event.
+    The line for a new leader includes the time without service, as that leader measured it. With -f and --json, each
+    event
+    is printed as one JSON object per line, with `time_ms`, `event` and the event's own fields.
     """
     from zcluster.events import FILE, parse, read
 
@@ -56,7 +64,7 @@ def events(app: App, follow: bool, count: int) -> None:
     found = read(cluster.directory, count)
     _show_event(app, found, teller)
     if not found and count and not follow:
-        app.say("nothing has happened yet")
+        app.say("no events yet")
     if follower is not None:
         try:
             for batch in follower.lines():
@@ -129,7 +137,7 @@ def _leader(event: Event) -> str:
     if previous is not None:
         text += f" after {'itself' if previous == event.get('node') else previous}"
         if event.get("since_exit_ms") is not None:
-            text += f", which exited {event['since_exit_ms']:.1f} ms before"
+            text += f", which exited {event['since_exit_ms']:.1f} ms earlier"
     outage = event.get("without_service_ms")
     return text if outage is None else f"{text}; at most {outage:.1f} ms without service"
 
@@ -175,18 +183,18 @@ def _flaky(event: Event) -> str:
 
 def _heal(event: Event) -> str:
     untold = event.get("untold")
-    return f"the network is healed, but {_value(untold)} could not be told" if untold else "the network is healed"
+    return f"the network is healed, but {_value(untold)} could not be reached" if untold else "the network is healed"
 
 
 def _network_over(event: Event) -> str:
     left = event["left"]
-    now = f"{left} more last{'s' * (left == 1)}" if left else "its network is whole again"
-    return f"a fault of its network has ended, because {event['why']}; {now}"
+    now = f"{left} more remain{'s' * (left == 1)}" if left else "no network faults remain"
+    return f"a network fault ended because {event['why']}; {now}"
 
 
 # -- chaos ------------------------------------------------------------------------------------------------------------
 def _chaos(event: Event) -> str:
-    return f"chaos begins: {event['faults']} faults in {event['seconds']:g} s, seed {event['seed']}"
+    return f"chaos started: {event['faults']} faults in {event['seconds']:g} s, seed {event['seed']}"
 
 
 def _chaos_fault(event: Event) -> str:
@@ -199,16 +207,16 @@ def _chaos_measured(event: Event) -> str:
 
 
 def _chaos_ended(event: Event) -> str:
-    text = f"chaos has ended: {event['faults']} faults in {event['seconds']:.1f} s"
+    text = f"chaos ended: {event['faults']} faults in {event['seconds']:.1f} s"
     text += f", {event['stopped']}" if event.get("stopped") else ""
-    text += f"; what clients saw is {event['verdict'].replace('_', ' ')}, {event['operations']:,} operations"
+    text += f"; the client history is {event['verdict'].replace('_', ' ')}, {event['operations']:,} operations"
     problems = event.get("problems") or []
     return "; ".join([text, *problems])
 
 
 # -- changes, copies --------------------------------------------------------------------------------------------------
 def _node_phase(event: Event) -> str:
-    phases = {"joining": "answers; it will join", "member": "votes from now on", "leaving": "will leave"}
+    phases = {"joining": "responds and will join", "member": "became a voter", "leaving": "will leave"}
     return phases.get(event["phase"], str(event["phase"]))
 
 
@@ -219,12 +227,12 @@ def _backup(event: Event) -> str:
 
 def _recovered(event: Event) -> str:
     return (
-        f"a new cluster begins with what {event['node']} had, up to entry {event['index']:,}; the old one is kept as "
-        f"{event['kept']}"
+        f"a new cluster was created from the data of {event['node']}, up to entry {event['index']:,}; the old one is "
+        f"kept as {event['kept']}"
     )
 
 
-_REPLACED: Final = {"sockets_removed": "its sockets were removed", "python_gone": "its Python is gone"}
+_REPLACED: Final = {"sockets_removed": "its sockets were removed", "python_gone": "its Python executable was removed"}
 _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "started": _started,
     "died": lambda e: f"process ended: {e['reason']}",
@@ -232,30 +240,30 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "signalled": lambda e: f"fault: {e['signal']} sent",
     "paused": lambda e: "fault: paused",
     "resumed": _resumed,
-    "stop_asked": lambda e: "is asked to stop",
-    "stop_overdue": lambda e: "has not stopped in time: SIGKILL sent",
+    "stop_asked": lambda e: "stop requested",
+    "stop_overdue": lambda e: "did not stop in time: SIGKILL sent",
     "replaced": lambda e: f"restarted: {_REPLACED[e['code']]}",
     "start_failed": lambda e: f"cannot start processes: {e['reason']}",
     "write_failed": lambda e: f"cannot write cluster.json: {e['reason']}",
-    "owner_gone": lambda e: "the program that the cluster belongs to is gone",
-    "log_trimmed": lambda e: f"the older half of {e['file']} is gone: it was full",
-    "restart_asked": lambda e: "is asked to restart",
+    "owner_gone": lambda e: "the program that owns the cluster has exited",
+    "log_trimmed": lambda e: f"{e['file']} was full: its older half was dropped",
+    "restart_asked": lambda e: "restart requested",
     "adopted": lambda e: f"adopted by a new supervisor, pid {e['pid']}",
     "replica_started": _replica_started,
     "election": lambda e: f"{'prepares' if e[_ENGINE] == words.PAXOS else 'stands for election in'} {_term(e)}",
     "leader": _leader,
     "stepped_down": _stepped_down,
-    "hands_over": lambda e: f"hands leadership over: {e['why']}",
-    "transfer": lambda e: f"is asked to lead, after {e['previous']}",
-    "transfer_failed": lambda e: f"does not lead: {e['reason']}",
+    "hands_over": lambda e: f"hands over leadership: {e['why']}",
+    "transfer": lambda e: f"was asked to take over from {e['previous']}",
+    "transfer_failed": lambda e: f"did not take over: {e['reason']}",
     "peer_exited": lambda e: f"noticed that {e['peer']} exited",
     "membership": _membership,
-    "change_asked": lambda e: f"asked to {e['what']}",
+    "change_asked": lambda e: f"requested: {e['what']}",
     "change_done": lambda e: f"done: {e['what']}, in {e['seconds']:.1f} s",
     "change_not_done": lambda e: str(e["reason"]),
-    "node_created": lambda e: f"is created, as replica {e['replica_id']}",
+    "node_created": lambda e: f"created as replica {e['replica_id']}",
     "node_phase": _node_phase,
-    "node_removed": lambda e: "is gone, with its data",
+    "node_removed": lambda e: "removed with its data",
     "partition": _partition,
     "slow": _slow,
     "flaky": _flaky,
@@ -265,23 +273,23 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "chaos_fault": _chaos_fault,
     "chaos_measured": _chaos_measured,
     "chaos_ended": _chaos_ended,
-    "chaos_failed": lambda e: "; ".join([f"chaos was given up: {e['reason']}", *(e.get("problems") or [])]),
+    "chaos_failed": lambda e: "; ".join([f"chaos was aborted: {e['reason']}", *(e.get("problems") or [])]),
     "backup": _backup,
     "restored": lambda e: (
-        f"begins with the backup {e['file']} of {e['of']}: {e['keys']:,} keys, up to entry {e['index']:,}"
+        f"restored from the backup {e['file']} of {e['of']}: {e['keys']:,} keys, up to entry {e['index']:,}"
     ),
     "recovered": _recovered,
-    "set_aside": lambda e: f"a new cluster was made from the data of {e['node']}; this one is kept as {e['kept']}",
-    "diverged": lambda e: f"STATES DIFFER at entry {e['index']:,}: that of {_value(e['odd'])} is another one",
+    "set_aside": lambda e: f"a new cluster was created from the data of {e['node']}; this one is kept as {e['kept']}",
+    "diverged": lambda e: f"STATES DIFFER at entry {e['index']:,}: mismatch on {_value(e['odd'])}",
     "checkpoint": lambda e: f"wrote a checkpoint at {e['index']:,}, {e['bytes']:,} bytes",
     "checkpoint_failed": lambda e: f"checkpoint at {e['index']:,} failed: {e['reason']}",
     "checkpoint_sent": lambda e: f"checkpoint to {e['to']}: {'delivered' if e['delivered'] else 'not delivered'}",
     "checkpoint_received": lambda e: f"received the checkpoint at {e['index']:,} from {e['from']}",
     "slow_sync": lambda e: f"the disk took {e['ms']:.0f} ms to sync",
-    "repaired": lambda e: "repaired: its log is whole again",
-    "draining": lambda e: "stops: hands over, writes a checkpoint",
+    "repaired": lambda e: "repaired: its log is complete again",
+    "draining": lambda e: "stopping: handing over leadership and writing a checkpoint",
     "stopped": lambda e: "stopped cleanly",
-    "down": lambda e: "the cluster is going down",
+    "down": lambda e: "the cluster is shutting down",
 }
 
 
@@ -310,15 +318,21 @@ _PALETTE: Final = ("cyan", "magenta", "blue", "green", "yellow", "bright_cyan", 
 
 @verb("logs")
 @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=complete_selector)
-@click.option("-f", "--follow", is_flag=True, help="Go on with what is added, until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
 @click.option(
-    "-n", "--lines", "count", type=click.IntRange(0), default=50, metavar="N", help="Last lines (default 50)."
+    "-n",
+    "--lines",
+    "count",
+    type=click.IntRange(0),
+    default=50,
+    metavar="N",
+    help="Number of recent lines to show (default 50).",
 )
 @pass_app
 def logs(app: App, nodes: tuple[str, ...], follow: bool, count: int) -> None:
     """Show the logs of nodes with their workers, or of single processes (n1.w1, router, supervisor)."""
     if follow and app.json:
-        raise click.UsageError("--json prints one object; it cannot follow")
+        raise click.UsageError("--json prints one object, so it cannot be used with --follow")
     cluster = app.cluster()
     files = log_files(cluster, nodes)
     follower = Follower(files) if follow else None  # first: what is added while the rest is read is not lost
@@ -327,7 +341,7 @@ def logs(app: App, nodes: tuple[str, ...], follow: bool, count: int) -> None:
     if not app.json:
         print_lines(app, lines)
     if not lines and not follow:
-        app.say("nothing was logged yet")
+        app.say("nothing has been logged yet")
     if follower is not None:
         for batch in follower.lines():
             print_lines(app, batch)

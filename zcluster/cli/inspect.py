@@ -32,13 +32,19 @@ _LABEL_WIDTH: Final = 13
 @verb("inspect")
 @click.argument("node", metavar="NODE", shell_complete=complete_selector)
 @click.option(
-    "-n", "--lines", "count", type=click.IntRange(0), default=8, metavar="N", help="Last events and log lines (8 each)."
+    "-n",
+    "--lines",
+    "count",
+    type=click.IntRange(0),
+    default=8,
+    metavar="N",
+    help="Number of recent events and log lines to show (default 8 each).",
 )
 @pass_app
 def inspect(app: App, node: str, count: int) -> None:
-    """Show everything about one node: process, consensus, log, checkpoints, disk, faults, what happened last.
+    """Show the details of one node: process, consensus, log, checkpoints, disk, faults and recent events.
 
-    NODE is a name or `leader`. A node that is down, or has failed, is read from its files; they are not changed.
+    NODE is a name or `leader`. If the node is down or has failed, its files are read, but not changed.
     """
     from zcluster.admin import inspect as replicas
     from zcluster.cli.history import log_files, recent
@@ -141,7 +147,7 @@ def _consensus(found: Map) -> list[str]:
     if vote is not None and engine == words.PAXOS:
         voted = f"promised {words.term_text(engine, vote['term'])}"
     elif vote is not None:
-        voted = f"voted for {vote['for'] or 'nobody'} in {words.term_phrase(engine, vote['term'])}"
+        voted = f"voted for {vote['for'] or 'no candidate'} in {words.term_phrase(engine, vote['term'])}"
     seen = " (last seen)" if found["stale"] else ""
     return [
         words.term_phrase(engine, found["term"]),
@@ -149,7 +155,7 @@ def _consensus(found: Map) -> list[str]:
         voted,
         f"commit {count_text(found['commit_index'])}{seen}",
         f"applied {count_text(found['last_applied'])}{seen}",
-        "repairs itself from its peers" if found["repair"] else "",
+        "is being repaired from its peers" if found["repair"] else "",
     ]
 
 
@@ -177,13 +183,13 @@ def _log(found: Map) -> list[str]:
     if "last_index" in log:
         empty = log["last_index"] < log["first_index"]
         entries = "no entries" if empty else f"entries {log['first_index']:,} to {log['last_index']:,}"
-    ended = {True: "stopped in order", False: "not stopped in order"}.get(log.get("clean_stop"), "")
+    ended = {True: "stopped cleanly", False: "not stopped cleanly"}.get(log.get("clean_stop"), "")
     segments = log["segments"]
     return [entries, plural(segments, "segment"), size_text(log["bytes"]), ended]
 
 
 def _checkpoint(engine: str, one: Map) -> str:
-    judged = {True: ", whole", False: ", DAMAGED"}.get(one["sound"], "")
+    judged = {True: ", intact", False: ", DAMAGED"}.get(one["sound"], "")
     term = words.term_phrase(engine, one["term"])
     return f"{one['index']:,} ({term}), {size_text(one['bytes'])}, {age_text(one['age_seconds'])} old{judged}"
 
@@ -217,15 +223,16 @@ def _fault(fault: Map) -> str:
 
 
 @verb("verify")
-@click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Default 30s.")
+@click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Time limit (default 30s).")
 @pass_app
 @click.pass_context
 def verify(ctx: click.Context, app: App, timeout: float) -> None:
-    """Compare the states of all replicas at one entry of the log, while they serve.
+    """Compare the states of all replicas at the same log entry, without downtime.
 
-    Exits 8 if one differs, 4 if none does but not all could be compared. The same runs by itself every verify_seconds
-    (600) if something was written, and shows in `status`. Replicas that differ are a bug of zcluster, or of the
-    machine's memory or disk: keep the data of the node that differs, and replace it.
+    Exits 8 if a state differs, and 4 if none differs but some replicas could not be compared. The cluster also runs
+    this
+    check every verify_seconds (600) if there were writes, and `status` shows the result. A difference means a bug in
+    zcluster, or faulty memory or disk: keep a copy of the differing node's data, and replace the node.
     """
     cluster = app.running_cluster()
     began = time.monotonic()

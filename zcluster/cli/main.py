@@ -1,6 +1,6 @@
-"""The command group: finds verbs when they are called, takes global options anywhere, turns errors into exit codes.
+"""The command group: imports commands lazily, accepts global options anywhere, and maps errors to exit codes.
 
-0 ok   1 our bug   2 usage   3 not running   4 degraded   5 no quorum   6 conflict   7 timeout
+0 ok   1 a bug   2 usage   3 not running   4 degraded   5 no quorum   6 conflict   7 timeout
 8 check or objective missed   9 key not found   10 the task raised   130 interrupted
 """
 
@@ -31,68 +31,68 @@ class Place(NamedTuple):
 
 SECTIONS: Final[dict[str, dict[str, Place]]] = {
     "Lifecycle": {
-        "up": Place("clusters", "up", "Start a cluster, or find it running"),
-        "demo": Place("demo", "demo", "See a private cluster survive its leader's death"),
-        "down": Place("clusters", "down", "Stop a cluster; --purge removes its data too"),
+        "up": Place("clusters", "up", "Start a cluster, unless it is already running"),
+        "demo": Place("demo", "demo", "Watch a temporary cluster survive a leader crash"),
+        "down": Place("clusters", "down", "Stop a cluster; --purge also removes its data"),
         "stop": Place("clusters", "stop", "Stop nodes cleanly"),
         "start": Place("clusters", "start", "Start nodes that are down"),
-        "restart": Place("clusters", "restart", "Restart nodes one after the other"),
-        "transfer": Place("clusters", "transfer", "Let another node lead"),
-        "scale": Place("clusters", "scale", "Add or remove nodes: 1 to 9 in all"),
+        "restart": Place("clusters", "restart", "Restart nodes one at a time"),
+        "transfer": Place("clusters", "transfer", "Transfer the leadership to another node"),
+        "scale": Place("clusters", "scale", "Add or remove nodes (1 to 9 in total)"),
         "ls": Place("clusters", "list_clusters", "List all clusters"),
-        "wait": Place("clusters", "wait", "Wait for a leader, a node, or everything"),
+        "wait": Place("clusters", "wait", "Wait for a leader, a node, or a healthy cluster"),
     },
     "Observe": {
         "status": Place("status", "status", "Show the state of a cluster and its nodes"),
-        "top": Place("top", "top", "Watch a cluster at work: writes, tasks, functions, CPU, events"),
-        "inspect": Place("inspect", "inspect", "Show everything about one node, running or not"),
-        "dashboard": Place("status", "dashboard", "See it in the browser, and break it there"),
-        "metrics": Place("metrics", "metrics", "Print metrics for Prometheus, or tell it how to fetch them"),
+        "top": Place("top", "top", "Show live activity: writes, tasks, functions, CPU, events"),
+        "inspect": Place("inspect", "inspect", "Show the details of one node, running or not"),
+        "dashboard": Place("status", "dashboard", "Open a web dashboard with buttons for faults"),
+        "metrics": Place("metrics", "metrics", "Print Prometheus metrics or a scrape configuration"),
         "verify": Place("inspect", "verify", "Compare the states of all replicas"),
         "logs": Place("history", "logs", "Show or follow the logs"),
-        "events": Place("history", "events", "Tell what happened: elections, faults, restarts"),
-        "doctor": Place("doctor", "doctor", "Check this machine"),
+        "events": Place("history", "events", "Show or follow events: elections, faults, restarts"),
+        "doctor": Place("doctor", "doctor", "Check that this machine can run zcluster"),
     },
-    "Faults, on n1, leader, followers, random, all, n1.w1, router": {
-        "kill": Place("faults", "kill", "Kill with SIGKILL, or another signal"),
-        "pause": Place("faults", "pause", "Freeze: hang, but do not die"),
-        "resume": Place("faults", "resume", "Let paused nodes go on"),
-        "partition": Place("faults", "partition", "Cut the network between nodes, both ways or one"),
-        "slow": Place("faults", "slow", "Delay what a node sends and hears"),
-        "flaky": Place("faults", "flaky", "Lose or double messages of a node"),
-        "heal": Place("faults", "heal", "End all faults of the network"),
-        "chaos": Place("proof", "chaos", "Inject faults for a while, and check what clients saw"),
+    "Faults (selectors: n1, leader, followers, random, all, n1.w1, router)": {
+        "kill": Place("faults", "kill", "Kill processes with SIGKILL or another signal"),
+        "pause": Place("faults", "pause", "Freeze processes with SIGSTOP"),
+        "resume": Place("faults", "resume", "Resume paused processes"),
+        "partition": Place("faults", "partition", "Cut the network between nodes, in one or both directions"),
+        "slow": Place("faults", "slow", "Delay the messages that a node sends and receives"),
+        "flaky": Place("faults", "flaky", "Drop or duplicate a node's messages"),
+        "heal": Place("faults", "heal", "End all network faults"),
+        "chaos": Place("proof", "chaos", "Inject random faults and check the client history"),
     },
     "Data and tasks": {
         "put": Place("data", "put", "Store a value"),
         "get": Place("data", "get", "Print a value, byte for byte"),
-        "keys": Place("data", "keys", "List the keys that begin with a text"),
-        "del": Place("data", "delete", "Delete a key, or all that begin with a text"),
-        "incr": Place("data", "incr", "Add to a number"),
+        "keys": Place("data", "keys", "List the keys with a prefix"),
+        "del": Place("data", "delete", "Delete a key, or all keys with a prefix"),
+        "incr": Place("data", "incr", "Increment a number"),
         "ttl": Place("data", "show_ttl", "Print the seconds until a key expires"),
         "renew": Place("data", "renew", "Restart a key's ttl, or give it a new one"),
-        "cas": Place("data", "cas", "Replace a value if it is the expected one"),
-        "watch": Place("watch", "watch", "Show changes of keys as they happen"),
+        "cas": Place("data", "cas", "Compare and swap a value"),
+        "watch": Place("watch", "watch", "Print changes to keys as they happen"),
         "lock": Place("coordination", "lock", "Run a command while holding a lock"),
-        "checkpoint": Place("data", "checkpoint", "Have every node write a checkpoint now"),
-        "backup": Place("data", "backup", "Save all keys to a file, while the cluster serves"),
-        "restore": Place("data", "restore", "Make a new cluster from a backup"),
-        "recover": Place("data", "recover", "Begin anew from one node's data, a majority being lost"),
+        "checkpoint": Place("data", "checkpoint", "Write a checkpoint on every node"),
+        "backup": Place("data", "backup", "Save all keys to a file, without downtime"),
+        "restore": Place("data", "restore", "Create a new cluster from a backup"),
+        "recover": Place("data", "recover", "Rebuild a cluster from one node after losing the majority"),
         "submit": Place("tasks", "submit", "Run a function on a worker"),
-        "tasks": Place("tasks", "tasks", "Show what runs on the workers, and what waits"),
-        "shell": Place("tasks", "shell", "Open a Python prompt with the cluster at hand"),
+        "tasks": Place("tasks", "tasks", "Show running and queued tasks"),
+        "shell": Place("tasks", "shell", "Open a Python prompt connected to the cluster"),
         "run": Place("tasks", "run", "Run a script against a cluster"),
     },
-    "Measure and prove": {
-        "bench": Place("bench", "bench", "Throughput and latency: bench kv, tasks, sweep, compare"),
-        "sim": Place("proof", "sim", "Seeded faults in a simulated world, every step checked"),
+    "Measure and check": {
+        "bench": Place("bench", "bench", "Measure throughput and latency: bench kv, tasks, sweep, compare"),
+        "sim": Place("proof", "sim", "Run the deterministic simulator with seeded faults"),
         "check": Place("proof", "check", "Check that a recorded history is linearizable"),
     },
-    "The tool itself": {
+    "Settings and help": {
         "config": Place("settings", "config", "Show settings and their origin: config show"),
         "completion": Place("main", "completion", "Print a shell's completion script"),
         "version": Place("main", "version", "Print the version"),
-        "help": Place("main", "show_help", "Show this list, or explain a command: help put"),
+        "help": Place("main", "show_help", "Show this list, or the help of a command: help put"),
     },
 }
 VERBS: Final = {verb: place for section in SECTIONS.values() for verb, place in section.items()}
@@ -136,14 +136,14 @@ def global_options(*, hidden: bool) -> list[click.Parameter]:
         click.Option(
             ["-c", "--cluster", "cluster_given"],
             metavar="NAME",
-            help="Which cluster, or a path to it (default: $ZCLUSTER_NAME, else default).",
+            help='Name or path of the cluster (default: $ZCLUSTER_NAME, else "default").',
             shell_complete=_complete_cluster,
             **common,
         ),
         click.Option(["--json"], is_flag=True, help="Print one JSON object and nothing else.", **common),
-        click.Option(["-q", "--quiet"], is_flag=True, help="No messages; results and errors only.", **common),
+        click.Option(["-q", "--quiet"], is_flag=True, help="Print only results and errors.", **common),
         click.Option(["-v", "--verbose"], count=True, help="Show tracebacks of errors.", **common),
-        click.Option(["--no-color"], is_flag=True, help="No colours (also: NO_COLOR).", **common),
+        click.Option(["--no-color"], is_flag=True, help="Disable colours (also: NO_COLOR).", **common),
         click.Option(["--yes"], is_flag=True, help="Answer yes to every question.", **common),
         click.Option(
             ["--version"],
@@ -174,7 +174,7 @@ class _TakesGlobals(click.Command):
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_epilog(ctx, formatter)
         formatter.write_paragraph()
-        formatter.write_text("Everywhere: -c NAME, --json, -q, -v, --no-color, --yes (see zcluster --help)")
+        formatter.write_text("Global options: -c NAME, --json, -q, -v, --no-color, --yes (see zcluster --help)")
 
 
 class Verb(_TakesGlobals):
@@ -335,16 +335,18 @@ def _judge(app: App, error: BaseException) -> tuple[str, str, int, str]:
     if isinstance(error, Error):
         return type(error).__name__, str(error), error.exit_code, ""
     if isinstance(error, TimeoutError):
-        return "Timeout", str(error) or "not done in time", 7, ""
+        return "Timeout", str(error) or "timed out", 7, ""
     if isinstance(error, MemoryError):
         return "MemoryError", "out of memory; give this command less data at once, or more memory", 1, ""
     if isinstance(error, FileNotFoundError) and error.filename is None:  # so says os.getcwd
-        return type(error).__name__, "the current directory does not exist any more; change to another one", 2, ""
+        return type(error).__name__, "the current directory no longer exists; change to another one", 2, ""
     if isinstance(error, OSError):
         where = f": {error.filename}" if error.filename else ""
         return type(error).__name__, f"{error.strerror or error}{where}", 1, f"See: {app.program} doctor"
     advice = (
-        "" if app.verbose else "This is a bug in zcluster. With -v (or ZCLUSTER_DEBUG=1) the same call shows where."
+        ""
+        if app.verbose
+        else "This is a bug in zcluster. Run the command again with -v (or ZCLUSTER_DEBUG=1) to see the traceback."
     )
     return type(error).__name__, f"unexpected {type(error).__name__}: {error}", 1, advice
 
@@ -374,7 +376,7 @@ root = Root(
     "zcluster",
     params=global_options(hidden=False),
     invoke_without_command=True,
-    help="A whole distributed system on one machine, for real: processes, sockets, disks, crashes.",
+    help="Run a whole distributed system on one machine, with real processes, sockets, disks and crashes.",
     epilog="Start with: zcluster demo, or zcluster up",
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
@@ -417,7 +419,7 @@ def version(app: App) -> None:
 @pass_app
 @click.pass_context
 def show_help(ctx: click.Context, app: App, names: tuple[str, ...]) -> None:
-    """List all commands, or explain one: `help put`, `help bench kv`."""
+    """List all commands, or show the help of one: `help put`, `help bench kv`."""
     explained = ctx.find_root()
     for name in names:
         group = explained.command

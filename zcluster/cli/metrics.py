@@ -1,6 +1,6 @@
-"""The verb that prints a cluster's metrics: metrics.
+"""The `metrics` command.
 
-# HELP zcluster_leader_changes_total Times that the node became the leader
+# HELP zcluster_leader_changes_total Number of times the node became the leader
 # TYPE zcluster_leader_changes_total counter
 zcluster_leader_changes_total{cluster="default",node="n1"} 2.0
 """
@@ -14,21 +14,27 @@ from zcluster.cli.main import verb
 
 
 @verb("metrics")
-@click.option("--scrape-config", is_flag=True, help="Print what Prometheus needs to ask the dashboard for them.")
 @click.option(
-    "--port", type=click.IntRange(1, 65535), metavar="N", help="With --scrape-config: the dashboard's port (9464)."
+    "--scrape-config", is_flag=True, help="Print a Prometheus job that scrapes the metrics from the dashboard."
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1, 65535),
+    metavar="N",
+    help="With --scrape-config: the dashboard's port (default 9464).",
 )
 @pass_app
 def metrics(app: App, scrape_config: bool, port: int | None) -> None:
-    """Print a cluster's metrics in Prometheus' format: operations, latencies, leaders, tasks, sizes, CPU.
+    """Print the cluster's metrics in Prometheus format: operations, latencies, leaders, tasks, sizes, CPU.
 
-    Prometheus itself asks `zcluster dashboard --port 9464 --no-open`, at /metrics. It has to send a secret, which is in
-    a file: --scrape-config prints the job for its scrape_configs.
+    To let Prometheus scrape them, run `zcluster dashboard --port 9464 --no-open`, which serves /metrics. Requests need
+    a
+    token that is stored in a file; --scrape-config prints a matching job for scrape_configs.
     """
     from zcluster.metrics import serve
 
     if port is not None and not scrape_config:
-        raise click.UsageError("--port goes with --scrape-config")
+        raise click.UsageError("--port requires --scrape-config")
     cluster = app.cluster()
     if scrape_config:
         job = serve.scrape_configuration(cluster.name, cluster.directory, port or serve.PORT)

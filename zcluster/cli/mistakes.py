@@ -106,7 +106,9 @@ def check_options(ctx: click.Context, words: Sequence[str]) -> None:
             value = values.get(option.name or "")
             if _probe(word, options, takes_numbers) in (value if isinstance(value, list) else [value]):
                 joined = f"{max(option.opts, key=len)}={_shortened(word)}"
-                raise click.UsageError(f"{name} needs a value, but an option follows; if that is it: {joined}", ctx)
+                raise click.UsageError(
+                    f"{name} needs a value, but an option follows; if that is the value, write: {joined}", ctx
+                )
 
 
 def _probe(word: str, options: Collection[str], takes_numbers: bool) -> str:

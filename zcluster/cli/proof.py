@@ -40,15 +40,22 @@ FAULTS: Final = (
 
 
 @verb("sim")
-@click.option("--engine", type=click.Choice(ENGINES), default="raft", help="raft (default) or paxos.")
-@click.option("--nodes", type=click.IntRange(3, 7), help="Replicas (default: drawn from the seed, 3 to 7).")
-@click.option("--accept-quorum", type=click.IntRange(0, 7), help="Paxos (default: drawn, mostly 0: a majority).")
-@click.option("--seeds", type=click.IntRange(1), help=f"How many seeds (default {SEEDS}; 1 with --seed).")
-@click.option("--seed", type=click.IntRange(0), help="The first seed (default 1).")
-@click.option("--for", "span", type=DURATION, metavar="TIME", help="Go on through the seeds for so long.")
-@click.option("--faults", default="all", metavar="LIST", help=f"{FAULTS}; all (default) or none.")
-@click.option("--only", metavar="LIST", help="Keep these faults of the schedule, by position: replays a shorter run.")
-@click.option("--processes", type=click.IntRange(1), help="How many at a time (default: the processors there are).")
+@click.option("--engine", type=click.Choice(ENGINES), default="raft", help="Consensus protocol (default raft).")
+@click.option("--nodes", type=click.IntRange(3, 7), help="Number of replicas (default: 3 to 7, chosen by the seed).")
+@click.option(
+    "--accept-quorum",
+    type=click.IntRange(0, 7),
+    help="Paxos only: number of replicas that must accept a write; 0: a majority (default: chosen by the seed, "
+    "mostly 0).",
+)
+@click.option("--seeds", type=click.IntRange(1), help=f"Number of seeds (default {SEEDS}; 1 with --seed).")
+@click.option("--seed", type=click.IntRange(0), help="First seed (default 1).")
+@click.option("--for", "span", type=DURATION, metavar="TIME", help="Run consecutive seeds for this long.")
+@click.option("--faults", default="all", metavar="LIST", help=f"Kinds of faults: {FAULTS}; or all (default), or none.")
+@click.option(
+    "--only", metavar="LIST", help="Inject only the faults at these positions of the schedule, to replay a shrunk run."
+)
+@click.option("--processes", type=click.IntRange(1), help="Number of parallel processes (default: the number of CPUs).")
 @pass_app
 @click.pass_context
 def sim(
@@ -65,9 +72,9 @@ def sim(
     only: str | None,
     processes: int | None,
 ) -> None:
-    """Prove the cluster in a simulated world: seeded faults, every step checked.
+    """Run a cluster in the deterministic simulator, with seeded faults and invariant checks after every step.
 
-    The production code runs unchanged over a virtual clock, network and disks. The same seed gives the same run.
+    The production code runs unchanged on a virtual clock, network and disks. The same seed gives the same run.
     """
     from zcluster.consensus import engine_class
     from zcluster.sim.faults import parse_groups
@@ -122,7 +129,7 @@ def _positions(text: str | None) -> tuple[int, ...] | None:
     try:
         return tuple(int(part) for part in text.split(",") if part)
     except ValueError:
-        raise InvalidInput(f"--only {text!r}: whole numbers with commas between") from None
+        raise InvalidInput(f"--only {text!r}: expected whole numbers separated by commas") from None
 
 
 class _Progress:
@@ -155,9 +162,9 @@ def _figures(report: Report) -> str:
 def _show_outcome(app: App, report: Report) -> None:
     wall = max(report.wall_seconds, 1e-9)
     app.show(
-        f"{report.seeds:,} seeds · {report.events:,} events · {report.elections:,} elections · "
-        f"{report.changes:,} changes of members · {report.restores:,} restores · "
-        f"{report.operations:,} operations · {seconds_text(report.simulated_seconds)} simulated in {seconds_text(wall)}"
+        f"{report.seeds:,} seeds · {report.events:,} events · {report.elections:,} elections · {report.changes:,} "
+        f"membership changes · {report.restores:,} restores · {report.operations:,} operations · "
+        f"{seconds_text(report.simulated_seconds)} simulated in {seconds_text(wall)}"
     )
     app.show(
         f"{report.events / wall:,.0f} events/s · {report.simulated_seconds / wall:,.0f} s simulated/s · "
@@ -200,7 +207,7 @@ def _show_trace(app: App, outcome: Outcome, command: str) -> None:
     app.show(f"Faults ({len(outcome.schedule)}):")
     for fault in outcome.schedule:
         app.show(f"  {fault}")
-    app.show("The last events (time, replica, what):")
+    app.show("The last events (time, replica, event):")
     for line in outcome.recent[-RECENT_SHOWN:]:
         app.show(f"  {line}")
     app.show(f"\nReplay: {command}")
@@ -229,29 +236,30 @@ VERDICT_CODES: Final = {"linearizable": 0, "not_linearizable": CHECK_FAILED, "un
 @verb("check")
 @click.argument("history", type=click.Path(path_type=Path, allow_dash=True))
 @click.option(
-    "--timeout", type=DURATION, default=60.0, metavar="TIME", help="Then the answer is `undecided` (default 60s)."
+    "--timeout", type=DURATION, default=60.0, metavar="TIME", help="Report `undecided` after this time (default 60s)."
 )
 @click.option(
     "--draw",
     type=click.Path(path_type=Path),
     callback=take_output,
     metavar="FILE",
-    help="Draw what is wrong, as HTML.",
+    help="Draw the violation to FILE as HTML.",
 )
 @pass_app
 @click.pass_context
 def check(ctx: click.Context, app: App, history: Path, timeout: float, draw: Path | None) -> None:
-    """Check that a HISTORY of what clients did and saw (`-`: standard input) is linearizable.
+    r"""Check that a HISTORY of client operations (`-`: standard input) is linearizable.
 
-    Exits 0 if it is, 8 if it is not (and shows the smallest part of it that proves so), 7 if that could not be decided
-    in time or no operation in it succeeded, 2 if the file is no history. A line is one operation as a JSON object:
+    Exits 0 if it is, and 8 if it is not, showing a minimal part that proves the violation. Exits 7 if the check timed
+    out
+    or no operation succeeded, and 2 if the file is not a history. Each line is one operation, as a JSON object:
 
     \b
     {"client": 0, "op": "put", "key": "x", "value": "1", "call": 31, "return": 40, "status": "ok"}
     {"client": 1, "op": "get", "key": "x", "output": "1", "call": 42, "return": 50, "status": "ok"}
 
-    Times are nanoseconds of one clock; status is ok, fail (no effect) or unknown; cas has `expect`, and `output`:
-    whether it swapped.
+    Times are in nanoseconds on one clock. The status is ok, fail (no effect) or unknown. A cas has `expect`, and its
+    `output` says whether it swapped.
     """
     from zcluster.checker.verdict import check_record
 
@@ -348,7 +356,7 @@ def verdict_lines(verdict: Verdict) -> list[str]:
     if verdict.result == "undecided":
         why = "Nothing was checked: no operation succeeded."
         if verdict.undecided_keys:
-            why = f"Not decided in time: {key_list(verdict.undecided_keys)}. Give it more with --timeout."
+            why = f"Not decided in time: {key_list(verdict.undecided_keys)}. Allow more time with --timeout."
         return [styled("undecided", "yellow", bold=True) + f"   {facts}", why]
     lines: list[str] = [styled("NOT linearizable", "red", bold=True) + f"   {facts}", ""]
     assert verdict.window is not None
@@ -363,27 +371,42 @@ def verdict_lines(verdict: Verdict) -> list[str]:
 
 # -- chaos ------------------------------------------------------------------------------------------------------------
 @verb("chaos")
-@click.option("--every", type=DURATION, default=5.0, metavar="TIME", help="A fault so often (default 5s).")
-@click.option("--for", "span", type=DURATION, default=60.0, metavar="TIME", help="How long (default 1m).")
-@click.option("--seed", type=click.IntRange(0), help="Of the schedule; the same one, the same faults (default: drawn).")
+@click.option("--every", type=DURATION, default=5.0, metavar="TIME", help="Time between faults (default 5s).")
+@click.option("--for", "span", type=DURATION, default=60.0, metavar="TIME", help="Length of the run (default 1m).")
+@click.option(
+    "--seed",
+    type=click.IntRange(0),
+    help="Seed of the schedule; the same seed gives the same faults (default: random).",
+)
 @click.option(
     "--faults",
     default=None,
     metavar="LIST",
-    help="kill,pause,partition,slow,flaky (default: these); kill-all and split stop the service meanwhile.",
+    help="Kinds of faults (default: kill,pause,partition,slow,flaky). Also kill-all and split, which interrupt "
+    "the service.",
 )
-@click.option("--callers", type=int, default=8, metavar="N", help="Clients that use the store meanwhile (default 8).")
-@click.option("--rate", type=float, default=400.0, metavar="R", help="Their operations a second, together (400).")
+@click.option(
+    "--callers",
+    type=int,
+    default=8,
+    metavar="N",
+    help="Number of clients that use the store during the run (default 8).",
+)
+@click.option(
+    "--rate", type=float, default=400.0, metavar="R", help="Total operations per second of these clients (default 400)."
+)
 @click.option(
     "-o",
     "--output",
     type=click.Path(path_type=Path, dir_okay=False, allow_dash=True),
     callback=take_output,
     metavar="FILE",
-    help="Keep the history.",
+    help="Save the history to FILE.",
 )
-@click.option("--timeout", type=DURATION, default=60.0, metavar="TIME", help="For the verdict (default 60s).")
-@click.option("--dry-run", is_flag=True, help="Print the schedule, and do nothing.")
+@click.option(
+    "--timeout", type=DURATION, default=60.0, metavar="TIME", help="Time limit for checking the history (default 60s)."
+)
+@click.option("--dry-run", is_flag=True, help="Print the schedule without injecting faults.")
 @pass_app
 @click.pass_context
 def chaos(
@@ -400,17 +423,22 @@ def chaos(
     timeout: float,
     dry_run: bool,
 ) -> None:
-    """Do faults to a running cluster, and check that it keeps its word.
+    """Inject random faults into a running cluster, and check that it stays linearizable.
 
-    Nodes are killed and started again, frozen, cut off, slowed down, one fault at a time, so that a majority is always
-    there. (kill-all and split take it away while they last; so does a kill or pause where there are only one or two
-    nodes, and with another accept quorum whatever takes more than it bears: see `status`.) The run's own clients put,
-    get, delete, cas and append meanwhile, under keys that nobody else uses and that are removed in the end; the history
-    of what they saw is checked as by `check`. Tasks on killed workers run again.
+    Nodes are killed and restarted, paused, partitioned or slowed down, one fault at a time, so that a majority stays
+    available. The service is interrupted only by kill-all and split, by a kill or pause in a cluster of one or two
+    nodes,
+    and by faults that exceed what a custom accept quorum tolerates (see `status`). Tasks on killed workers are rerun.
 
-    However it ends, also by Ctrl-C, all faults are ended, and what was seen so far is checked. Exits 0 if the history
-    is linearizable, 8 if it is not (and keeps it), 7 if that could not be decided, 4 if the cluster is not healthy
-    afterwards; 130 after Ctrl-C, 3 if the cluster was taken down meanwhile.
+    Meanwhile the run's own clients put, get, delete, cas and append under private keys, which are removed at the end.
+    Their
+    history is checked as by `check`.
+
+    When the run ends, also by Ctrl-C, all faults are ended and the history so far is checked. Exit codes: 0
+    linearizable,
+    8 not linearizable (the history is kept), 7 undecided, 4 the cluster is not healthy afterwards, 130 interrupted, 3
+    the
+    cluster was stopped during the run.
     """
     from zcluster.chaos.run import Chaos
     from zcluster.chaos.schedule import DEFAULT_KINDS, parse_kinds
@@ -505,7 +533,7 @@ def outcome_lines(outcome: ChaosOutcome) -> list[str]:
     lines = verdict_lines(outcome.verdict)
     if outcome.stopped:
         before = f"{outcome.stopped[0].upper()}{outcome.stopped[1:]} after {seconds_text(outcome.seconds)}"
-        lines.insert(0, f"{before}; the verdict is on what was seen until then")
+        lines.insert(0, f"{before}; the verdict covers the history up to that point")
     lines += [
         f"{plural(len(outcome.done), 'fault')} in {seconds_text(outcome.seconds)} · seed {outcome.seed} · "
         f"{counts['ok']:,} ok, {counts['fail']:,} failed, {counts['unknown']:,} unknown · "

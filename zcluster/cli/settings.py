@@ -97,7 +97,7 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
     except OSError as error:
         raise InvalidInput(f"cannot read {path}: {error.strerror}") from None
     except UnicodeDecodeError as error:
-        raise InvalidInput(f"{path} is no UTF-8 text (at byte {error.start}); save it as UTF-8") from None
+        raise InvalidInput(f"{path} is not UTF-8 text (at byte {error.start}); save it as UTF-8") from None
     content = _parse_toml(path, text)
     kinds = _kinds()
     for key, value in content.items():
@@ -119,7 +119,7 @@ def read_file(path: Path, *, required: bool) -> dict[str, Any]:
 def _parse_toml(path: Path, text: str) -> dict[str, Any]:
     for number, line in enumerate(text.split("\n"), 1):
         if len(line) > LINE_MAX and not _BEFORE_COMMENT.match(line, 0, LINE_MAX):
-            raise InvalidInput(f"{path}, line {number}: no setting takes more than {LINE_MAX} characters")
+            raise InvalidInput(f"{path}, line {number}: a line may have at most {LINE_MAX} characters")
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -174,20 +174,25 @@ def _with_partner(key: str, value: Any, found: Mapping[str, Sourced]) -> dict[st
 # -- config show ------------------------------------------------------------------------------------------------------
 @click.group("config", cls=VerbGroup)
 def config() -> None:
-    """Show the settings a new cluster would get: `config show`."""
+    """Show the settings that a new cluster would get: `config show`."""
 
 
 @config.command("show")
-@click.option("--origin", is_flag=True, help="Where each one comes from.")
+@click.option("--origin", is_flag=True, help="Show where each setting comes from.")
 @click.option(
-    "--config", "config_file", type=click.Path(path_type=Path), metavar="FILE", help="In place of ./zcluster.toml."
+    "--config",
+    "config_file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Read settings from FILE instead of ./zcluster.toml.",
 )
 @pass_app
 def show(app: App, origin: bool, config_file: Path | None) -> None:
-    """The settings as they can be written into zcluster.toml.
+    """Print the settings in the format of zcluster.toml.
 
-    A flag of `up` beats ZCLUSTER_<SETTING>, which beats ./zcluster.toml, which beats
-    $XDG_CONFIG_HOME/zcluster/config.toml, which beats the default.
+    Precedence, highest first: a flag of `up`, ZCLUSTER_<SETTING>, ./zcluster.toml,
+    $XDG_CONFIG_HOME/zcluster/config.toml,
+    the default.
     """
     settings = with_defaults(gather({}, config_file=config_file))
     app.emit({"settings": {k: {"value": s.value, "origin": s.origin} for k, s in settings.items()}})

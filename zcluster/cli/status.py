@@ -36,7 +36,7 @@ PIPE_COLUMNS: Final = 1000
 
 
 @verb("status")
-@click.option("--watch", is_flag=True, help="Go on until q or Ctrl-C; `top` shows more.")
+@click.option("--watch", is_flag=True, help="Refresh until q or Ctrl-C; `top` shows more.")
 @pass_app
 @click.pass_context
 def status(ctx: click.Context, app: App, watch: bool) -> None:
@@ -45,7 +45,7 @@ def status(ctx: click.Context, app: App, watch: bool) -> None:
     Exits 0 when healthy, 3 when stopped, 4 when degraded, 5 without a quorum.
     """
     if watch and app.json:
-        raise click.UsageError("--json prints one object; it cannot watch")
+        raise click.UsageError("--json prints one object, so it cannot be used with --watch")
     cluster = app.cluster()
     if watch:
         _watch(app, cluster)
@@ -232,9 +232,7 @@ def footer(status: Map, command: str) -> list[str]:
     durability = str(status.get("durability", "fsync"))
     if durability != "fsync":
         window = f"the last {durability.partition(':')[2]} of" if durability.startswith("interval") else "recent"
-        lines.append(
-            f"Durability: {durability}: a power failure may lose {window} writes; a crash of processes loses none"
-        )
+        lines.append(f"Durability: {durability}: a power failure may lose {window} writes; a process crash loses none")
     if status.get("change"):
         change = status["change"]
         lines.append(f"Change: to {plural(change['nodes'], 'node')} · {change['text']}")
@@ -254,7 +252,7 @@ def quorum_lines(status: Map) -> list[str]:
     if not status["accept_quorum"]:
         return []
     found = status["quorums"]
-    write = f"a write takes {found['write']} of {found['voters']} nodes ({found['write_may_be_down']} may be down)"
+    write = f"a write needs {found['write']} of {found['voters']} nodes ({found['write_may_be_down']} may be down)"
     return [f"Quorums: {write}, a new proposer {found['leader']} ({found['leader_may_be_down']} may be down)"]
 
 
@@ -327,14 +325,17 @@ def labelled(line: str) -> Text:
 
 # -- dashboard --------------------------------------------------------------------------------------------------------
 @verb("dashboard")
-@click.option("--port", type=click.IntRange(0, 65535), default=0, metavar="N", help="Default: a free one.")
-@click.option("--no-open", is_flag=True, help="Print the address only; open no browser.")
+@click.option(
+    "--port", type=click.IntRange(0, 65535), default=0, metavar="N", help="Port to listen on (default: any free port)."
+)
+@click.option("--no-open", is_flag=True, help="Print the address without opening a browser.")
 @pass_app
 def dashboard(app: App, port: int, no_open: bool) -> None:
-    """Show a cluster in the browser: who leads, who is cut off, what happens; with buttons for faults.
+    """Show the cluster in a browser: its leader, partitions, events and tasks, with buttons that inject faults.
 
-    Goes on until Ctrl-C, also while the cluster is stopped. Only this machine can open the page, and only with the
-    whole address, which holds a secret. From another machine: ssh -L PORT:127.0.0.1:PORT, and the same address.
+    Runs until Ctrl-C, even while the cluster is stopped. The page is served only to this machine, and only at the full
+    printed address, which contains a token. From another machine, run ssh -L PORT:127.0.0.1:PORT and open the same
+    address.
     """
     from zcluster.cli.history import sentence
     from zcluster.dashboard.server import Dashboard
@@ -347,7 +348,7 @@ def dashboard(app: App, port: int, no_open: bool) -> None:
         app.show(server.url)
         app.emit({"cluster": cluster.name, "url": server.url, "port": server.server_port})
         sys.stdout.flush()
-        app.say("Ctrl-C ends it")
+        app.say("Press Ctrl-C to stop")
         with ExitStack() as pages:
             if not no_open and not app.json and (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
                 pages.enter_context(open_browser(server.url))

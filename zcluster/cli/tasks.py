@@ -47,7 +47,9 @@ def load_function(place: str) -> Callable[..., Any]:
         found: Any = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         if error.name is not None and (module_name == error.name or module_name.startswith(error.name + ".")):
-            raise InvalidInput(f"there is no module {error.name!r} in {os.getcwd()} or among those installed") from None
+            raise InvalidInput(
+                f"there is no module {error.name!r} in {os.getcwd()} or in the installed packages"
+            ) from None
         raise InvalidInput(f"module {module_name!r} cannot be imported: {error}") from error
     except Exception as error:
         raise InvalidInput(f"module {module_name!r} cannot be imported: {type(error).__name__}: {error}") from error
@@ -57,7 +59,7 @@ def load_function(place: str) -> Callable[..., Any]:
         except AttributeError:
             raise InvalidInput(f"module {module_name!r} has no {path!r}") from None
     if not callable(found):
-        raise InvalidInput(f"{place} is no function but {type(found).__name__}")
+        raise InvalidInput(f"{place} is not a function; its type is {type(found).__name__}")
     return found  # type: ignore[no-any-return]
 
 
@@ -82,20 +84,26 @@ def parse_argument(text: str) -> Any:
 
 
 def _refuse(name: str) -> Any:
-    raise json.JSONDecodeError("a constant that JSON lacks", name, 0)
+    raise json.JSONDecodeError("a constant that JSON does not have", name, 0)
 
 
 @verb("submit", context_settings=LITERAL)
 @click.argument("function", metavar="MODULE:FUNCTION")
 @click.argument("arguments", nargs=-1, metavar="[ARGUMENT]...")
-@click.option("--timeout", type=DURATION, default=None, metavar="TIME", help="Give up waiting (default: never).")
+@click.option(
+    "--timeout",
+    type=DURATION,
+    default=None,
+    metavar="TIME",
+    help="Stop waiting for the result after this time (default: never).",
+)
 @pass_app
 @click.pass_context
 def submit(ctx: click.Context, app: App, function: str, arguments: tuple[str, ...], timeout: float | None) -> None:
-    """Run a function on a worker and print its result; exit 10 if it raises.
+    """Run a function on a worker and print its result; exit 10 if it raises an exception.
 
-    Each ARGUMENT is taken as JSON, else as text. What the function prints goes to standard error. With -v the remote
-    traceback is shown.
+    Each ARGUMENT is parsed as JSON if possible, and passed as a string otherwise. The function's printed output goes to
+    standard error. Use -v to see the remote traceback.
     """
     called = load_function(function)
     values = [parse_argument(text) for text in arguments]
@@ -123,7 +131,7 @@ def submit(ctx: click.Context, app: App, function: str, arguments: tuple[str, ..
             if isinstance(error, TimeoutError):
                 from zcluster.errors import Timeout
 
-                raise Timeout(f"{function} did not end within {timeout:g} s; it may still run") from None
+                raise Timeout(f"{function} did not finish within {timeout:g} s; it may still be running") from None
             raise
     _show_result(app, function, result)
 
@@ -139,7 +147,7 @@ def _show_result(app: App, function: str, result: Any) -> None:
         else:
             app.show_value(f"{result!s}\n".encode(errors="backslashreplace"))
     except RecursionError:
-        raise TooLarge(f"{function} has run, but its result is nested too deeply to be printed") from None
+        raise TooLarge(f"{function} finished, but its result is nested too deeply to be printed") from None
     finally:
         sys.set_int_max_str_digits(digits_max)
 
@@ -167,7 +175,7 @@ def _report_raised(app: App, function: str, error: BaseException) -> None:
         return
     if remote and app.verbose:
         app.tell(f"{remote}\n")
-    hint = " (with -v: the remote traceback)" if remote and not app.verbose else ""
+    hint = " (use -v to see the remote traceback)" if remote and not app.verbose else ""
     text = str(error)
     app.error(f"{function} raised {kind}: {text}{hint}" if remote else text or kind)
 
@@ -196,9 +204,9 @@ def choose_cluster(environment: MutableMapping[str, str], app: App, cluster: Clu
 @pass_app
 @click.pass_context
 def run(ctx: click.Context, app: App, script: str, arguments: tuple[str, ...]) -> None:
-    """Run a Python script whose `zcluster.connect()` means this cluster; exit with its code.
+    """Run a Python script in which `zcluster.connect()` connects to this cluster, and exit with its exit code.
 
-    Everything after SCRIPT.py belongs to the script. With --json the script's own output goes to standard error.
+    All arguments after SCRIPT.py are passed to the script. With --json, the script's output goes to standard error.
     """
     from zcluster.errors import InvalidInput
 
@@ -227,14 +235,14 @@ UNKNOWN: Final = "(unknown)"
     type=click.IntRange(1, LISTED_MAX),
     default=20,
     metavar="N",
-    help="Queued tasks to look at (default 20).",
+    help="Number of queued tasks to list (default 20).",
 )
 @pass_app
 @click.pass_context
 def tasks(ctx: click.Context, app: App, count: int) -> None:
-    """Show what the workers run, what waits for them, and how much is done.
+    """Show the running and queued tasks, and how many have finished.
 
-    Counts are of the router, since it started. Of a `map` of quick calls, many are one task.
+    The counts start when the router starts. In a `map` of short calls, one task contains many calls.
     """
     if ctx.invoked_subcommand is not None:
         return
@@ -252,9 +260,9 @@ def tasks(ctx: click.Context, app: App, count: int) -> None:
 @click.argument("ids", metavar="TASK...", nargs=-1, required=True, type=click.IntRange(1, 2**63))
 @pass_app
 def cancel(app: App, ids: tuple[int, ...]) -> None:
-    """Cancel tasks by their numbers, as `zcluster tasks` shows them.
+    """Cancel tasks by the numbers that `zcluster tasks` shows.
 
-    One that runs is ended, and nothing else with it. Its program gets a CancelledError.
+    A running task is terminated without affecting other tasks. The program that submitted it gets a CancelledError.
     """
     from zcluster.admin import inspect as replicas
     from zcluster.errors import InvalidInput
@@ -267,7 +275,7 @@ def cancel(app: App, ids: tuple[int, ...]) -> None:
         app.show(f"Cancelled {task['id']}: {escape(task['function'] or UNKNOWN)}")
     missing = [str(task_id) for task_id, task in found.items() if task is None]
     if missing:
-        raise InvalidInput(f"no task {' or '.join(missing)} waits or runs; see: {app.command} tasks")
+        raise InvalidInput(f"no task {' or '.join(missing)} is queued or running; see: {app.command} tasks")
 
 
 def _describe_tasks(found: Map) -> list[str]:
@@ -325,12 +333,13 @@ SCRIPT_BYTES_MAX: Final = 16 << 20
 @pass_app
 @click.pass_context
 def shell(ctx: click.Context, app: App) -> None:
-    """Open a Python prompt with `client`, `kv`, `submit` and `cluster` of this cluster.
+    """Open a Python prompt with `client`, `kv`, `submit` and `cluster` bound to this cluster.
 
-    Tab completes, history is Python's own. What is piped in is run as a script; exits 1 if that raises.
+    The prompt has tab completion and shares Python's history. Piped input is run as a script; exits 1 if it raises an
+    exception.
     """
     if app.json:
-        raise click.UsageError("--json prints one object; a Python prompt prints what you ask for")
+        raise click.UsageError("--json prints one object, so it cannot be used with a Python prompt")
     cluster = app.running_cluster()
     choose_cluster(os.environ, app, cluster)  # for zcluster.connect()
     app.clear_transient()
@@ -346,7 +355,8 @@ def shell(ctx: click.Context, app: App) -> None:
         try:
             if sys.stdin.isatty():
                 _converse(
-                    vars(main), "" if app.quiet else f'{", ".join(names)}: cluster "{cluster.name}". Ctrl-D ends.'
+                    vars(main),
+                    "" if app.quiet else f'{", ".join(names)}: cluster "{cluster.name}". Press Ctrl-D to exit.',
                 )
             elif not _run(vars(main), _piped_script()):
                 ctx.exit(1)

@@ -1,14 +1,14 @@
-"""The verb that shows a cluster at work: top. As `status`, and below it what goes on, as far as there is room for it:
+"""The `top` command: the output of `status`, followed by as much of the current activity as fits on the screen.
 
     Writes: 12,340/s
     Leaders: 3 so far, the last one n2 since 12:00:03
     WORKER  RUNS             FOR    TRY  CLIENT
     n1.w1   math:factorial   12.1s  1    41300
-    FUNCTION        WORKERS  RUNS/S  MEAN    IN ALL
+    FUNCTION        WORKERS  RUNS/S  MEAN    TOTAL
     math:factorial  0.9      0.1     11.9s   3m
     2026-01-31 12:00:03.123     +0.004  n2        leads term 2 after n1
 
-Rates, CPU included, are of the time since the frame before.
+Rates, CPU included, cover the time since the previous frame.
 """
 
 from __future__ import annotations
@@ -42,17 +42,18 @@ ROWS: Final = 10
 """Of each table in such a frame."""
 SHORT_S: Final = 60.0
 RUNNING: Final = ("WORKER", "RUNS", "FOR", "TRY", "CLIENT")
-FUNCTIONS: Final = ("FUNCTION", "WORKERS", "RUNS/S", "MEAN", "IN ALL")
+FUNCTIONS: Final = ("FUNCTION", "WORKERS", "RUNS/S", "MEAN", "TOTAL")
 UNKNOWN: Final = "(unknown)"
 
 
 @verb("top")
 @pass_app
 def top(app: App) -> None:
-    """Watch a cluster at work: writes, tasks, the functions that take the time, CPU, lag, leaders, events. `q` leaves.
+    """Show live activity: writes, tasks, the busiest functions, CPU, lag, leaders and events. Press `q` to quit.
 
-    Like `status --watch`, with what goes on beside what is; it fills the terminal. Off a terminal, and with --json, it
-    measures for a second, prints one frame and ends.
+    This is `status --watch` plus the current activity, and it fills the terminal. If the output is not a terminal, or
+    with
+    --json, the command measures for one second, prints one frame and exits.
     """
     cluster = app.running_cluster()
     meter = Meter(cluster)

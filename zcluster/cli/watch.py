@@ -22,19 +22,20 @@ HOUR_S: Final = 3600.0
 
 @verb("watch", context_settings=LITERAL)
 @click.argument("prefix", default="")
-@click.option("--values", is_flag=True, help="Show the values, too.")
-@click.option("--previous", is_flag=True, help="Show the values, and the value before each change.")
-@click.option("--since", type=click.IntRange(0), metavar="REVISION", help="Begin with what came after that revision.")
-@click.option("--limit", type=click.IntRange(1), metavar="N", help="End after so many changes.")
-@click.option("--timeout", type=DURATION, metavar="TIME", help="Exit 7 if nothing changes for so long.")
+@click.option("--values", is_flag=True, help="Also print the values.")
+@click.option("--previous", is_flag=True, help="Also print the values, and the value before each change.")
+@click.option("--since", type=click.IntRange(0), metavar="REVISION", help="Start with the changes after this revision.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Exit after N changes.")
+@click.option("--timeout", type=DURATION, metavar="TIME", help="Exit 7 if nothing changes for this long.")
 @pass_app
 def watch(
     app: App, prefix: str, values: bool, previous: bool, since: int | None, limit: int | None, timeout: float | None
 ) -> None:
-    """Show changes of the keys that begin with PREFIX (all, without one), a line each, until Ctrl-C.
+    r"""Print changes to the keys that begin with PREFIX (default: all keys), one per line, until Ctrl-C.
 
-    A line has the revision, `put` or `delete`, and the key, with tabs between them; then the value and the previous
-    one, if asked for. With --json it is an object, always with the value, which is null if the key was deleted.
+    Each line has the revision, `put` or `delete`, and the key, separated by tabs. The value and the previous value
+    follow
+    if requested. With --json each line is an object that always has the value (null if the key was deleted).
 
     \b
     zcluster watch jobs/ --limit 1 --timeout 1m      wait for the next change

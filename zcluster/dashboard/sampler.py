@@ -53,9 +53,9 @@ OUTCOMES: Final = {
     RAISED: "raised an exception",
     LOST: "lost",
     DIED: "killed: its process died",
-    TIMED_OUT: "ended: it took too long",
+    TIMED_OUT: "terminated: it exceeded its time limit",
     ENDED: "cancelled",
-    OVER_MEMORY: "ended: it needed too much memory",
+    OVER_MEMORY: "terminated: it exceeded its memory limit",
     UNPREPARED: "not run: its initializer failed",
 }
 BY_ITSELF: Final = "run for a program that has borrowed the worker"
@@ -105,7 +105,7 @@ class TaskSampler:
         question = TIMELINE_QUESTION.pack(1, 0, self._known)
         kind, body = self._ask(spec, [ROUTER], wire.STATUS, question, timeout_s=ANSWER_S).get(ROUTER, (0, b""))
         if kind != wire.RESULT:
-            return self._seen | {"problem": "The router does not answer; it may be about to start."}
+            return self._seen | {"problem": "The router does not respond; it may be starting."}
         found: Map = wire.decode(body)
         workers = [worker["name"] for worker in found["workers"]]
         running = {name: self._describe_running(task) for name, task in found["tasks"].items()}

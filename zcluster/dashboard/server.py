@@ -96,7 +96,9 @@ class Dashboard(ThreadingHTTPServer):
         try:
             super().__init__(("127.0.0.1", port), Handler)
         except OSError as error:
-            raise InvalidInput(f"port {port}: {error.strerror}; choose another one, or none for a free one") from None
+            raise InvalidInput(
+                f"port {port}: {error.strerror}; choose another port, or omit --port to get a free one"
+            ) from None
 
     @property
     def url(self) -> str:
@@ -217,13 +219,13 @@ class Handler(BaseHTTPRequestHandler):
         elif url.path in ANSWERS:
             self._answer_question(url.path, parse_qs(url.query).get("after", ["0"])[0])
         else:
-            self._refuse(HTTPStatus.NOT_FOUND, "there is nothing here; the page is at /")
+            self._refuse(HTTPStatus.NOT_FOUND, "not found; the page is at /")
 
     def do_POST(self) -> None:
         if not self._admit():
             return
         if urlsplit(self.path).path != "/act":
-            self._refuse(HTTPStatus.NOT_FOUND, "there is nothing to be done here")
+            self._refuse(HTTPStatus.NOT_FOUND, "no action at this path")
             return
         asked = self._read_body()
         if asked is None:
@@ -243,7 +245,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def _answer_question(self, path: str, after: str) -> None:
         if not (after.isascii() and after.isdigit() and len(after) < 20):
-            self._refuse(HTTPStatus.BAD_REQUEST, "after is the number that the last answer gave as next")
+            self._refuse(HTTPStatus.BAD_REQUEST, "after must be the number that the previous response gave as next")
             return
         try:
             found = ANSWERS[path](self.server, int(after))
@@ -256,7 +258,7 @@ class Handler(BaseHTTPRequestHandler):
         host = self.headers.get("Host", "")
         origin = self.headers.get("Origin")
         if host.rpartition(":")[0] not in HOSTS or origin not in (None, f"http://{host}"):
-            self._refuse(HTTPStatus.FORBIDDEN, "only pages of this machine's own address are served")
+            self._refuse(HTTPStatus.FORBIDDEN, "only requests to this machine's loopback address are served")
             return False
         return True
 
@@ -266,7 +268,7 @@ class Handler(BaseHTTPRequestHandler):
             return False
         given = self.headers.get(TOKEN_HEADER) or in_address
         if not secrets.compare_digest(given.encode(errors="replace"), self.server.token.encode()):
-            self._refuse(HTTPStatus.FORBIDDEN, "open the whole address that `zcluster dashboard` printed")
+            self._refuse(HTTPStatus.FORBIDDEN, "open the full address that `zcluster dashboard` printed")
             return False
         return True
 

@@ -1,10 +1,9 @@
-"""A cluster's metrics, for Prometheus and whatever reads its format.
+"""A cluster's metrics, for Prometheus and compatible tools.
 
-    catalog.py    which metrics there are: names, kinds, labels
-    collect.py    their values, from a status and what nodes and router have counted since their start
-    serve.py      the answer to a GET /metrics, and its secret
+    catalog.py    the names, kinds and labels of all metrics
+    collect.py    their values, from a status and from the counters of the nodes and the router
+    serve.py      the response to GET /metrics, and its token
 
-Counters only rise while the process that counts lives, and begin at 0 when it is started anew, which Prometheus' `rate`
-and `increase` understand. Nothing is asked of a cluster unless somebody wants its metrics. The library
-`prometheus_client` is imported then.
+A counter only rises while its process lives, and restarts at 0 with the process; Prometheus' `rate` and `increase`
+handle that. The cluster is queried, and `prometheus_client` is imported, only when metrics are requested.
 """

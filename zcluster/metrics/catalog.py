@@ -1,4 +1,4 @@
-"""Which metrics there are. docs/metrics.md and examples/grafana are held against this table by tests."""
+"""The table of all metrics. Tests check docs/metrics.md and examples/grafana against it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ HISTOGRAM: Final = "histogram"
 
 
 class Metric(NamedTuple):
-    """`labels`: beside `cluster`, which all have. A counter's name gets `_total`, by the format's rules."""
+    """`labels`: in addition to `cluster`, which every metric has. The format appends `_total` to a counter's name."""
 
     kind: str
     help: str
@@ -19,49 +19,51 @@ class Metric(NamedTuple):
 
 METRICS: Final[dict[str, Metric]] = {
     # -- the cluster
-    "zcluster_state": Metric(GAUGE, "1 for the state that the cluster is in", ("state",)),
-    "zcluster_nodes_expected": Metric(GAUGE, "Nodes that there are to be"),
-    "zcluster_workers": Metric(GAUGE, "Workers that the router knows"),
-    "zcluster_workers_expected": Metric(GAUGE, "Workers that there are to be"),
+    "zcluster_state": Metric(GAUGE, "1 for the cluster's current state", ("state",)),
+    "zcluster_nodes_expected": Metric(GAUGE, "Desired number of nodes"),
+    "zcluster_workers": Metric(GAUGE, "Workers registered with the router"),
+    "zcluster_workers_expected": Metric(GAUGE, "Desired number of workers"),
     # -- each node
-    "zcluster_node_up": Metric(GAUGE, "Whether the node answers", ("node",)),
-    "zcluster_node_leader": Metric(GAUGE, "Whether the node leads", ("node",)),
-    "zcluster_term": Metric(GAUGE, "The latest term, or ballot, that the node knows", ("node",)),
-    "zcluster_leader_changes": Metric(COUNTER, "Times that the node became the leader", ("node",)),
+    "zcluster_node_up": Metric(GAUGE, "Whether the node responds", ("node",)),
+    "zcluster_node_leader": Metric(GAUGE, "Whether the node is the leader", ("node",)),
+    "zcluster_term": Metric(GAUGE, "Latest term or ballot that the node has seen", ("node",)),
+    "zcluster_leader_changes": Metric(COUNTER, "Number of times the node became the leader", ("node",)),
     "zcluster_unserved_seconds": Metric(
-        COUNTER, "Time without service that ended when this node began to lead, or went on", ("node",)
+        COUNTER, "Total duration of the outages that ended when this node took or resumed the leadership", ("node",)
     ),
     "zcluster_operations": Metric(COUNTER, "Operations on the store, by kind", ("node", "operation")),
     "zcluster_request_seconds": Metric(
-        HISTOGRAM, "From a request's arrival at the node to its answer", ("node", "request")
+        HISTOGRAM, "Time from a request's arrival at the node to its response", ("node", "request")
     ),
-    "zcluster_requests_refused": Metric(COUNTER, "Requests that were sent elsewhere or refused", ("node", "reason")),
-    "zcluster_messages_lost": Metric(COUNTER, "Messages that were dropped, or could not be sent", ("node", "reason")),
+    "zcluster_requests_refused": Metric(COUNTER, "Requests that were redirected or refused", ("node", "reason")),
+    "zcluster_messages_lost": Metric(COUNTER, "Messages that were dropped or could not be sent", ("node", "reason")),
     "zcluster_events": Metric(COUNTER, "Events that the node recorded, by kind", ("node", "event")),
     "zcluster_keys": Metric(GAUGE, "Keys in the store", ("node",)),
-    "zcluster_store_bytes": Metric(GAUGE, "Size of the store, as its quota counts it", ("node",)),
-    "zcluster_store_quota_bytes": Metric(GAUGE, "The store's quota, while one is in force", ("node",)),
-    "zcluster_sessions": Metric(GAUGE, "Clients whose writes are remembered", ("node",)),
+    "zcluster_store_bytes": Metric(GAUGE, "Size of the store, as counted against its quota", ("node",)),
+    "zcluster_store_quota_bytes": Metric(GAUGE, "Quota of the store, if one is in force", ("node",)),
+    "zcluster_sessions": Metric(GAUGE, "Client sessions kept for exactly-once writes", ("node",)),
     "zcluster_leases": Metric(GAUGE, "Leases, and keys with a ttl", ("node",)),
     "zcluster_watches": Metric(GAUGE, "Watches that the node serves", ("node",)),
     # -- log, checkpoints, disk
-    "zcluster_log_index": Metric(GAUGE, "Last entry of the log that is committed", ("node",)),
-    "zcluster_applied_index": Metric(GAUGE, "Last entry of the log that is applied", ("node",)),
-    "zcluster_checkpoint_index": Metric(GAUGE, "Last entry that the newest checkpoint covers", ("node",)),
-    "zcluster_log_written_bytes": Metric(COUNTER, "Written to the log", ("node",)),
-    "zcluster_log_sync_seconds": Metric(HISTOGRAM, "Duration of the log's syncs", ("node",)),
-    "zcluster_disk_bytes": Metric(GAUGE, "Room on the disk that log and checkpoints take", ("node", "part")),
+    "zcluster_log_index": Metric(GAUGE, "Index of the last committed log entry", ("node",)),
+    "zcluster_applied_index": Metric(GAUGE, "Index of the last applied log entry", ("node",)),
+    "zcluster_checkpoint_index": Metric(GAUGE, "Index of the last log entry in the newest checkpoint", ("node",)),
+    "zcluster_log_written_bytes": Metric(COUNTER, "Bytes written to the log", ("node",)),
+    "zcluster_log_sync_seconds": Metric(HISTOGRAM, "Duration of log syncs", ("node",)),
+    "zcluster_disk_bytes": Metric(GAUGE, "Disk space used by the log and the checkpoints", ("node", "part")),
     # -- tasks
-    "zcluster_tasks_queued": Metric(GAUGE, "Tasks that wait for a worker"),
-    "zcluster_tasks_running": Metric(GAUGE, "Workers that run a task"),
-    "zcluster_tasks": Metric(COUNTER, "Tasks that have ended", ("result",)),
-    "zcluster_task_seconds": Metric(HISTOGRAM, "Duration of the runs of tasks, but for the shortest"),
-    "zcluster_function_runs": Metric(COUNTER, "Runs of each function (a part of a map is one)", ("function",)),
-    "zcluster_function_seconds": Metric(COUNTER, "Time that the runs of each function took", ("function",)),
-    "zcluster_task_clients": Metric(GAUGE, "Programs that the router serves"),
+    "zcluster_tasks_queued": Metric(GAUGE, "Tasks waiting for a worker"),
+    "zcluster_tasks_running": Metric(GAUGE, "Workers that are running a task"),
+    "zcluster_tasks": Metric(COUNTER, "Finished tasks", ("result",)),
+    "zcluster_task_seconds": Metric(HISTOGRAM, "Duration of task runs, excluding the shortest ones"),
+    "zcluster_function_runs": Metric(COUNTER, "Runs of each function (a chunk of a map counts as one)", ("function",)),
+    "zcluster_function_seconds": Metric(COUNTER, "Total run time of each function", ("function",)),
+    "zcluster_task_clients": Metric(GAUGE, "Client programs connected to the router"),
     # -- processes
     "zcluster_process_cpu_seconds": Metric(
-        COUNTER, "Processor time; kind `tasks`: of a process that runs a worker's tasks", ("node", "process", "kind")
+        COUNTER,
+        "CPU time; kind `tasks` is a runner, the process that executes a worker's tasks",
+        ("node", "process", "kind"),
     ),
     "zcluster_process_memory_bytes": Metric(GAUGE, "Resident memory", ("node", "process", "kind")),
     "zcluster_process_restarts": Metric(COUNTER, "Restarts after a crash", ("node", "process", "kind")),
@@ -69,7 +71,7 @@ METRICS: Final[dict[str, Metric]] = {
 
 
 def sample_names(name: str) -> tuple[str, ...]:
-    """What queries call it.
+    """Return the names under which a metric appears in queries.
 
     >>> sample_names("zcluster_tasks"), sample_names("zcluster_task_seconds")[0]
     (('zcluster_tasks_total',), 'zcluster_task_seconds_bucket')

@@ -1,7 +1,7 @@
-"""The values of a cluster's metrics, as of now.
+"""Collect the current values of a cluster's metrics.
 
-A node or router of an older zcluster does not know the question and answers with its status alone; what it does not
-count is left out.
+A node or router of an older zcluster does not know the metrics request and replies with its plain status. The metrics
+that it does not count are omitted.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ ANSWER_S: Final = 1.0
 STATES: Final = ("healthy", "degraded", "no_quorum", "stopped")
 UNKNOWN: Final = "(unknown)"
 PARTS: Final = {"log": "wal", "checkpoints": "checkpoints"}
-"""Directories of a node's data."""
+"""The subdirectories of a node's data directory."""
 
 
 class StatusSource(Protocol):
-    """The part of `admin.cluster.Cluster` that is needed here."""
+    """The part of `admin.cluster.Cluster` that metrics need."""
 
     directory: Path
 
@@ -44,7 +44,7 @@ class StatusSource(Protocol):
 
 
 class Sample(NamedTuple):
-    """`value`: a number; of a histogram what `Histogram.describe` gives."""
+    """One value of a metric: a number, or the result of `Histogram.describe`."""
 
     metric: str
     labels: tuple[str, ...]
@@ -52,9 +52,9 @@ class Sample(NamedTuple):
 
 
 def collect(cluster: StatusSource) -> Iterator[Sample]:
-    """Everything that can be learnt of a cluster now. `labels` are in the order of the catalog, without the cluster.
+    """Yield the current samples of a cluster. Their `labels` are in the catalog's order, without `cluster`.
 
-    Raises: NotRunning (there is none).
+    Raises: NotRunning (there is no such cluster).
     """
     status = cluster.status()
     yield from _of_cluster(status)
@@ -74,7 +74,7 @@ def collect(cluster: StatusSource) -> Iterator[Sample]:
 
 
 def _ask(spec: ClusterSpec, nodes: Iterable[str]) -> dict[str, Map]:
-    """Statuses with metrics, by name, of those that answer in time."""
+    """Return the status, with metrics, of each process that responds in time, by name."""
     questions = {**dict.fromkeys(nodes, wire.METRICS), ROUTER: STATUS_QUESTION.pack(0, 0) + ACCOUNTS_QUESTION}
     answers = ask(spec, questions, wire.STATUS, questions, timeout_s=ANSWER_S)
     return {name: wire.decode(body) for name, (kind, body) in answers.items() if kind == wire.RESULT}
@@ -89,7 +89,7 @@ def _of_cluster(status: Map) -> Iterator[Sample]:
 
 
 def _of_node(name: str, answer: Map) -> Iterator[Sample]:
-    """What a node says of itself."""
+    """Yield the samples that a node reports about itself."""
     gauges = {
         "term": answer["term"],
         "log_index": answer["commit_index"],
@@ -128,13 +128,13 @@ def _of_disk(name: str, directory: Path) -> Iterator[Sample]:
         size_bytes = 0
         with suppress(OSError), os.scandir(directory / folder) as entries:
             for entry in entries:
-                with suppress(OSError):  # it has just been removed
+                with suppress(OSError):  # the node has just been removed
                     size_bytes += entry.stat(follow_symlinks=False).st_blocks * 512
         yield Sample("zcluster_disk_bytes", (name, part), size_bytes)
 
 
 def _of_tasks(status: Map, answer: Map) -> Iterator[Sample]:
-    """`answer`: the router's; empty: it is restarting, or does not run."""
+    """Yield the task samples. `answer`: the router's status; empty if the router is restarting or down."""
     if not answer:
         return
     yield Sample("zcluster_tasks_queued", (), answer["queued"])
@@ -146,7 +146,7 @@ def _of_tasks(status: Map, answer: Map) -> Iterator[Sample]:
     yield Sample("zcluster_tasks", ("returned",), metrics["returned"])
     yield Sample("zcluster_tasks", ("failed",), metrics["failed"])
     yield Sample("zcluster_task_seconds", (), metrics["runs"])
-    totals: defaultdict[tuple[str, str], float] = defaultdict(int)  # two names may look alike once they are escaped
+    totals: defaultdict[tuple[str, str], float] = defaultdict(int)  # two names may be equal after escaping
     for function in answer["functions"]:
         for figure in ("runs", "seconds"):
             totals[figure, escape(function["function"] or UNKNOWN)] += function[figure]
@@ -162,16 +162,16 @@ def _of_processes(spec: ClusterSpec, status: Map) -> Iterator[Sample]:
         yield Sample("zcluster_process_cpu_seconds", labels, process["cpu_seconds"])
         yield Sample("zcluster_process_memory_bytes", labels, process["rss_bytes"])
         yield Sample("zcluster_process_restarts", labels, process["restarts"])
-        if kind == "worker" and (home := _home_of(spec, process)):
-            # Each home by itself: a worker has several in turn, and a sum that forgets one would fall.
+        if kind == "worker" and (home := _runner_of(spec, process)):
+            # One sample per runner: a worker has several over time, and a sum that forgot one would fall.
             labels = (node, f"{process['name']}/{home}", "tasks")
             cpu_s, rss_bytes = read_usage(home, children=True)
             yield Sample("zcluster_process_cpu_seconds", labels, cpu_s)
             yield Sample("zcluster_process_memory_bytes", labels, rss_bytes)
 
 
-def _home_of(spec: ClusterSpec, worker: Map) -> int:
-    """Pid of the process in which a worker's tasks run now; 0: there is none."""
+def _runner_of(spec: ClusterSpec, worker: Map) -> int:
+    """Return the pid of the worker's current runner, or 0 if it has none."""
     record = read_record(spec.path / "run", worker["name"], worker["pid"])
     if record is None:
         return 0
@@ -182,7 +182,7 @@ def _home_of(spec: ClusterSpec, worker: Map) -> int:
 
 # -- in the library's form --------------------------------------------------------------------------------------------
 class Collector:
-    """For a registry of `prometheus_client`: a program that exposes metrics of its own can add a cluster's.
+    """A collector for `prometheus_client`, which adds a cluster's metrics to those that your program exposes.
 
     prometheus_client.REGISTRY.register(Collector(cluster))
     """
@@ -191,7 +191,7 @@ class Collector:
         self._cluster = cluster
 
     def collect(self) -> Iterable[Family]:
-        """Every metric that has a value now. Of a cluster that is not there any more: none."""
+        """Yield every metric that currently has a value; nothing if the cluster no longer exists."""
         try:
             samples = list(collect(self._cluster))
         except NotRunning:
@@ -220,7 +220,7 @@ def families(cluster: str, samples: Iterable[Sample]) -> list[Family]:
 
 
 def _bound(milliseconds: float) -> str:
-    """In seconds, without the noise of a division.
+    """Format a bucket bound in seconds, without floating-point noise.
 
     >>> _bound(0.1), _bound(2500)
     ('0.0001', '2.5')

@@ -1,8 +1,8 @@
-"""Metrics as text: for a terminal, and for Prometheus, which asks the dashboard's server at /metrics.
+"""Metrics as text, for a terminal and for Prometheus, which scrapes /metrics of the dashboard's server.
 
-The address of that server holds a secret of its own, new at every start. Prometheus goes on asking for years, so its
-secret is in a file of the cluster's directory that only the user can read, made when it is first needed; a scrape sends
-it as `Authorization: Bearer SECRET`, by way of `credentials_file`.
+The dashboard's own token changes at every start, but a scrape job must keep working. Metrics therefore have a separate
+token, in a file in the cluster's directory that only the user can read. The file is created on first use. Prometheus
+reads it through `credentials_file` and sends it as `Authorization: Bearer SECRET`.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from zcluster.metrics.collect import Collector, StatusSource
 SECRET_FILE: Final = "metrics-secret"
 SECRET_BYTES_MIN: Final = 16
 PORT: Final = 9464
-"""What docs and examples use; the dashboard takes any."""
+"""The port in the docs and examples; the dashboard accepts any."""
 _PLAIN: Final = "text/plain; charset=utf-8"
 _SCHEME: Final = "bearer "
 
 
 def expose(cluster: StatusSource, accept: str = "") -> tuple[bytes, str]:
-    """(text, its content type): OpenMetrics for who accepts it, else Prometheus' own form."""
+    """Return (text, content type): OpenMetrics if the client accepts it, else the Prometheus text format."""
     from prometheus_client import CollectorRegistry
     from prometheus_client.exposition import choose_encoder
 
@@ -38,20 +38,20 @@ def expose(cluster: StatusSource, accept: str = "") -> tuple[bytes, str]:
 
 
 def samples(cluster: StatusSource) -> list[dict[str, Any]]:
-    """The same as data: `name`, `labels` and `value` of each line."""
+    """Return the metrics as data: the `name`, `labels` and `value` of each line."""
     found = (sample for family in Collector(cluster).collect() for sample in family.samples)
     return [{"name": sample.name, "labels": sample.labels, "value": sample.value} for sample in found]
 
 
 def answer(cluster: StatusSource, authorization: str, accept: str) -> tuple[HTTPStatus, bytes, str]:
-    """To a GET /metrics with these headers: status, body, content type."""
+    """Respond to a GET /metrics with these headers. Returns: (status, body, content type)."""
     try:
         secret = read_secret(cluster.directory)
     except OSError as error:
         return HTTPStatus.SERVICE_UNAVAILABLE, f"{error.filename}: {error.strerror}\n".encode(), _PLAIN
     given = authorization[len(_SCHEME) :].strip() if authorization.lower().startswith(_SCHEME) else ""
     if not secrets.compare_digest(given.encode(errors="replace"), secret.encode()):
-        where = f"Authorization: Bearer, and what is in {SECRET_FILE} in the cluster's directory"
+        where = f"Authorization: Bearer, followed by the contents of {SECRET_FILE} in the cluster's directory"
         return HTTPStatus.UNAUTHORIZED, f"metrics need a header: {where}\n".encode(), _PLAIN
     try:
         return HTTPStatus.OK, *expose(cluster, accept)
@@ -63,19 +63,19 @@ def answer(cluster: StatusSource, authorization: str, accept: str) -> tuple[HTTP
 
 
 def read_secret(directory: Path) -> str:
-    """The cluster's secret for metrics; made if there is none. Raises: OSError."""
+    """Return the cluster's metrics token, creating it if necessary. Raises: OSError."""
     path = directory / SECRET_FILE
     with suppress(FileNotFoundError):
         secret = path.read_text(errors="replace").strip()
         if len(secret) >= SECRET_BYTES_MIN:
-            os.chmod(path, 0o600)  # somebody may have copied it here
+            os.chmod(path, 0o600)  # a copied file may have wider permissions
             return secret
-        path.unlink()  # cut short by a full disk, or emptied: worth nothing
+        path.unlink()  # truncated by a full disk, or emptied: unusable
     temporary = directory / f".{SECRET_FILE}.{secrets.token_hex(4)}"
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "w") as file:
             file.write(secrets.token_urlsafe(32) + "\n")
-        with suppress(FileExistsError):  # somebody else was quicker: theirs counts
+        with suppress(FileExistsError):  # another process created it first: use that one
             os.link(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)
@@ -83,7 +83,7 @@ def read_secret(directory: Path) -> str:
 
 
 def scrape_configuration(cluster: str, directory: Path, port: int) -> str:
-    """A job for `scrape_configs` of Prometheus. Raises: OSError."""
+    """Return a job for Prometheus' `scrape_configs`. Raises: OSError."""
     read_secret(directory)
     return f"""\
 - job_name: {json.dumps(f"zcluster-{cluster}")}

@@ -140,13 +140,15 @@ def stream_backup(
             written.update(data)
             progress(done, checkpoint.size)
     except BrokenPipeError:
-        raise StorageError("whoever was to read the backup has gone before its end; what it has is no backup") from None
+        raise StorageError(
+            "the reader closed the stream before the backup was complete; its copy is unusable"
+        ) from None
     except OSError as error:
         raise StorageError(
-            f"the backup could not be written to its end: {error.strerror or error}; what is there is no backup"
+            f"the backup could not be completed: {error.strerror or error}; the output is unusable"
         ) from error
     if written.hexdigest() != digest:
-        raise StorageError(f"{checkpoint.path} has changed while it was copied; back up once more")
+        raise StorageError(f"{checkpoint.path} changed while it was being copied; run the backup again")
     return manifest
 
 
@@ -180,7 +182,7 @@ def _publish(disk: Disk, temporary: Path, target: Path, *, force: bool) -> None:
 
 def refusal(target: Path) -> Conflict:
     """What to say when there is a file already."""
-    return Conflict(f"{target} exists; it is left alone (--force replaces it)")
+    return Conflict(f"{target} already exists (--force replaces it)")
 
 
 def _head(manifest: Manifest) -> bytes:
@@ -260,15 +262,17 @@ def open_backup(disk: Disk, path: Path) -> Iterator[Backup]:
     except OSError as error:
         raise storage_error("read", path, error) from error
     if size_bytes < manifest.size_bytes:
-        raise _damaged(path, base + size_bytes, f"it is cut off: {size_bytes} of {manifest.size_bytes} bytes are there")
+        raise _damaged(
+            path, base + size_bytes, f"it is truncated: {size_bytes} of {manifest.size_bytes} bytes are present"
+        )
     if size_bytes > manifest.size_bytes:
-        raise _damaged(path, base + manifest.size_bytes, "bytes behind its end")
+        raise _damaged(path, base + manifest.size_bytes, "extra bytes after its end")
     try:
         with CheckpointReader(disk, path, base) as checkpoint:
             if _digest(_pieces(checkpoint)) != manifest.blake2b:
-                raise _damaged(path, base, "what it holds does not match the digest in its manifest")
+                raise _damaged(path, base, "its content does not match the digest in its manifest")
             if (checkpoint.meta.index, checkpoint.cluster_id) != (manifest.index, manifest.cluster_id):
-                raise _damaged(path, base, "its manifest describes another checkpoint")
+                raise _damaged(path, base, "its manifest describes a different checkpoint")
             yield Backup(manifest, checkpoint)
     except Corrupt as damage:
         raise _damaged(damage.path, damage.offset, damage.what) from None
@@ -301,16 +305,16 @@ def _read_manifest(path: Path, read: Callable[[int, int], bytes]) -> tuple[Manif
     if not fixed or fixed[: len(MAGIC)] != MAGIC[: len(fixed)]:
         raise _damaged(path, 0, "this is not a backup made by zcluster")
     if len(fixed) < HEADER.size:
-        raise _damaged(path, len(fixed), "it is cut off")
+        raise _damaged(path, len(fixed), "it is truncated")
     _, format_, _, length, expected = HEADER.unpack(fixed)
     if format_ > BACKUP_FORMAT:
         raise FormatTooNew(
-            f"{path}: backup format {format_}, but this zcluster knows only up to {BACKUP_FORMAT}; restore it with "
+            f"{path}: backup format {format_}, but this zcluster supports only up to {BACKUP_FORMAT}; restore it with "
             "the version that wrote it, or a newer one"
         )
     text = read(min(length, MANIFEST_BYTES_MAX), HEADER.size)
     if len(text) < length:
-        raise _damaged(path, HEADER.size + len(text), "it is cut off")
+        raise _damaged(path, HEADER.size + len(text), "it is truncated")
     if crc32(text, crc32(fixed[:-4])) != expected:
         raise _damaged(path, 0, "the checksum of its manifest does not match")
     try:

@@ -170,7 +170,7 @@ class CheckpointReader:
             block = self._exactly(offset, BLOCK.size)
             _, length, expected = BLOCK.unpack(block)
             if length > CHUNK_BYTES_MAX or offset + BLOCK.size + length > self.size:
-                raise self._corrupt(offset, f"a block of {length} bytes leaves the file")
+                raise self._corrupt(offset, f"a block of {length} bytes extends past the end of the file")
             chunk = self._exactly(offset + BLOCK.size, length)
             crc = crc32(chunk, crc32(length.to_bytes(4, "little"), crc))
             if crc != expected:
@@ -185,7 +185,7 @@ class CheckpointReader:
         if footer != FOOTER.pack(b"F", count, total, crc32(FOOTER_COVERED.pack(b"F", count, total), crc)):
             raise self._corrupt(offset, "the footer does not match the blocks")
         if offset + FOOTER.size != self.size:
-            raise self._corrupt(offset + FOOTER.size, "bytes behind the footer")
+            raise self._corrupt(offset + FOOTER.size, "extra bytes after the footer")
 
     def _read_header(self) -> tuple[str, SnapshotMeta]:
         fixed = self._exactly(0, HEADER.size)
@@ -201,8 +201,8 @@ class CheckpointReader:
             raise self._corrupt(0, "the checksum of the header does not match")
         if format_ > CHECKPOINT_FORMAT:
             raise FormatTooNew(
-                f"{self.path}: checkpoint format {format_}, but this zcluster knows only up to {CHECKPOINT_FORMAT}; "
-                "start it with the version that wrote it"
+                f"{self.path}: checkpoint format {format_}, but this zcluster supports only up to "
+                f"{CHECKPOINT_FORMAT}; start it with the version that wrote it"
             )
         try:
             decoded = msgspec.msgpack.decode(head, type=Head)

@@ -263,7 +263,7 @@ def decode_records(path: Path, data: bytes, start: int, end: int) -> Iterator[tu
         kind_of_record, kind, _, length, index, epoch = unpack(data, start)
         following = body + length
         if following > end:
-            raise Corrupt(path, start, f"a record of {length} bytes leaves its frame")
+            raise Corrupt(path, start, f"a record of {length} bytes extends past its frame")
         if not PUT <= kind_of_record <= MARK or (kind_of_record == MARK and kind > MARK_CHOSEN):
             raise FormatTooNew(
                 f"{path}: unknown record ({kind_of_record}, {kind}) at byte {start}; "

@@ -182,7 +182,7 @@ def open_store(
             wal, recovered = _Recovery(disk, directory, identity, boot_id, segment_bytes).run()
             if create and not recovered.fresh:
                 wal.close()
-                raise Conflict(f"{directory}: already in use by this cluster; it can only be created once")
+                raise Conflict(f"{directory}: already in use by this cluster; it can be created only once")
         except BaseException:
             disk.close(lock)
             raise
@@ -198,20 +198,20 @@ def check_identity(found: Identity, expected: Identity, directory: Path) -> None
     """Raises: WrongCluster, FormatTooNew, Corrupt."""
     if found.format > STORE_FORMAT:
         raise FormatTooNew(
-            f"{directory}: data format {found.format}, but this zcluster knows only up to {STORE_FORMAT}; "
-            "start it with the version that wrote it"
+            f"{directory}: data format {found.format}, but this zcluster supports only up to {STORE_FORMAT}; start it "
+            "with the version that wrote it"
         )
     if found.format < 1:
-        raise Corrupt(directory / IDENTITY, 0, f"there never was a data format {found.format}")
+        raise Corrupt(directory / IDENTITY, 0, f"data format {found.format} does not exist")
     if found.engine != expected.engine:
         raise WrongCluster(
-            f"{directory}: written by the engine {found.engine}, which keeps other promises in it than "
-            f"{expected.engine}; start the cluster with `--engine {found.engine}`, or make a new one"
+            f"{directory}: written by the engine {found.engine}, whose data {expected.engine} cannot use; start the "
+            f"cluster with `--engine {found.engine}`, or create a new one"
         )
     if found.accept_quorum != expected.accept_quorum:
         raise QuorumChanged(
-            f"{directory}: made for {_quorum_text(found)}, but cluster.json says {_quorum_text(expected)}, which would "
-            f"break what was promised before; put its accept_quorum back to {found.accept_quorum}"
+            f"{directory}: created for {_quorum_text(found)}, but cluster.json says {_quorum_text(expected)}, which "
+            f"could lose committed writes; set its accept_quorum back to {found.accept_quorum}"
         )
     for name in ("cluster_id", "replica_id"):
         theirs, ours = getattr(found, name), getattr(expected, name)
@@ -232,7 +232,7 @@ def read_identity(disk: Disk, directory: Path) -> Identity:
     except wire.DecodeError as error:
         raise Corrupt(path, 0, f"unreadable: {error}") from error
     if identity.format <= STORE_FORMAT and data != _text(identity):  # a newer one may well look different
-        raise Corrupt(path, 0, "its checksum does not fit")
+        raise Corrupt(path, 0, "its checksum does not match")
     return identity
 
 

@@ -177,8 +177,8 @@ def decode_segment_header(path: Path, data: bytes, digest: bytes) -> SegmentHead
         return None
     if format_ > SEGMENT_FORMAT:
         raise FormatTooNew(
-            f"{path}: log format {format_}, but this zcluster knows only up to {SEGMENT_FORMAT}; "
-            "start it with the version that wrote it"
+            f"{path}: log format {format_}, but this zcluster supports only up to {SEGMENT_FORMAT}; start it with the "
+            "version that wrote it"
         )
     if found != digest:
         raise WrongCluster(f"{path}: this segment belongs to another cluster")

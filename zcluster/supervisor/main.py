@@ -334,9 +334,11 @@ class RequestHandlers:
         try:
             handler = self._BY_NAME.get(verb)
             if handler is None:
-                raise InvalidInput(f"the supervisor knows no verb {verb!r}; is another zcluster version running?")
+                raise InvalidInput(
+                    f"the supervisor does not know the request {verb!r}; is another zcluster version running?"
+                )
             if self.fleet.closing and verb not in WHILE_CLOSING:
-                raise Conflict(f"cluster {self.fleet.spec.name!r} is going down; ask again when it has stopped")
+                raise Conflict(f"cluster {self.fleet.spec.name!r} is shutting down; try again when it has stopped")
             handler(self, client, **arguments)
         except (Error, TypeError) as error:
             self.requests.refuse(client, error)
@@ -473,7 +475,7 @@ class RequestHandlers:
         staying = [child for child in found if child.node not in down or down[child.node].reason != GONE]
         if found and not staying:
             see = f"see: {config.command(self.fleet.spec.path)} status"
-            raise Conflict(f"{', '.join(targets)}: removed from the cluster, and about to end; {see}")
+            raise Conflict(f"{', '.join(targets)}: removed from the cluster, and about to exit; {see}")
         return staying
 
     def restart(self, client: bytes, targets: list[str], timeout_s: float = 10) -> None:
@@ -582,7 +584,7 @@ class Logs:
 # -- the process ------------------------------------------------------------------------------------------------------
 def main(arguments: list[str], commands: Commands | None = None) -> int:
     if len(arguments) % 2 == 0:
-        sys.stderr.write("zcluster starts this by itself; use: zcluster up\n")
+        sys.stderr.write("this is an internal process of zcluster; use: zcluster up\n")
         return 2
     directory = str(Path(arguments[0]).absolute())
     options = dict(zip(arguments[1::2], arguments[2::2], strict=True))

@@ -159,7 +159,7 @@ class Reconciler:
         for pending in self._pending:
             if pending.what != what:
                 raise Conflict(
-                    f"another change is running: {pending.what} ({self.describe_waits()}); ask again when it is done, "
+                    f"another change is running: {pending.what} ({self.describe_waits()}); try again when it is done, "
                     f"see: {config.command(self.fleet.spec.path)} status"
                 )
 
@@ -425,13 +425,13 @@ def _told(whom: str, answer: list[Any]) -> ChangeStep:
 def _too_few(spec: ClusterSpec, node: str, command: str) -> str:
     if sum(n.phase != LEAVING for n in spec.nodes) == 1:
         return (
-            f"{node} is the only node: with its disk everything would be lost. Add others first: {command} start "
-            f"{node}, then {command} scale 3; or begin anew: {command} down --purge"
+            f"{node} is the only node, so wiping it would lose all data. Add other nodes first: {command} start "
+            f"{node}, then {command} scale 3; or start over: {command} down --purge"
         )
     return (
-        f"a cluster of two nodes needs both: while {node} is down nothing can be agreed on, its removal included. Add "
-        f"others first: {command} start {node}, then {command} scale 3; or, if its data are lost for good: {command} "
-        f"down, then {command} recover"
+        f"a cluster of two nodes needs both: while {node} is down nothing can be committed, including its removal. "
+        f"Add other nodes first: {command} start {node}, then {command} scale 3; or, if its data is permanently lost: "
+        f"{command} down, then {command} recover"
     )
 
 
@@ -532,7 +532,7 @@ class PendingChanges:
         for change in self._changes:
             silent = heard_at is not None and now - max(heard_at, change.asked_at) >= QUORUM_NS
             if change.begin is not None and silent:
-                why = f"no {leader} answers, so too few are there to agree to it; nothing was changed"
+                why = f"no {leader} answers, so there is no quorum for the change; nothing was changed"
                 self._refuse(change, NoQuorum(f"{change.what}: {why}. {see}"))
             elif now < change.deadline:
                 kept.append(change)
@@ -540,17 +540,17 @@ class PendingChanges:
                 why = f"no {leader} has answered yet; nothing was changed"
                 self._refuse(change, Timeout(f"{change.what}: {why}. {see}"))
             elif silent:
-                why = f"no {leader} answers; it goes on as soon as there is one"
+                why = f"no {leader} answers; the change continues as soon as there is one"
                 self._refuse(change, NoQuorum(f"{change.what}: {why}. {see}"))
             else:
-                self._refuse(change, Timeout(f"{change.what} is not done yet ({text}); it goes on. {see}"))
+                self._refuse(change, Timeout(f"{change.what} is not done yet ({text}); it continues. {see}"))
         self._changes = kept
 
     def close(self) -> None:
         """The cluster is going down: all are told what becomes of their change."""
         for change in self._changes:
-            then = "goes on when it is up again" if change.begin is None else "had not begun: nothing was changed"
-            self._refuse(change, Conflict(f"the cluster is going down; {change.what} {then}"))
+            then = "continues at the next start" if change.begin is None else "had not started: nothing was changed"
+            self._refuse(change, Conflict(f"the cluster is shutting down; {change.what} {then}"))
         self._changes = []
 
     def _refuse(self, change: PendingChange, error: Error) -> None:

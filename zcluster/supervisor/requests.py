@@ -124,7 +124,7 @@ class Requests:
             elif now >= one.deadline:
                 why = one.why()
                 reason = f" ({why})" if why else ""
-                self.refuse(one.client, Timeout(f"{one.what} took too long{reason}; it still goes on"))
+                self.refuse(one.client, Timeout(f"{one.what} took too long{reason}; it is still in progress"))
             else:
                 self.pending.append(one)
 

@@ -232,7 +232,7 @@ def outdated(spec: ClusterSpec, version: int) -> str:
         said = f"{' '.join(silent)} {'does' if len(silent) == 1 else 'do'} not answer, and may run an older zcluster"
         return f"{said}; {command(spec.path)} restart {silent[0]}"
     if not old:
-        return f"all nodes know it now, so try again; if it is still refused, see {command(spec.path)} status"
+        return f"all nodes support it now, so try again; if it is still refused, see {command(spec.path)} status"
     return f"{' '.join(old)} still run{'s' * (len(old) == 1)} an older zcluster; {command(spec.path)} restart {old[0]}"
 
 

@@ -56,7 +56,7 @@ def end_processes(directory: Path, *, spare: int | None = None, strays: bool = T
 
 def main(arguments: list[str]) -> int:
     if not arguments:
-        sys.stderr.write("zcluster starts this by itself; use: zcluster down\n")
+        sys.stderr.write("this is an internal process of zcluster; use: zcluster down\n")
         return 2
     directory = Path(arguments[0]).absolute()
     try:

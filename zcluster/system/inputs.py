@@ -46,7 +46,7 @@ def json_lines(stream: IO[bytes], line_bytes_max: int, bytes_max: int, name: str
         if len(line) == FIRST_BYTES and not line.endswith(b"\n"):
             where = f"{name}, line {number}"
             if not _OBJECT_START.match(line):
-                raise InvalidInput(f"{where}: no JSON object; {kind} has one on each line")
+                raise InvalidInput(f"{where}: not a JSON object; {kind} has one on each line")
             check_nesting(line.decode(errors="replace"), where)
             line += stream.readline(line_bytes_max + 1 - FIRST_BYTES)
             if len(line) > line_bytes_max:

@@ -344,7 +344,7 @@ def spawn(
     whatever the user's program has set. `posix_spawn` takes half a millisecond and needs no import of `subprocess`.
     """
     if not sys.executable:
-        raise Error("this Python does not know its own executable (sys.executable is empty); zcluster cannot start any")
+        raise Error("zcluster cannot start processes, because sys.executable is empty in this Python")
     run_id = os.urandom(8).hex()
     flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     actions: list[tuple[int, ...] | tuple[int, int, str, int, int]] = []
@@ -369,11 +369,11 @@ def spawn(
         if os.path.exists(sys.executable):
             raise
         raise Error(
-            f"{sys.executable} is gone: the virtual environment that started this was moved or deleted; bring it back, "
-            "or call zcluster from another one, which then goes on with this cluster"
+            f"{sys.executable} no longer exists: the virtual environment that started this cluster was moved or "
+            "deleted. Restore it, or run zcluster from another environment, which then takes over the cluster"
         ) from None
     stat = read_stat(pid)
-    assert stat is not None, "a child that nobody has collected has an entry in /proc"
+    assert stat is not None, "a child that has not been reaped has an entry in /proc"
     process = Process(_identity(pid, stat, name, kind, run_id), syscalls.pidfd_open(pid), own=True)
     _wait_recognizable(process)
     return process
@@ -457,7 +457,7 @@ def _identity(pid: int, stat: Stat, name: str, kind: str, run_id: str) -> Identi
 
 def identify_self(name: str) -> Identity:
     identity = identify(os.getpid(), name, os.environ.get("ZCLUSTER_RUN_ID", ""))
-    assert identity is not None, "we live"
+    assert identity is not None, "this process is alive"
     return identity
 
 

@@ -155,7 +155,7 @@ def remove_tree(path: Path | str) -> None:
         if not os.path.lexists(path):
             return
     why = next(
-        (str(f) for f in failures if not isinstance(f, FileNotFoundError)), "something writes to it all the time"
+        (str(f) for f in failures if not isinstance(f, FileNotFoundError)), "another process keeps writing to it"
     )
     raise StorageError(f"could not remove {path}: {why}")
 
@@ -261,6 +261,6 @@ def _may_take(directory: Path, size_bytes: int) -> bool:
 def unwritable(path: Path, error: OSError) -> InvalidInput:
     """What to tell somebody whose home directory is read-only, full, or somebody else's."""
     return InvalidInput(
-        f"cannot write {error.filename or path}: {error.strerror or error}; make room or give the right to, or set "
-        f"ZCLUSTER_HOME to another directory ({config.program()} doctor checks it)"
+        f"cannot write {error.filename or path}: {error.strerror or error}; free some space or fix the permissions, "
+        f"or set ZCLUSTER_HOME to another directory ({config.program()} doctor checks it)"
     )

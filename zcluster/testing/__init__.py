@@ -1,19 +1,19 @@
-"""Tests of your own program against a real cluster that really breaks: the fixtures of a pytest plugin.
+"""A pytest plugin for testing your own program against a real cluster with real faults.
 
-    plugin      what pytest loads at every start: fixtures, a marker, a hook. It imports nothing else until it is used
-    fixtures    the cluster of a test, and the one that tests share
-    isolation   keeps a test from the developer's own clusters
-    cluster     ClusterUnderTest: a private cluster that knows what the test's clients did
-    clients     clients whose key-value store is recorded
-    recording   what they asked and were answered, also in other processes, and the history that it makes
-    ranges      listings in pages, as what they say of single keys
-    during      faults while a block runs
-    report      what a failed test is told
+    plugin      the fixtures, markers and hooks that pytest loads; imports the rest only when a test uses them
+    fixtures    the cluster of one test, and the cluster that tests share
+    isolation   keeps tests away from the developer's own clusters
+    cluster     ClusterUnderTest: a private cluster that records the operations of the test's clients
+    clients     clients whose store operations are recorded
+    recording   the recorded requests and responses, also from other processes, and the history built from them
+    ranges      turns paged listings into facts about single keys
+    during      faults that last while a block runs
+    report      the report of a failed test
 
-Purpose: `LocalCluster`, the faults of `chaos` and the judge of `check`, in the shape that tests need. Not here:
-starting clusters (`admin`), what a history means (`checker.verdict`).
+The package combines `LocalCluster`, the faults of `chaos` and the `checker` in a form that suits tests. It does not
+start clusters (`admin`) or check histories (`checker`) itself.
 
-The page for users is docs/testing.md.
+The user guide is docs/testing.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`ClusterUnderTest`: a private cluster that knows what the clients of a test did, and judges it."""
+"""`ClusterUnderTest`: a private cluster that records the operations of a test's clients and checks them."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 
 class ClusterUnderTest(LocalCluster):
-    """A `LocalCluster` with what a test needs besides: `during`, `assert_linearizable`, `history`."""
+    """A `LocalCluster` with additions for tests: `during`, `assert_linearizable` and `history`."""
 
     def __init__(self, **settings: Any) -> None:
-        """`settings`: those of LocalCluster."""
+        """Start the cluster. `settings` are the arguments of `LocalCluster`."""
         self._clients: weakref.WeakSet[Client] = weakref.WeakSet()
         self._tests = 0
         super().__init__(**settings)
@@ -34,11 +34,11 @@ class ClusterUnderTest(LocalCluster):
 
     @property
     def _histories(self) -> Path:
-        """Where other processes record what they do."""
+        """The directory in which other processes record their operations."""
         return self.directory / "history"
 
     def begin_test(self) -> None:
-        """Forget what clients did so far."""
+        """Discard the operations recorded so far."""
         self._tests += 1
         self.began_ns = time.monotonic_ns()
         self.began_at = datetime.now().isoformat(timespec="milliseconds")  # as the logs have it
@@ -50,8 +50,10 @@ class ClusterUnderTest(LocalCluster):
             self.recording.begin_anew(directory)
 
     def connect(self) -> Client:
-        """A client whose key-value store is recorded: in any thread and event loop, also in a task or a process that it
-        is sent to. Closed at the end of the test."""
+        """Return a client whose store operations are recorded. It is closed at the end of the test.
+
+        Recording works in any thread or event loop, and in a task or process to which the client is passed.
+        """
         from zcluster.testing.clients import RecordedClient
 
         self.control.take_over()
@@ -85,30 +87,32 @@ class ClusterUnderTest(LocalCluster):
         ms: float = 50.0,
         loss: float = 0.1,
     ) -> During:
-        """A fault while a `with` block runs. When the block has ended, so has the fault, and the cluster is healthy.
+        """Inject a fault while a `with` block runs. After the block, the fault is over and the cluster is healthy.
 
         Args:
-            kill, pause, isolate, slow, flaky: one of them, with whom it meets: a node, "leader", "followers", "random".
-            every: the fault comes again so often: "500ms", "2s", or seconds. The leader is whoever leads by then. None:
-                one fault, from before the block to its end.
-            lasts: each of them; by default half of `every`.
-            ms: of `slow`, each way. loss: of `flaky`, a share.
-        Raises: InvalidInput, and what keeps the first fault from being done; at the end Degraded, if the cluster does
-            not become healthy.
+            kill, pause, isolate, slow, flaky: the fault and its target: a node, "leader", "followers" or "random". Pass
+                exactly one of them.
+            every: repeat the fault at this interval ("500ms", "2s", or seconds), resolving the target each time. None:
+                one fault that lasts from before the block to its end.
+            lasts: the duration of each repeated fault; by default half of `every`.
+            ms: for `slow`, the delay each way.
+            loss: for `flaky`, the fraction of messages to drop.
+        Raises: InvalidInput, or the error that prevented the first fault. At the end of the block: Degraded, if the
+            cluster does not become healthy.
         """
         from zcluster.testing.during import During
 
         given = {"kill": kill, "pause": pause, "isolate": isolate, "slow": slow, "flaky": flaky}
         chosen = [(kind, selector) for kind, selector in given.items() if selector is not None]
         if len(chosen) != 1:
-            raise InvalidInput(f'during: name one fault, of {", ".join(given)}; for example kill="leader"')
+            raise InvalidInput(f'during() takes exactly one fault out of {", ".join(given)}; for example kill="leader"')
         ((kind, selector),) = chosen
         amount = {"slow": ms, "flaky": loss}.get(kind, 0.0)
         return During(self, kind, selector, _seconds("every", every), _seconds("lasts", lasts), amount)
 
     # -- what clients did ---------------------------------------------------------------------------------------------
     def history(self, *, stale_reads: bool = False) -> list[Operation]:
-        """What the clients of this test did so far, as `zcluster.checker.verdict.check_history` takes it.
+        """Return the operations of this test's clients so far, as input for `zcluster.checker.verdict.check_history`.
 
         Args:
             stale_reads: see `assert_linearizable`.
@@ -116,20 +120,21 @@ class ClusterUnderTest(LocalCluster):
         return history(self.recording.entries(), stale_reads=stale_reads)
 
     def save_history(self, path: str | os.PathLike[str]) -> None:
-        """For `zcluster check FILE --draw PICTURE.html`."""
+        """Write the history to a file, for `zcluster check FILE --draw PICTURE.html`."""
         from zcluster.checker.history import write_history
 
         with open(Path(path), "w", encoding="utf-8") as stream:
             write_history(stream, self.history())
 
     def assert_linearizable(self, *, stale_reads: bool = False, timeout: float = 60.0) -> Verdict:
-        """Fail unless one order of all that this test's clients did explains every answer they got.
+        """Fail unless a single order of this test's operations explains every response.
 
         Args:
-            stale_reads: reads with consistency "eventual" or `bounded` may be as old as they promise. By default they
-                are judged as all others: a program that acts upon what it reads mostly needs the newest value.
-            timeout: seconds for the search; what is not decided by then fails, too.
-        Raises: AssertionError, which shows the operations that fit into no order. Also if no operation succeeded.
+            stale_reads: allow reads with consistency "eventual" or `bounded` to be as stale as they promise. By default
+                they are checked like all other reads, since a program that acts on a value usually needs the newest
+                one.
+            timeout: seconds for the search. A history that is still undecided by then also fails.
+        Raises: AssertionError, showing the operations that no order explains; also if no operation succeeded.
         """
         __tracebackhide__ = True
         from zcluster.checker.verdict import check_record

@@ -1,10 +1,10 @@
-"""Faults while a block runs: one for its whole length, or one after the other.
+"""Faults that last while a block runs: a single one, or a series.
 
     with cluster.during(isolate="leader"):               begins before the block, ends after it
-    with cluster.during(kill="leader", every="1s"):      the same, and again every second
+    with cluster.during(kill="leader", every="1s"):      the same, repeated every second
 
-What a fault is, and how it ends, is `chaos`'s. Whatever the block does, all faults are over when it has ended, and the
-cluster is healthy again. Threads: one of its own where faults come again.
+`chaos` injects and ends the faults. However the block exits, all faults are over afterwards and the cluster is healthy
+again. Threads: repeated faults are injected from a background thread.
 """
 
 from __future__ import annotations
@@ -25,31 +25,31 @@ if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
 
 KINDS: Final = {"kill": "kill", "pause": "pause", "isolate": "partition", "slow": "slow", "flaky": "flaky"}
-"""What they are called here, and by `chaos`."""
+"""The keyword of each fault in `during`, and its kind in `chaos`."""
 WHOLE_BLOCK_S: Final = 3600.0 - LEFT_ALONE_S
-"""A fault of the network ends after an hour by itself, whatever becomes of the test."""
+"""A network fault ends automatically after an hour, even if the test is killed."""
 EVERY_S_MIN: Final = 0.05
 HEALTHY_S: Final = 30.0
 
 
 class During:
-    """Made by `ClusterUnderTest.during`.
+    """The context manager that `ClusterUnderTest.during` returns.
 
     Attributes:
-        done: what was done so far, in words: `kill leader n2`.
+        done: descriptions of the faults injected so far, such as `kill leader n2`.
     """
 
     def __init__(
         self, cluster: Cluster, kind: str, selector: str, every_s: float | None, lasts_s: float | None, amount: float
     ) -> None:
         if every_s is None and lasts_s is not None:
-            raise InvalidInput("lasts: only with every; a fault that does not come again lasts as long as the block")
+            raise InvalidInput("lasts requires every; a single fault lasts as long as the block")
         if every_s is not None:
             lasts_s = every_s / 2 if lasts_s is None else lasts_s
             if every_s < EVERY_S_MIN:
-                raise InvalidInput(f"every: at least {EVERY_S_MIN:g} s, not {every_s:g} s")
+                raise InvalidInput(f"every must be at least {EVERY_S_MIN:g} s, not {every_s:g} s")
             if not 0 < lasts_s < every_s:
-                raise InvalidInput(f"lasts: more than 0 s and less than every, {every_s:g} s; not {lasts_s:g} s")
+                raise InvalidInput(f"lasts must be above 0 s and less than every ({every_s:g} s), not {lasts_s:g} s")
         self.done: list[str] = []
         self._cluster = cluster
         self._selector = selector
@@ -80,7 +80,7 @@ class During:
         problems = self._injector.end()
         if error is not None and not isinstance(error, Exception):
             return  # Ctrl-C: the whole cluster goes
-        problems += attempt(lambda: self._cluster.wait_healthy(HEALTHY_S), "the cluster is not healthy again")
+        problems += attempt(lambda: self._cluster.wait_healthy(HEALTHY_S), "the cluster did not become healthy again")
         if error is not None:
             for problem in problems:
                 error.add_note(f"zcluster: {problem}")
@@ -88,7 +88,7 @@ class During:
             raise Degraded("; ".join(problems))
 
     def _go_on(self, calm_s: float) -> None:
-        """End the first fault in time, and do the others."""
+        """End the first fault on time, then inject the following ones."""
         for number in count(2):
             self._over.wait(self._fault.lasts_s)
             self._injector.end()  # what cannot be ended now is tried again later
@@ -98,7 +98,7 @@ class During:
                 self._begin(msgspec.structs.replace(self._fault, number=number))
 
     def _begin(self, fault: Fault) -> None:
-        """Raises: Error."""
+        """Inject one fault. Raises: Error."""
         names = self._injector.find(fault) if self._selector == LEADER else self._cluster.resolve(self._selector)
         if fault.kind == "kill" and not all(name in self._cluster.nodes for name in names):
             self._cluster.kill(",".join(names))  # workers and routers come back by themselves

@@ -1,4 +1,4 @@
-"""What the fixtures of the plugin do: clusters as the markers of a test ask for, and one that tests share."""
+"""The implementation of the fixtures: a cluster per test, configured by its markers, and a shared cluster."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ from zcluster.testing.cluster import ClusterUnderTest
 from zcluster.testing.plugin import CLUSTERS, MARKER
 
 CLEAN_S: Final = 10.0
-"""For a shared cluster to become as it was; if it takes longer, the next test gets another one."""
+"""Time limit for resetting a shared cluster. If it takes longer, the next test gets a new cluster."""
 
 
 def settings_of(item: pytest.Item) -> dict[str, Any]:
-    """What the markers of a test say; the nearest one counts: of the test, its class, its module."""
+    """Merge the settings of a test's markers. The nearest marker wins: test, then class, then module."""
     settings: dict[str, Any] = {}
     for marker in reversed(list(item.iter_markers(MARKER))):
         if marker.args:
-            pytest.fail(f"@pytest.mark.{MARKER} takes names: {MARKER}(nodes=5), not {marker.args[0]!r}", pytrace=False)
+            pytest.fail(
+                f"@pytest.mark.{MARKER} takes keyword arguments: {MARKER}(nodes=5), not {marker.args[0]!r}",
+                pytrace=False,
+            )
         settings |= marker.kwargs
     return settings
 
@@ -36,7 +39,7 @@ def start(settings: dict[str, Any]) -> ClusterUnderTest:
 
 @contextmanager
 def fresh(item: pytest.Item) -> Iterator[ClusterUnderTest]:
-    """A cluster of this test alone."""
+    """Provide a cluster for this test alone."""
     cluster = start(settings_of(item))
     try:
         with belonging_to(item, cluster):
@@ -47,7 +50,7 @@ def fresh(item: pytest.Item) -> Iterator[ClusterUnderTest]:
 
 @contextmanager
 def belonging_to(item: pytest.Item, cluster: ClusterUnderTest) -> Iterator[None]:
-    """A failed test tells of it, and `zcluster.connect()` and commands mean it, here and in what the test starts."""
+    """Attach a cluster to a test: for its failure report, and as the default of `connect()`, commands and children."""
     from zcluster.testing.clients import environment
 
     CLUSTERS.setdefault(item.nodeid, []).append(cluster)
@@ -63,7 +66,7 @@ def belonging_to(item: pytest.Item, cluster: ClusterUnderTest) -> Iterator[None]
 
 
 class SharedCluster:
-    """One cluster that tests use one after the other. A test that asks for other settings gets another one instead."""
+    """A cluster that tests use one after another. It is replaced when a test asks for different settings."""
 
     def __init__(self) -> None:
         self._cluster: ClusterUnderTest | None = None
@@ -91,7 +94,7 @@ class SharedCluster:
 
 
 def restored(cluster: ClusterUnderTest) -> bool:
-    """End what a test has begun: its clients, its faults, its keys. Returns: whether the cluster is as new."""
+    """Close a test's clients, end its faults and delete its keys. Returns: whether the cluster can be reused."""
     cluster.close_clients()
     if cluster.closed or len(cluster.nodes) != cluster.nodes_at_first:
         return False

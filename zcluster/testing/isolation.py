@@ -1,4 +1,4 @@
-"""Put up the fence (`system.fence`) for one test, also around clients that were connected before it began."""
+"""Enable the fence (`system.fence`) for one test, including for clients that were connected before the test."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ _GATES: Final = (
     (TaskPool, "submit_call", "spec"),
     (AsyncTasks, "_open", "spec"),
 )
-"""(class, method, attribute with its cluster). Every call of a client passes one of these methods; they are patched
-here so that the check costs nothing outside tests."""
+"""(class, method, attribute that names its cluster). Every client call passes through one of these methods. They are
+patched here, so that the check costs nothing outside tests.
+"""
 
 
 @contextmanager
@@ -52,11 +53,11 @@ def isolated(began_ns: int) -> Iterator[None]:
 
 
 def warn_of_imports(began_ns: int) -> None:
-    """Report the older clusters that were opened during collection, when it was not yet known what the tests use."""
+    """Warn about older clusters that were opened during collection, before it was known which fixtures tests use."""
     for directory in sorted(fence.reached):
         if fence.existed_before(directory, began_ns):
             text = (
-                f"zcluster: your own cluster in {directory} was opened while the tests were imported, and whatever the "
-                "imports wrote is there now. Connect when the client is first needed instead"
+                f"zcluster: your own cluster in {directory} was opened while the tests were being imported, so any "
+                "writes made during the imports went to it. Connect when the client is first needed instead"
             )
             warnings.warn(pytest.PytestWarning(text), stacklevel=1)

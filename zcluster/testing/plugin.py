@@ -1,8 +1,9 @@
-"""The pytest plugin. pytest loads this file at every start, in every project of an environment that has zcluster: so it
-imports nothing but pytest, and whoever does not use it does not notice it.
+"""The pytest plugin. See docs/testing.md.
+
+pytest loads this file on every start, for every project in an environment that has zcluster. It therefore imports only
+pytest, and has no effect on tests that do not use it.
 
 Fixtures: `zcluster_cluster`, `zcluster_shared`. Markers: `zcluster`, `zcluster_allow_existing`.
- See docs/testing.md.
 """
 
 from __future__ import annotations
@@ -25,19 +26,19 @@ MARKER = "zcluster"
 ALLOW_MARKER = "zcluster_allow_existing"
 FIXTURES = frozenset({"zcluster_cluster", "zcluster_shared"})
 BEGAN_NS = time.time_ns()
-"""Clusters that are older than this are the developer's own."""
+"""Clusters created before this time are the developer's own."""
 CLUSTERS: dict[str, list[ClusterUnderTest]] = {}
-"""Those that a test has, by its node id. (Old versions of pytest have nothing better.)"""
+"""The clusters of each test, by its node id. (Old versions of pytest have no stash.)"""
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
-        f"{MARKER}(nodes=3, workers=1, engine='raft', durability='fsync', ...): the cluster that the fixtures "
-        "zcluster_cluster and zcluster_shared give this test; any setting of zcluster.LocalCluster",
+        f"{MARKER}(nodes=3, workers=1, engine='raft', durability='fsync', ...): settings for this test's "
+        "zcluster_cluster or zcluster_shared fixture; accepts any setting of zcluster.LocalCluster",
     )
     config.addinivalue_line(
-        "markers", f"{ALLOW_MARKER}: this test may use clusters that existed before pytest started, beside its own"
+        "markers", f"{ALLOW_MARKER}: let this test also use clusters that existed before pytest started"
     )
 
 
@@ -70,7 +71,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
 
 @pytest.fixture
 def zcluster_cluster(request: pytest.FixtureRequest) -> Iterator[ClusterUnderTest]:
-    """A real cluster of this test alone: kill it, pause it, cut its network. It is gone with the test."""
+    """A real cluster for this test alone, which you can kill, pause and partition. It is removed after the test."""
     from zcluster.testing.fixtures import fresh
 
     with _isolation(request.node, has_cluster=True), fresh(request.node) as cluster:  # also by `getfixturevalue`
@@ -88,14 +89,14 @@ def _zcluster_session() -> Iterator[SharedCluster]:
 
 @pytest.fixture
 def zcluster_shared(request: pytest.FixtureRequest, _zcluster_session: SharedCluster) -> Iterator[ClusterUnderTest]:
-    """A real cluster that tests share, one after the other: each finds it healthy and without any keys."""
+    """A real cluster that tests use one after another. Each test finds it healthy and empty."""
     with _isolation(request.node, has_cluster=True), _zcluster_session.lent_to(request.node) as cluster:
         yield cluster
 
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """A failed test tells what happened in its clusters."""
+    """Add the events and logs of its clusters to a failed test's report."""
     outcome = yield
     clusters = CLUSTERS.get(item.nodeid)
     if clusters:

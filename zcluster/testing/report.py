@@ -1,4 +1,4 @@
-"""What a failed test is told: what is wrong with a history, what happened in the cluster, its logs."""
+"""The report of a failed test: the violation in its history, the cluster's events, and its logs."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ _TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT")
 
 # -- a verdict --------------------------------------------------------------------------------------------------------
 def complaint(verdict: Verdict, operations: Sequence[Operation], timeout: float) -> str:
-    """Why `assert_linearizable` fails."""
+    """Return the failure message of `assert_linearizable`."""
     seen = f"{plural(verdict.operations, 'operation')} of {plural(verdict.clients, 'client')}"
     if verdict.result == "undecided":
         if verdict.undecided_keys:
             names = ", ".join(map(repr, verdict.undecided_keys[:8]))
             return (
-                f"undecided after {timeout:g} s: {seen}, on the keys {names}. Give it more with timeout=, or write "
-                "different values, which makes the search easy"
+                f"undecided after {timeout:g} s: {seen}, on the keys {names}. Allow more time with timeout=, or write "
+                "distinct values, which makes the search fast"
             )
         return (
-            f"nothing to judge: {seen}, and none succeeded. Recorded are the clients of this cluster's connect(), and "
-            "those that zcluster.connect() gives during the test"
+            f"nothing to check: {seen}, and none succeeded. Only clients from this cluster's connect(), or from "
+            "zcluster.connect() during the test, are recorded"
         )
     assert verdict.window is not None
     lines = [f"NOT linearizable: {seen}", "", *window_lines(verdict.window)]
@@ -52,28 +52,28 @@ def complaint(verdict: Verdict, operations: Sequence[Operation], timeout: float)
 
 
 def _stranger(stuck: Operation, operations: Sequence[Operation]) -> str:
-    """What to say if an answer has a value that nobody wrote: probably somebody who was not recorded."""
+    """Return a hint if a read saw a value that no recorded client wrote, which suggests an unrecorded writer."""
     told = [o for o in (stuck, *stuck.applied) if o.kind == "get" and isinstance(o.output, str)]
     written: set[object] = {w.value for o in operations for w in (o, *o.then, *o.otherwise)}
     written |= {o.output for o in operations if o.kind in ("append", "increment")}
     for read in told:
         if read.output not in written and all(o.kind != "append" for o in operations if o.key == read.key):
             return (
-                f"Nobody who is recorded wrote {quoted(str(read.output))}: a program did that was not started with the "
-                "environment of this test."
+                f"No recorded client wrote {quoted(str(read.output))}: the writer was a program that was not started "
+                "with this test's environment."
             )
     return ""
 
 
 # -- what happened ----------------------------------------------------------------------------------------------------
 def sections(cluster: ClusterUnderTest) -> list[tuple[str, str]]:
-    """(title, text) for the report of a failed test. Never raises: that would hide why it failed."""
+    """Return (title, text) pairs for a failed test's report. Never raises, since that would hide the failure."""
     if cluster.closed:
         return []
     try:
         return list(_sections(cluster))
     except Exception as error:
-        return [("zcluster: what happened", f"cannot be told: {type(error).__name__}: {error}")]
+        return [("zcluster: what happened", f"not available: {type(error).__name__}: {error}")]
 
 
 def _sections(cluster: ClusterUnderTest) -> Iterator[tuple[str, str]]:
@@ -87,7 +87,7 @@ def _sections(cluster: ClusterUnderTest) -> Iterator[tuple[str, str]]:
 
 
 def log_lines(lines: Sequence[Line], began_at: str) -> list[str]:
-    """Those since the test began. Lines without a time belong to the one above."""
+    """Format the log lines since the test began. A line without a timestamp belongs to the line above it."""
     shown = list(dropwhile(lambda line: not _TIME.match(line.text) or line.text < began_at, lines))
     return [f"{line.process:<10}| {escape_lines(line.text[:LINE_MAX])}" for line in shown] or [
         "nothing since the test began"
@@ -95,8 +95,10 @@ def log_lines(lines: Sequence[Line], began_at: str) -> list[str]:
 
 
 def timeline(events: Sequence[Event], entries: Sequence[Entry], began_ns: int, engine: str) -> list[str]:
-    """Events of the cluster and operations of clients in one order. Of many operations those are shown that ran nearest
-    to an event, or to one without an answer."""
+    """Merge the cluster's events and the clients' operations into one table, ordered by time.
+
+    If there are too many operations, keep those that ran closest to an event or to an operation without a response.
+    """
     if len(events) > EVENTS_SHOWN:
         events = events[-EVENTS_SHOWN:]
         entries = [entry for entry in entries if entry.called_ns >= events[0]["monotonic_ns"]]
@@ -120,7 +122,7 @@ def timeline(events: Sequence[Event], entries: Sequence[Entry], began_ns: int, e
 
 @dataclass
 class _Row:
-    """An operation of a client, or the same one again and again, as when it waits for something."""
+    """An operation of a client, or a run of identical ones, as when the client polls."""
 
     who: str
     what: str
@@ -155,14 +157,14 @@ _ENDS: Final = {"ok": "", "fail": "   (not applied)", "unknown": "   (no answer:
 
 
 def describe_entry(entry: Entry) -> str:
-    """What was asked and answered, in a line; empty if it is not about keys."""
+    """Describe a request and its response in one line; return "" if it does not concern keys."""
     if entry.op[0] == wire.OP_LIST:
         told = f": {plural(len(entry.answer[0]) // 2, 'key')}" if entry.status == "ok" else _ENDS[entry.status]
         return f"list {quoted(entry.op[1])}{told}"
     if entry.op[0] in (wire.OP_TTL, wire.OP_RENEW):
         return _describe_expiry(entry) + _ENDS[entry.status]
     if entry.op[0] == WATCHED:
-        return f"is told of {entry.op[1]}: {quoted(text(entry.answer[1]))}"
+        return f"is notified of {entry.op[1]}: {quoted(text(entry.answer[1]))}"
     for operation in history([entry]):
         return describe(operation, named=True) + _ENDS[entry.status]
     return ""

@@ -43,7 +43,7 @@ def test_backup_and_restore(cluster: dict[str, Any], tmp_path: Path) -> None:
     saved = z_json("backup", "monday.zb")
     assert (saved["keys"], saved["revision"], saved["backup_format"]) == (1, 1, 1)
     assert sorted(os.listdir(tmp_path)) == ["home", "monday.zb"], "no temporary file is left"
-    assert "left alone" in z("backup", "monday.zb", code=6).stderr
+    assert "already exists" in z("backup", "monday.zb", code=6).stderr
     z("put", "k2", "v2")
     assert z_json("backup", "monday.zb", "--yes", "--node", "leader")["keys"] == 2
     assert "2 keys" in z("backup", "--verify", "monday.zb").stdout
@@ -54,7 +54,7 @@ def test_backup_and_restore(cluster: dict[str, Any], tmp_path: Path) -> None:
     assert z("-c", "copy", "get", "k2").stdout == "v2"
     whole = (tmp_path / "monday.zb").read_bytes()
     (tmp_path / "cut.zb").write_bytes(whole[:-1])
-    assert "cut off" in z("-c", "third", "restore", "cut.zb", code=8).stderr
+    assert "truncated" in z("-c", "third", "restore", "cut.zb", code=8).stderr
     z("backup", "--verify", "cut.zb", code=8)
     (tmp_path / "newer.zb").write_bytes(whole[:8] + b"\x09" + whole[9:])
     assert "newer" in z("-c", "third", "restore", "newer.zb", code=6).stderr
@@ -73,7 +73,7 @@ def test_backup_through_pipes(cluster: dict[str, Any], tmp_path: Path) -> None:
 
     saved = piped("backup", "-", "--json")
     assert json.loads(saved.stderr)["keys"] == 1
-    assert piped("backup", "--verify", "-", input=saved.stdout).stdout.startswith(b"the backup is whole: 1 key ")
+    assert piped("backup", "--verify", "-", input=saved.stdout).stdout.startswith(b"the backup is intact: 1 key ")
     piped("-c", "copy", "restore", "-", "-n", "1", input=saved.stdout)
     assert piped("-c", "copy", "get", "k").stdout == value
     piped("-c", "third", "restore", "-", input=saved.stdout[:-1], code=8)

@@ -247,22 +247,22 @@ class Terminal:
 @pytest.mark.shows(mistake="Ctrl-C hangs")
 def test_foreground_ctrl_c() -> None:
     terminal = Terminal("up", "-f")
-    terminal.read_until("In the foreground")
+    terminal.read_until("in the foreground")
     assert z_json("status")["state"] == "healthy"
     terminal.press_ctrl_c()
     assert terminal.exit_code() == 130
-    assert "stopped; the data are kept" in terminal.output
+    assert "stopped; the data is kept" in terminal.output
     z("status", code=3)
     z("down", "--purge")
 
 
 def test_foreground_ctrl_c_twice() -> None:
     terminal = Terminal("up", "-f")
-    terminal.read_until("In the foreground")
+    terminal.read_until("in the foreground")
     z("put", "k", "v")
     z("pause", "n1")  # it cannot stop cleanly
     terminal.press_ctrl_c()
-    terminal.read_until("again: at once")
+    terminal.read_until("again to kill it")
     terminal.press_ctrl_c()
     assert terminal.exit_code() == 130
     z("up")
@@ -276,11 +276,11 @@ def test_foreground_sigterm() -> None:
     )
     assert process.stderr is not None
     for line in process.stderr:
-        if "In the foreground" in line:
+        if "in the foreground" in line:
             break
     process.send_signal(signal.SIGTERM)
     _, rest = process.communicate(timeout=WATCHDOG_S)
-    assert (process.returncode, rest.endswith("stopped; the data are kept\n")) == (0, True)
+    assert (process.returncode, rest.endswith("stopped; the data is kept\n")) == (0, True)
     z("down", "--purge")
 
 

@@ -76,7 +76,7 @@ def test_refused_creation_leaves_nothing(home: Path, tmp_path: Path, monkeypatch
         raise OSError(28, "No space left on device", str(home / "one" / "cluster.tmp"))
 
     monkeypatch.setattr(directory, "save_spec", full)
-    with pytest.raises(InvalidInput, match=r"No space left on device; make room.*ZCLUSTER_HOME"):
+    with pytest.raises(InvalidInput, match=r"No space left on device; free some space.*ZCLUSTER_HOME"):
         directory.create("one", make_settings())
     assert os.listdir(home) == []
     assert os.listdir(tmp_path / "zcluster") == []
@@ -112,7 +112,7 @@ def test_find_damaged_and_newer_clusters(home: Path) -> None:
 
 
 def test_accept_quorum_bounds() -> None:
-    with pytest.raises(InvalidInput, match="for the engine paxos; raft commits by majorities"):
+    with pytest.raises(InvalidInput, match="requires the engine paxos; raft always uses majorities"):
         directory.create("one", make_settings(accept_quorum=2))
     with pytest.raises(InvalidInput, match="accept_quorum 4 needs at least 4 nodes, not 3"):
         directory.create("one", make_settings(engine="paxos", accept_quorum=4))
@@ -130,7 +130,7 @@ def test_accept_quorum_bounds() -> None:
             directory.refuse_differences(spec, directory.differences(spec.settings, given), running=True)
     assert directory.prepare_start(spec, {"accept_quorum": 2}).settings == spec.settings
     raft = directory.create("two", make_settings())
-    with pytest.raises(InvalidInput, match="for the engine paxos"):
+    with pytest.raises(InvalidInput, match="requires the engine paxos"):
         directory.prepare_start(raft, {"accept_quorum": 2})  # no restoring would help
 
 

@@ -87,7 +87,7 @@ def test_each_isolated_node_is_alone() -> None:
         ([FIVE], "both", "all nodes are on one side"),
         ([], "both", "all nodes are on one side"),
         ([["n1"], []], "both", "at least one node"),
-        ([["n1"], ["n2"]], "in", "exactly two sides, and there are 3"),
+        ([["n1"], ["n2"]], "in", "exactly two sides, not 3"),
     ],
 )
 def test_invalid_partitions(sides: Any, direction: Any, text: str) -> None:

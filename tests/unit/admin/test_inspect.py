@@ -69,7 +69,7 @@ def test_read_running_node(node: stores.Node, tmp_path: Path, monkeypatch: pytes
 
 
 def test_read_missing_data(tmp_path: Path) -> None:
-    assert read_files(tmp_path / "n1", CLUSTER, whole=True)["unreadable"] == [f"there are no data in {tmp_path / 'n1'}"]
+    assert read_files(tmp_path / "n1", CLUSTER, whole=True)["unreadable"] == [f"there is no data in {tmp_path / 'n1'}"]
 
 
 def test_read_missing_log(node: stores.Node, tmp_path: Path) -> None:

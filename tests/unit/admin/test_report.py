@@ -120,7 +120,7 @@ def silent(*names: str, **changed: Any) -> dict[str, dict[str, Any]]:
 def test_fix_names_cluster_by_path(spec: ClusterSpec) -> None:
     status = report.describe(spec, supervisor(n1="StorageError: its disk is full"), silent("n1"))
     again = f"then: zcluster -c {spec.directory} start n1"
-    assert status["fix"] == [f"see to the disk of {spec.directory} (is it full?), {again}"]
+    assert status["fix"] == [f"check the disk of {spec.directory} (is it full?), {again}"]
     assert "n1 is down: StorageError: its disk is full" in status["problems"]
 
 

@@ -68,7 +68,7 @@ def test_resolve_order_without_repetition(selector: str, names: list[str]) -> No
 
 def test_followers_must_answer() -> None:
     assert resolve("followers", answering=("n2", "n3")) == ["n3"]
-    with pytest.raises(NotRunning, match=r"no node but n2 answers.* scale 3"):
+    with pytest.raises(NotRunning, match=r"only n2 responds.* scale 3"):
         resolve("followers", answering=("n2",))
 
 

@@ -75,7 +75,7 @@ def test_differing_settings_forbid_judgement(read: Any) -> None:
     found = differences(pairs)
     assert found == {"callers": (64, 32), "durability": ("fsync", "none"), "python": ("3.11.7", "3.12.1")}
     assert difference_lines(found) == [
-        "NOT LIKE WITH LIKE, the settings differ (A / B): callers 64 / 32, durability fsync / none",
+        "NOT COMPARABLE, the settings differ (A / B): callers 64 / 32, durability fsync / none",
         "also different (A / B): python 3.11.7 / 3.12.1",
     ]
     assert comparison_to_json(pairs)["alike"] is False
@@ -118,7 +118,7 @@ def test_sweeps_are_judged_by_median(read: Any) -> None:
 
 
 def test_no_judgement_without_success(read: Any) -> None:
-    with pytest.raises(InvalidInput, match="in A no request succeeded"):
+    with pytest.raises(InvalidInput, match="no request succeeded in A"):
         find_worse(pair_runs(read(to_json(step(1, 0))), read(to_json(step(1, 10)))), 0.1)
 
 
@@ -140,7 +140,7 @@ def test_comparison_table(read: Any) -> None:
 def test_a_file_that_is_no_result_is_named(tmp_path: Path, text: str) -> None:
     path = tmp_path / "other.json"
     path.write_text(text)
-    with pytest.raises(InvalidInput, match=r"other\.json is no result of a measurement .*zcluster bench kv -o FILE"):
+    with pytest.raises(InvalidInput, match=r"other\.json is not a benchmark result .*zcluster bench kv -o FILE"):
         read_runs(path)
 
 
@@ -154,5 +154,5 @@ def test_a_byte_order_mark_is_read_over(tmp_path: Path, encoding: str) -> None:
 def test_a_result_of_another_version_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "newer.json"
     path.write_text(json.dumps(single() | {"version": 2}))
-    with pytest.raises(InvalidInput, match="has version 2"):
+    with pytest.raises(InvalidInput, match="has format version 2"):
         read_runs(path)

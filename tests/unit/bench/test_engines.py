@@ -206,7 +206,7 @@ def test_engine_table() -> None:
     ]
     first, second = conditions_line(plan, BOTH).splitlines()
     assert first.startswith("raft and paxos n=3 · durability fsync")
-    assert second == "3 rounds of 0.1s each; private clusters, taking turns; medians"
+    assert second == "3 rounds of 0.1s each; temporary clusters, taking turns; medians"
 
 
 def test_json_per_engine_and_round() -> None:

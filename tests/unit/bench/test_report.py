@@ -129,7 +129,7 @@ def test_nothing_measured_misses_every_objective() -> None:
 
 @pytest.mark.parametrize("text", ["", "p99", "p99=20", "p98=2ms", "p99=-2ms", "99=2ms", "p99=2m", "p99<2ms"])
 def test_objectives_that_say_nothing_are_refused(text: str) -> None:
-    with pytest.raises(InvalidInput, match=r"write e\.g\. p99=20ms"):
+    with pytest.raises(InvalidInput, match=r"expected a form like p99=20ms"):
         parse_objective(text)
 
 

@@ -63,7 +63,7 @@ def test_knee_has_most_throughput_per_latency() -> None:
     assert find_knee([step(1, 0), step(2, 10)]).callers == 2
     assert knee_line(CURVE).splitlines() == [
         "knee  4 callers: 300/s, p50 1.30, p99 3.90 ms",
-        "most  8 callers: 310/s, p50 2.60, p99 7.80 ms",
+        "peak  8 callers: 310/s, p50 2.60, p99 7.80 ms",
     ]
 
 

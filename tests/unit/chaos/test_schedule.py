@@ -49,7 +49,7 @@ def test_removed_node_gets_no_faults(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_a_schedule_is_what_it_was() -> None:
     """A seed that somebody has noted still means the same; change this only on purpose."""
     assert [str(fault) for fault in draw(7)][:4] == [
-        "partition: nobody hears n1",
+        "partition: n1 cannot send",
         "kill n1",
         "pause n1",
         "flaky leader: 5% lost, 10% twice",
@@ -96,7 +96,9 @@ def test_one_node_has_no_network() -> None:
     assert usable_kinds(DEFAULT_KINDS, 1) == ("kill", "pause")
     assert usable_kinds(DEFAULT_KINDS, 2) == ("kill", "pause", "slow", "flaky")
     assert {fault.kind for fault in draw(3, nodes=1)} == {"kill", "pause"}
-    with pytest.raises(InvalidInput, match=r"1 node cannot have partition, slow; it can have kill, pause, kill-all"):
+    with pytest.raises(
+        InvalidInput, match=r"1 node does not support partition, slow; it supports kill, pause, kill-all"
+    ):
         usable_kinds(("partition", "slow"), 1)
 
 

@@ -47,7 +47,7 @@ def drawn(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
         (("wait", "--for", "n2"), "n2"),
         (("stop", "n1", "n2"), "n1,n2 to stop"),
         (("start",), "all to start"),
-        (("transfer", "n2"), "n2 to lead"),
+        (("transfer", "n2"), "n2 to become the leader"),
         (("kill", "n1"), 'an answer from cluster "default"'),
     ],
 )

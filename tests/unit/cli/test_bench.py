@@ -211,8 +211,8 @@ def test_defaults_of_one_engine(run: Run, rounds: FakeRounds) -> None:
 def test_private_options_need_engine(run: Run, cluster: FakeCluster, rounds: FakeRounds, option: str) -> None:
     done = run("bench", "kv", *option.split())
     assert done.exit_code == 2
-    assert f"{option.split(maxsplit=1)[0]} is about clusters that the measurement starts itself" in done.stderr
-    assert "Without --engine cluster 'default' is measured as it runs" in done.stderr
+    assert f"{option.split(maxsplit=1)[0]} applies only to temporary clusters" in done.stderr
+    assert "Without --engine, the running cluster 'default' is measured" in done.stderr
 
 
 def test_engine_excludes_cluster(run: Run, rounds: FakeRounds) -> None:
@@ -240,7 +240,7 @@ def test_both_engines_side_by_side(run: Run, rounds: FakeRounds) -> None:
 def test_one_engine_table(run: Run, rounds: FakeRounds) -> None:
     done = run("bench", "kv", "--engine", "paxos", "--rounds", "3", "--failover")
     assert done.stdout.startswith("paxos n=3 · durability fsync")
-    assert "3 rounds, a fresh private cluster each; medians" in done.stdout
+    assert "3 rounds, each on a new temporary cluster; medians" in done.stdout
     assert "throughput 1,000/s" in done.stdout
     assert "recovery 4.50 (4.00 to 5.00) ms · 2 × SIGKILL of the proposer" in done.stdout
     found = json.loads(run("bench", "kv", "--engine", "paxos", "--json").stdout)
@@ -373,5 +373,5 @@ def test_compare_refuses_other_files(run: Run) -> None:
     Path("a.txt").write_text("hello")
     done = run("bench", "compare", "a.txt", "a.txt")
     assert done.exit_code == 2
-    assert done.stderr.startswith("error: a.txt is no result of a measurement")
+    assert done.stderr.startswith("error: a.txt is not a benchmark result")
     assert run("bench", "compare", "a.txt", "absent").exit_code == 2

@@ -208,7 +208,7 @@ def foreground(up: FakeUp, monkeypatch: pytest.MonkeyPatch) -> Foreground:
 def test_foreground_ctrl_c(run: Run, foreground: Foreground) -> None:
     done = run("up", "-f")
     assert (done.exit_code, foreground.downs) == (130, [10.0])
-    assert done.stderr.endswith("stopped; the data are kept\n")
+    assert done.stderr.endswith("stopped; the data is kept\n")
 
 
 def test_foreground_ctrl_c_twice(run: Run, foreground: Foreground) -> None:
@@ -291,8 +291,8 @@ def test_down_without_cluster(run: Run, downs: list[Any]) -> None:
 
 
 def test_down_keeps_the_data_unless_told(run: Run, downs: list[Any]) -> None:
-    assert run("down", "-c", "running", "-t", "2s").stderr == 'Cluster "running" stopped; its data are kept\n'
-    assert run("down", "-c", "running", "--purge").stderr == 'Cluster "running" stopped; its data are removed\n'
+    assert run("down", "-c", "running", "-t", "2s").stderr == 'Cluster "running" stopped; its data is kept\n'
+    assert run("down", "-c", "running", "--purge").stderr == 'Cluster "running" stopped; its data was removed\n'
     assert downs == [("running", 2.0, False), ("running", 10.0, True)]
 
 
@@ -317,7 +317,7 @@ def test_purge_asks_on_terminal(run: Run, downs: list[Any], monkeypatch: pytest.
     run("down", "-c", "absent", "--purge")
     assert asked == []
     run("down", "-c", "running", "--purge")
-    assert asked == ["Remove running with all data?"]
+    assert asked == ["Remove running and all data?"]
 
 
 @pytest.mark.parametrize(
@@ -398,7 +398,7 @@ def test_unreadable_cluster(run: Run, home: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(Path, "read_bytes", lambda path: refuse(path) if home in path.parents else read(path))
     done = run("status")
     assert done.exit_code == 2, done.stderr
-    assert done.stderr.startswith(f"error: cannot read {home}/default/cluster.json: Permission denied; it is another")
+    assert done.stderr.startswith(f"error: cannot read {home}/default/cluster.json: Permission denied; it belongs to")
     listed = os.listdir
     monkeypatch.setattr(os, "listdir", lambda path: refuse(path) if Path(path).name == "run" else listed(path))
     assert [found["state"] for found in json.loads(run("ls", "--json").stdout)["clusters"]] == ["damaged"]
@@ -469,13 +469,13 @@ def test_interrupted_scale_names_undo(run: Run, cluster: FakeCluster, monkeypatc
     monkeypatch.setattr(cluster, "scale", interrupted)
     done = run("scale", "5")
     assert done.exit_code == 130
-    assert "it goes on: zcluster status. To undo it: zcluster scale 3" in done.stderr
+    assert "the change continues: zcluster status. To undo it: zcluster scale 3" in done.stderr
 
 
 def test_start_wipe(run: Run, cluster: FakeCluster) -> None:
     done = run("start", "n2", "--wipe")
     assert cluster.calls == [("wipe", "n2"), ("start", "n2")]
-    assert "n2 catches up, then it votes; wait for it: zcluster wait --for healthy" in done.stderr
+    assert "n2 is catching up and will then vote; wait for it: zcluster wait --for healthy" in done.stderr
 
 
 @pytest.mark.parametrize("names", [(), ("n1", "n2"), ("leader",), ("n9",)])

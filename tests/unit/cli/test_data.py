@@ -206,7 +206,7 @@ def test_backup_refuses_terminal(
 def test_backup_refuses_device(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "nice", lambda by: by)
     done = run("backup", "--force", os.devnull)
-    assert (done.exit_code, done.stderr) == (2, f"error: {os.devnull} is no ordinary file; name another one\n")
+    assert (done.exit_code, done.stderr) == (2, f"error: {os.devnull} is not a regular file; name another one\n")
 
 
 @pytest.mark.parametrize("made", [True, False])
@@ -221,7 +221,7 @@ def test_interrupted_restore(run: Run, monkeypatch: pytest.MonkeyPatch, made: bo
     monkeypatch.setattr("zcluster.admin.restore.restore", restore)
     done = run("restore", "monday.zb")
     assert done.exit_code == 130
-    assert ("the new cluster goes on" in done.stderr) is made
+    assert ("the new cluster keeps running" in done.stderr) is made
 
 
 @pytest.mark.parametrize(("answer", "code", "left"), [("n", 130, 2), ("y", 0, 0)])

@@ -17,9 +17,9 @@ def test_partition(run: Run, cluster: FakeCluster) -> None:
     assert result.exit_code == 0
     assert cluster.calls == [("partition", "n1,n2", {"bridge": ("n3",), "direction": "both", "seconds": 10.0})]
     assert "n1 | n2 cut off from each other" in result.stderr
-    assert "heals by itself in 10.0s" in result.stderr
-    assert "could not be told, so their peers alone keep the cut: n2" in result.stderr
-    assert "in touch with all once started: n3" in result.stderr
+    assert "heals automatically in 10.0s" in result.stderr
+    assert "could not be reached, so only their peers enforce the cut: n2" in result.stderr
+    assert "fully connected once started: n3" in result.stderr
 
 
 def test_isolate_json(run: Run, cluster: FakeCluster) -> None:

@@ -198,7 +198,7 @@ def test_missing_current_directory(
     gone.rmdir()
     done = run("submit", "math:sqrt", "4")
     assert (done.exit_code, done.stdout) == (2, "")
-    assert done.stderr == "error: the current directory does not exist any more; change to another one\n"
+    assert done.stderr == "error: the current directory no longer exists; change to another one\n"
 
 
 def test_interrupt_is_130(run: Run, cluster: FakeCluster) -> None:
@@ -360,5 +360,5 @@ def test_advised_commands_work(run: Run, tmp_path: Path, monkeypatch: pytest.Mon
 def test_up_at_an_empty_path_is_refused(run: Run, tmp_path: Path) -> None:
     done = run("-c", f"{tmp_path}/nothing", "up")
     assert (done.exit_code, done.stdout) == (3, "")
-    assert done.stderr == f"error: there is no cluster 'nothing' in {tmp_path}; those with a name: zcluster ls\n"
+    assert done.stderr == f"error: there is no cluster 'nothing' in {tmp_path}; list the named clusters: zcluster ls\n"
     assert not (tmp_path / "nothing").exists()

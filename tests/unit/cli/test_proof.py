@@ -190,10 +190,12 @@ def test_chaos_fault_line() -> None:
 
 
 def test_chaos_outcome() -> None:
-    lines = outcome_lines(an_outcome(history=Path("/tmp/h"), problems=["the cluster is not healthy again: n2 is down"]))
+    lines = outcome_lines(
+        an_outcome(history=Path("/tmp/h"), problems=["the cluster did not become healthy again: n2 is down"])
+    )
     assert lines[-3:] == [
         "1 fault in 5.0s · seed 7 · 28 ok, 1 failed, 1 unknown · longest without a write 35 ms",
-        "After the faults: the cluster is not healthy again: n2 is down",
+        "After the faults: the cluster did not become healthy again: n2 is down",
         "History: /tmp/h",
     ]
     fields = outcome_fields(an_outcome())

@@ -120,7 +120,7 @@ def test_file_with_bom_or_crlf(here: Path, encoding: str, newline: str) -> None:
 
 def test_file_not_utf8(here: Path) -> None:
     here.write_bytes("nodes = 5  # größer".encode("cp1252"))
-    with pytest.raises(InvalidInput, match=r"zcluster\.toml is no UTF-8 text \(at byte 15\); save it as UTF-8"):
+    with pytest.raises(InvalidInput, match=r"zcluster\.toml is not UTF-8 text \(at byte 15\); save it as UTF-8"):
         gather({})
 
 
@@ -145,4 +145,4 @@ def test_sizes_have_units(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZCLUSTER_VALUE_BYTES_MAX", "2MiB")
     shown = run("config", "show").stdout.splitlines()
     assert {f"quota_bytes = {3 << 29}", f"value_bytes_max = {2 << 20}"} <= set(shown)
-    assert "'lots' is no size" in run("up", "--quota", "lots").stderr
+    assert "'lots' is not a size" in run("up", "--quota", "lots").stderr

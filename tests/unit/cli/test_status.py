@@ -209,7 +209,7 @@ def test_change_line() -> None:
 
 def test_quorums_line() -> None:
     quorums = {"voters": 5, "write": 2, "write_may_be_down": 3, "leader": 4, "leader_may_be_down": 1}
-    text = "a write takes 2 of 5 nodes (3 may be down), a new proposer 4 (1 may be down)"
+    text = "a write needs 2 of 5 nodes (3 may be down), a new proposer 4 (1 may be down)"
     assert f"\nQuorums: {text}\n" in plain(DEGRADED | {"engine": "paxos", "accept_quorum": 2, "quorums": quorums})
     assert "Quorums" not in plain(DEGRADED)
 

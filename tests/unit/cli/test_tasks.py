@@ -70,7 +70,7 @@ def test_task_timeout_is_7(run: Run, cluster: FakeCluster) -> None:
     cluster.client.never_done = True
     done = run("submit", "math:sqrt", "4", "--timeout", "1ms")
     assert (done.exit_code, done.stdout) == (7, "")
-    assert "may still run" in done.stderr
+    assert "may still be running" in done.stderr
 
 
 def test_submit_needs_workers(run: Run, cluster: FakeCluster) -> None:
@@ -85,7 +85,7 @@ def test_submit_needs_workers(run: Run, cluster: FakeCluster) -> None:
         (":f", "write MODULE:FUNCTION"),
         ("no_such_module:f", "there is no module 'no_such_module'"),
         ("math:no_such", "module 'math' has no 'no_such'"),
-        ("math:pi", "math:pi is no function but float"),
+        ("math:pi", "math:pi is not a function; its type is float"),
         ("broken_for_cli:f", "cannot be imported: SyntaxError"),
         ("needs_for_cli:f", "module 'needs_for_cli' cannot be imported: No module named 'absent_thing'"),
     ],

@@ -66,7 +66,7 @@ def test_top_one_frame(run: Run, working: FakeCluster) -> None:
     assert [line.split() for line in lines[8:13]] == [
         ["WORKER", "RUNS", "FOR", "TRY", "CLIENT"],
         ["n1.w1", "mine:nap", "2.0s", "1", "300"],
-        ["FUNCTION", "WORKERS", "RUNS/S", "MEAN", "IN", "ALL"],
+        ["FUNCTION", "WORKERS", "RUNS/S", "MEAN", "TOTAL"],
         ["mine:nap", "1.0", "0.0", "1.0s", "3.0s"],
         ["mine:old", "0.0", "0.0", "10m", "10m"],
     ]

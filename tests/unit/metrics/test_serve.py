@@ -113,7 +113,7 @@ def test_processes_that_run_tasks_have_a_counter_each(monkeypatch: pytest.Monkey
     status = {"nodes": [], "routers": [], "workers": [worker]}
     counted = {}
     for home, cpu_s in ((30, 100.0), (31, 2.0), (30, 101.0), (0, 0.0)):
-        monkeypatch.setattr(collect, "_home_of", lambda spec, worker, home=home: home)
+        monkeypatch.setattr(collect, "_runner_of", lambda spec, worker, home=home: home)
         monkeypatch.setattr(collect, "read_usage", lambda pid, children, cpu_s=cpu_s: (cpu_s, 5))
         for metric, labels, value in collect._of_processes(SPEC, status):
             if metric == "zcluster_process_cpu_seconds":

@@ -96,14 +96,14 @@ def test_backup_that_does_not_arrive_is_failure(checkpoint: Path, error: OSError
             raise error
         sent.append(data)
 
-    with CheckpointReader(PosixDisk(), checkpoint) as reader, pytest.raises(StorageError, match="no backup"):
+    with CheckpointReader(PosixDisk(), checkpoint) as reader, pytest.raises(StorageError, match="is unusable"):
         stream_backup(write, manifest_for(reader), reader)
 
 
 def test_existing_file_is_left_alone_unless_forced(checkpoint: Path, tmp_path: Path) -> None:
     target = tmp_path / "b"
     target.write_bytes(b"precious")
-    with pytest.raises(Conflict, match="left alone"):
+    with pytest.raises(Conflict, match="already exists"):
         make(checkpoint, target)
     assert target.read_bytes() == b"precious"
     make(checkpoint, target, force=True)
@@ -137,7 +137,7 @@ def test_backup_cut_off_anywhere_is_refused(checkpoint: Path, tmp_path: Path) ->
         with pytest.raises(DamagedBackup), open_backup(PosixDisk(), target):
             pass
     target.write_bytes(whole + b"x")
-    with pytest.raises(DamagedBackup, match="behind its end"), open_backup(PosixDisk(), target):
+    with pytest.raises(DamagedBackup, match="after its end"), open_backup(PosixDisk(), target):
         pass
 
 

@@ -120,7 +120,7 @@ def test_every_flipped_bit_and_every_missing_byte_is_noticed() -> None:
         with pytest.raises(Corrupt):
             verify(twin, path)
     disk.overwrite(path, len(data), b"x")
-    with pytest.raises(Corrupt, match="behind the footer"):
+    with pytest.raises(Corrupt, match="after the footer"):
         verify(disk, path)
 
 

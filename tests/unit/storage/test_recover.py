@@ -644,7 +644,7 @@ def test_creating_twice_is_refused_once_it_was_used() -> None:
     disk.kill()
     Node(disk)
     disk.kill()
-    with pytest.raises(Conflict, match="only be created once"):
+    with pytest.raises(Conflict, match="be created only once"):
         open_at(disk, create=True)
 
 
@@ -754,5 +754,7 @@ def test_paxos_log_stays_suspect_until_core_says_sound(
 @pytest.mark.parametrize(("wrote", "opens"), [("paxos", "raft"), ("raft", "paxos")])
 def test_other_engine_is_refused_with_what_to_do(tmp_path: Path, wrote: str, opens: str) -> None:
     life(tmp_path, create=True, engine=wrote)
-    with pytest.raises(WrongCluster, match=f"written by the engine {wrote}, .* `--engine {wrote}`, or make a new one"):
+    with pytest.raises(
+        WrongCluster, match=f"written by the engine {wrote}, .* `--engine {wrote}`, or create a new one"
+    ):
         open_store(PosixDisk(), tmp_path, identity=identity(opens), boot_id="b", create=False)

@@ -112,8 +112,8 @@ def test_progress_is_told_once(world: World) -> None:
     [
         (False, 0, QUORUM_NS, NoQuorum, "no leader answers, .*nothing was changed"),
         (False, None, 101 * SECOND, Timeout, "no leader has answered yet; nothing was changed"),
-        (True, 0, 101 * SECOND, NoQuorum, "it goes on as soon as there is one"),
-        (True, None, 101 * SECOND, Timeout, r"is not done yet \(n4 catches up\); it goes on"),
+        (True, 0, 101 * SECOND, NoQuorum, "the change continues as soon as there is one"),
+        (True, None, 101 * SECOND, Timeout, r"is not done yet \(n4 catches up\); it continues"),
     ],
 )
 def test_expired_change(
@@ -156,8 +156,8 @@ def test_close_answers_all(world: World) -> None:
     world.ask(b"b")
     world.pending.close()
     assert [(client, str(error).partition("; ")[2]) for client, error in world.requests.replies] == [
-        (b"a", "scale for a goes on when it is up again"),
-        (b"b", "scale for b had not begun: nothing was changed"),
+        (b"a", "scale for a continues at the next start"),
+        (b"b", "scale for b had not started: nothing was changed"),
     ]
     assert world.notes == ["change_not_done"] * 2
     assert not world.pending

@@ -153,7 +153,7 @@ def test_wipe_of_node_started_meanwhile(world: World) -> None:
     assert not world.fleet.desired.down
 
 
-@pytest.mark.parametrize(("leads", "text"), [(True, "goes on when it is up"), (False, "nothing was changed")])
+@pytest.mark.parametrize(("leads", "text"), [(True, "continues at the next start"), (False, "nothing was changed")])
 def test_down_answers_pending_changes(world: World, leads: bool, text: str) -> None:
     world.leads = leads
     world.reconciler.scale(b"a", 5, None)
@@ -162,7 +162,7 @@ def test_down_answers_pending_changes(world: World, leads: bool, text: str) -> N
     assert (load_spec(world.fleet.spec.directory).settings.nodes == 5) is leads
     world.fleet.closing = True
     world.reconciler.turn(time.monotonic_ns())
-    with pytest.raises(Conflict, match=f"the cluster is going down; scale to 5 .*{text}"):
+    with pytest.raises(Conflict, match=f"the cluster is shutting down; scale to 5 .*{text}"):
         raise world.requests.answers[b"a"]
 
 

@@ -50,5 +50,5 @@ def test_complaint_names_what_nobody_wrote() -> None:
 
     stranger = entry((wire.OP_GET, "k"), b"from elsewhere", 2)
     stale = [entry((wire.OP_PUT, "k", b"%d" % n), n, n) for n in (1, 2)]
-    assert "Nobody who is recorded" in complain(stranger)
-    assert "Nobody who is recorded" not in complain(*stale, entry((wire.OP_GET, "k"), b"1", 3))
+    assert "No recorded client" in complain(stranger)
+    assert "No recorded client" not in complain(*stale, entry((wire.OP_GET, "k"), b"1", 3))

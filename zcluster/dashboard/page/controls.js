@@ -5,7 +5,7 @@ const whole = n => !["down", "paused"].includes(n.condition);
 const BUTTONS = [
   ["kill", "Kill", n => n.condition !== "down"], ["start", "Start", n => n.condition === "down"],
   ["pause", "Pause", whole], ["resume", "Resume", n => n.condition === "paused"],
-  ["transfer", "Let it lead", n => whole(n) && n.condition !== "leader"],
+  ["transfer", "Make leader", n => whole(n) && n.condition !== "leader"],
 ];
 const NETWORK = [
   ["isolate", "Isolate", whole], ["split", "Split off", whole], ["slow", "Slow", whole], ["flaky", "Flaky", whole],
@@ -48,7 +48,7 @@ function commandElement(text, run = null) {
   });
   const parts = [code, copy];
   if (run) {
-    const button = make("button", {type: "button", class: "small", "aria-label": `Do it: ${text}`}, "Do it");
+    const button = make("button", {type: "button", class: "small", "aria-label": `Run: ${text}`}, "Run");
     button.addEventListener("click", run);
     parts.push(button);
   }

@@ -58,7 +58,7 @@ function noteCutOff(node, before) {
     tellLogStory(`${which} proposed again, under a higher ballot.`);
   } else {
     log.ghosts.push({name: node.name, gone, at: performance.now()});
-    tellLogStory(`${which} never committed, and cut off.`);
+    tellLogStory(`${which} truncated without being committed.`);
   }
 }
 
@@ -103,7 +103,7 @@ function drawLog() {
   const {context, width} = openCanvas($("log"), 20 * unit + Math.max(1, nodes.length) * logShape(nodes).height);
   $("log-note").hidden = nodes.length > 0;
   if (log.problem || !nodes.length) {
-    $("log-note").textContent = log.problem || (moment.at === null ? "No node tells of its log yet." : "This page was not open then, so there is no record of the logs.");
+    $("log-note").textContent = log.problem || (moment.at === null ? "No node has reported its log yet." : "This page was not open then, so there is no record of the logs.");
     return;
   }
   const newest = Math.max(...nodes.map(node => node.log?.last || 0)), target = newest + 3;

@@ -14,12 +14,12 @@ function drawHead() {
     const leads = state.leader ? `${state.leader_word} ${state.leader}` : `no ${state.leader_word}`;
     if (!stopped) $("facts").textContent = `${leads} · ${state.term} · ${state.engine} · durability ${state.durability}`;
   }
-  const text = stopped ? "The cluster is stopped; its data are kept" : problems.join("; ");
-  $("problems").textContent = text ? text + "." : "All nodes answer, and all hear each other.";
+  const text = stopped ? "The cluster is stopped; its data is kept" : problems.join("; ");
+  $("problems").textContent = text ? text + "." : "All nodes are up and connected.";
   const key = JSON.stringify(fix);
   if (key === drawHead.last) return;  // who is about to click, or has the focus there, is not disturbed
   drawHead.last = key;
-  $("fixes").replaceChildren(...fix.flatMap((each, i) => [i ? " or " : " What helps: ",
+  $("fixes").replaceChildren(...fix.flatMap((each, i) => [i ? " or " : " Fix: ",
     commandElement(each.text, each.verb && (() => act(each.verb, each.text, each.selector)))]));
 }
 
@@ -42,11 +42,11 @@ function drawNumbers() {
   const last = state.pulse.at(-1) || {ms: null, writes_per_s: null};
   const value = (number, unit) => number === null ? ["no answer"] : [number, make("small", {}, ` ${unit}`)];
   const writes = last.writes_per_s;
-  $("writes").replaceChildren(...value(last.ms === null ? null : count(Math.round(writes || 0)), "a second"));
+  $("writes").replaceChildren(...value(last.ms === null ? null : count(Math.round(writes || 0)), "per second"));
   $("answer").replaceChildren(...value(last.ms === null ? null : last.ms.toFixed(1), "ms"));
   drawChart("writes", state.pulse, "writes_per_s", "/s");
   drawChart("answer", state.pulse, "ms_max", " ms");
-  $("tasks-rate").textContent = state.cluster ? `${count(state.queued)} queued · ${count(Math.round(state.tasks_per_s))} done a second` : "";
+  $("tasks-rate").textContent = state.cluster ? `${count(state.queued)} queued · ${count(Math.round(state.tasks_per_s))} done per second` : "";
 }
 
 function drawNodes() {
@@ -76,7 +76,7 @@ function useState(found) {
 }
 
 function loseState(error) {
-  const ended = "The dashboard has ended. Start it again with zcluster dashboard, and open the address that it prints.";
+  const ended = "The dashboard has stopped. Start it again with zcluster dashboard, and open the address that it prints.";
   document.body.classList.add("lost");
   $("all").className = "bad";
   $("state").textContent = "Not connected";

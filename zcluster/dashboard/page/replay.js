@@ -15,7 +15,7 @@ async function openReplay(event = null) {
     replay.steps = [];
   }
   const place = event ? replay.steps.findIndex(step => sameEvent(step, event)) : replay.steps.length - 1;
-  if (!replay.steps.length) report("Nothing has happened yet that could be shown again.");
+  if (!replay.steps.length) report("There are no events to replay yet.");
   else goTo(place < 0 ? replay.steps.length - 1 : place);
 }
 

@@ -94,7 +94,7 @@ function drawLink(seen, a, b, at, grouped) {
 
 /** One line for all links between two sides. */
 function drawCut(x, top, bottom, deaf) {
-  const text = deaf === null ? "cut" : deaf ? "does not hear →" : "← does not hear";
+  const text = deaf === null ? "cut" : deaf ? "cannot receive →" : "← cannot receive";
   return [between({x, y: top}, {x, y: bottom}, "link cut wide"), make("text", {x, y: top - 8, class: "fault"}, text)];
 }
 
@@ -105,7 +105,7 @@ function below(seen, node) {
   if (flaky[node.name]) faults.push("flaky");
   if (faults.length) return [faults.join(", "), "fault"];
   if (node.condition === "leader") return [node.term, "below"];
-  const lag = node.lag === null ? "" : node.lag ? `${count(node.lag)} behind` : "in step";
+  const lag = node.lag === null ? "" : node.lag ? `${count(node.lag)} behind` : "in sync";
   return [node.term === seen.term || node.condition === "down" ? lag : [node.term, lag].filter(Boolean).join(", "), "below"];
 }
 
