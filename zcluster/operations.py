@@ -17,8 +17,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from zcluster.wire import VERSION
-
 
 class Operation(NamedTuple):
     """One row of the table. On the wire an operation is the list `[code, *arguments]`.
@@ -76,11 +74,6 @@ def declare(service: str, codes: range, rows: Iterable[Operation]) -> OperationS
         if row.code not in codes or row.code in by_code:
             raise ValueError(
                 f"operation {row.name!r} has the code {row.code}; give it an unused one from {codes[0]} to {codes[-1]}"
-            )
-        if not 1 <= row.version <= VERSION:
-            raise ValueError(
-                f"operation {row.name!r} needs cluster version {row.version}, but this code has 1 to {VERSION}; "
-                "raise wire.VERSION to introduce a new one"
             )
         by_code[row.code] = row
     _reserved.append((f"service {service!r}", codes))

@@ -15,7 +15,6 @@ from zcluster.operations import TABLE, Operation, declare
         (range(900, 900), [], "consecutive"),
         (range(900, 910), [Operation(900, "a"), Operation(910, "b")], "'b' has the code 910"),
         (range(900, 910), [Operation(900, "a"), Operation(900, "b")], "'b' has the code 900"),
-        (range(900, 910), [Operation(900, "a", version=wire.VERSION + 1)], "raise wire.VERSION"),
     ],
 )
 def test_bad_declaration_is_refused_and_changes_nothing(codes: range, rows: list[Operation], reason: str) -> None:
@@ -28,3 +27,8 @@ def test_bad_declaration_is_refused_and_changes_nothing(codes: range, rows: list
 def test_every_code_of_the_wire_format_has_a_row_or_belongs_to_the_host() -> None:
     codes = {value for name, value in vars(wire).items() if name.startswith("OP_")}
     assert codes - set(OPERATIONS.rows) == {wire.OP_REGISTER, wire.OP_HASH, wire.OP_INDEX, wire.OP_MARK}
+
+
+def test_every_operation_belongs_to_a_cluster_version_that_this_code_knows() -> None:
+    """A row beyond `wire.VERSION` would never come into force."""
+    assert [row for row in TABLE.values() if not 1 <= row.version <= wire.VERSION] == []

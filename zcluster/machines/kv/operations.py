@@ -23,6 +23,10 @@ def _versioned(result: list[Any]) -> Versioned:
     return Versioned(value, revision)
 
 
+def _seconds(milliseconds: int | None) -> float | None:
+    return None if milliseconds is None else milliseconds / 1000
+
+
 OPERATIONS: Final = declare(
     "kv",
     range(10, 90),
@@ -44,7 +48,7 @@ OPERATIONS: Final = declare(
         Operation(wire.OP_SCAN, "list", version=4, read_only=True),
         Operation(wire.OP_COUNT, "count", version=4, read_only=True),
         Operation(wire.OP_DELETE_PREFIX, "delete_prefix", version=4),
-        Operation(wire.OP_TTL, "ttl", version=4, read_only=True),
+        Operation(wire.OP_TTL, "ttl", version=4, read_only=True, decode=_seconds),
         Operation(wire.OP_RENEW, "renew", version=4),
         Operation(wire.OP_INCREMENT_TTL, "increment", version=4),
         Operation(wire.OP_TICK, "tick", version=4, by_leader=True, in_metrics=False),
