@@ -21,7 +21,7 @@ def check_arguments(arguments: Sequence[str], usage: str) -> None:
     """
     module, *words = usage.split()
     if len(arguments) < sum(not word.startswith("[") for word in words):
-        _refuse(f"usage: python -m {usage}\nzcluster starts this by itself; use: zcluster up")
+        _refuse(f"usage: python -m {usage}\nthis is an internal process of zcluster; use: zcluster up")
     try:
         spec = load_spec(arguments[0])
         if "NODE" in words:

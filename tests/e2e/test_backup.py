@@ -141,7 +141,7 @@ def test_nothing_is_made_from_a_bad_file_and_nothing_existing_is_touched(tmp_pat
 def test_without_a_majority_there_is_no_backup_that_claims_to_be_whole(tmp_path: Path) -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster:
         cluster.kill("n1,n2")
-        with pytest.raises(zcluster.NoQuorum, match="may lack"):
+        with pytest.raises(zcluster.NoQuorum, match="might lack"):
             cluster.backup(tmp_path / "b", timeout=2)
         with pytest.raises(zcluster.InvalidInput, match="no node 'n9'"):
             Cluster(cluster.directory).backup(tmp_path / "b", node="n9", timeout=2)

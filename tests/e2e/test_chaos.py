@@ -150,7 +150,7 @@ def test_what_is_not_as_it_should_be_is_told_even_if_the_run_fails(named: Cluste
             raise Timeout("out of patience")
 
         def _wait_healthy(self) -> list[str]:
-            return ["the cluster is not healthy again: n2 is down"]
+            return ["the cluster did not become healthy again: n2 is down"]
 
     class Hearing(Silence):
         def warns(self, text: str) -> None:
@@ -159,7 +159,7 @@ def test_what_is_not_as_it_should_be_is_told_even_if_the_run_fails(named: Cluste
     heard: list[str] = []
     with pytest.raises(Timeout, match="out of patience"):
         Failing(named, seed=1, every_s=2, for_s=2, watcher=Hearing()).run()
-    assert heard == ["the cluster is not healthy again: n2 is down"]
+    assert heard == ["the cluster did not become healthy again: n2 is down"]
     (failed,) = (event for event in named.events() if event["event"] == "chaos_failed")
     assert (failed["reason"], failed["problems"]) == ("out of patience", heard)
 

@@ -69,7 +69,7 @@ def test_kill_the_leader_and_look_back(page: Page, cluster: zcluster.LocalCluste
     after = next(name for name, role in roles(page).items() if role == "leader")
     page.wait(lambda: after in page.text("#events .leader"), "the event that says so")
 
-    page.click("Replay the last minutes")
+    page.click("Replay recent events")
     for _ in range(40):  # back until the old leader leads again
         if roles(page).get(before) == "leader":
             break
@@ -78,7 +78,7 @@ def test_kill_the_leader_and_look_back(page: Page, cluster: zcluster.LocalCluste
     assert roles(page)[after] == "follower"
     page.press("\ue00c")  # Escape
     page.wait(lambda: roles(page).get(before) == "killed", "the present")
-    page.click("Do it")  # what helps: zcluster start
+    page.click("Run")  # what helps: zcluster start
     page.wait(lambda: page.text("#state") == "Healthy", "a whole cluster again")
 
 
@@ -204,5 +204,5 @@ def test_every_screen_and_no_mouse(page: Page, tmp_path: Path) -> None:
         page.press("\ue004")  # Tab
     page.press("\ue007")  # Enter
     page.wait(lambda: roles(page) == {"n1": "paused"}, "a paused node")
-    page.click("Do it")  # what helps: zcluster resume
+    page.click("Run")  # what helps: zcluster resume
     page.wait(lambda: roles(page) == {"n1": "leader"}, "its return")

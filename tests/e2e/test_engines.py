@@ -65,7 +65,7 @@ def test_a_backup_is_restored_with_an_accept_quorum_of_its_own(tmp_path: Path) -
         restored.down(purge=True)
     for given, said in (
         ({"nodes": 3, "accept_quorum": 4}, "needs at least 4 nodes"),
-        ({"engine": "raft", "accept_quorum": 4}, "for the engine paxos"),
+        ({"engine": "raft", "accept_quorum": 4}, "requires the engine paxos"),
     ):
         with pytest.raises(zcluster.InvalidInput, match=said):
             restore.restore(tmp_path / "b", "never", given)
@@ -79,16 +79,18 @@ def test_data_of_one_engine_are_refused_by_the_other(engine: str) -> None:
     """Asked for by `up`, or put under another cluster by hand: in both cases it is said what to do."""
     other = OTHER[engine]
     cluster, _ = lifecycle.up("one", {"nodes": 1, "workers": 0, "engine": engine})
-    with pytest.raises(zcluster.Conflict, match=f"is running with other settings: engine is '{engine}', not '{other}'"):
+    with pytest.raises(
+        zcluster.Conflict, match=f"is running with different settings: engine is '{engine}', not '{other}'"
+    ):
         lifecycle.up("one", {"engine": other})
     cluster.down()
-    with pytest.raises(zcluster.Conflict, match=f"exists with other settings: .*restore FILE --engine {other}"):
+    with pytest.raises(zcluster.Conflict, match=f"exists with different settings: .*restore FILE --engine {other}"):
         lifecycle.up("one", {"engine": other})
     second, _ = lifecycle.up("two", {"nodes": 1, "workers": 0, "engine": other})
     second.down()
     shutil.rmtree(second.spec.data_directory("n1"))
     shutil.copytree(cluster.spec.data_directory("n1"), second.spec.data_directory("n1"))
-    with pytest.raises(zcluster.Degraded, match=f"written by the engine {engine}, which keeps other promises"):
+    with pytest.raises(zcluster.Degraded, match=f"written by the engine {engine}, whose data"):
         lifecycle.up("two", {}, 60)
     second.down(purge=True)
     assert lifecycle.up("one", {}, 30)[1]["engine"] == engine, "and nothing was done to them"
@@ -118,7 +120,7 @@ def test_a_cluster_of_paxos_begins_anew_from_one_node() -> None:
     }
     text = " ".join(recover.explain(found, "n2", cluster.spec.settings))
     assert "are enough" not in text, "four of five would be"
-    assert "goes by majorities" in text
+    assert "uses majority quorums" in text
     recovered, report, kept = recover.force_new(cluster, "n2")
     try:
         assert (report["engine"], report["accept_quorum"], len(report["nodes"])) == ("paxos", 0, 1)

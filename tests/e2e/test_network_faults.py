@@ -71,9 +71,9 @@ def wait_value(cluster: zcluster.LocalCluster, node: str, key: str, value: bytes
 
 def test_one_node_has_no_network_to_cut() -> None:
     with zcluster.LocalCluster(nodes=1, workers=0) as cluster:
-        with pytest.raises(zcluster.InvalidInput, match="has one node: there is no network"):
+        with pytest.raises(zcluster.InvalidInput, match="has one node, so there is no network"):
             cluster.partition(["n1"])
-        with pytest.raises(zcluster.InvalidInput, match="has one node: there is no network"):
+        with pytest.raises(zcluster.InvalidInput, match="has one node, so there is no network"):
             cluster.isolate("n1")
 
 

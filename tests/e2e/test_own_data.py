@@ -116,7 +116,7 @@ def test_tests_with_our_fixtures_cannot_reach_it(own: zcluster.LocalCluster, tmp
     environment = os.environ | {"ZCLUSTER_NAME": str(own.directory)}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert "12 passed" in done.stdout, done.stdout
-    assert "was opened while the tests were imported" in done.stdout
+    assert "was opened while the tests were being imported" in done.stdout
     with own.connect() as client:
         assert client.kv.list() == DATA
 
@@ -128,7 +128,7 @@ def test_foreground_tells_a_crash_from_a_stop(tmp_path: Path, ending: str, code:
     with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as up:
         try:
             assert up.stderr is not None
-            assert any("In the foreground" in line for line in up.stderr)
+            assert any("in the foreground" in line for line in up.stderr)
             cluster = Cluster(tmp_path / "default")
             if ending == "down":
                 cluster.down(timeout=30 * 86_400)  # longer than poll(2) can wait

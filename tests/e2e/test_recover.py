@@ -82,17 +82,17 @@ def test_the_survey_says_who_reaches_how_far_and_what_would_be_better(stopped: C
     assert {name: finding.state for name, finding in found.items()} == dict.fromkeys(("n1", "n2", "n3"), "sound")
     assert found["n1"].index > found["n3"].index
     text = " ".join(recover.explain(found, "n3", stopped.spec.settings))
-    assert "Writes that had not reached n3 are LOST, acknowledged ones too" in text
-    assert "reaches further" in text
+    assert "Writes that had not reached n3 are LOST, even acknowledged ones" in text
+    assert "has more data" in text
     assert "needs no recovery" in text
-    assert recover.advise(found, stopped.spec) == "n1, n2, n3 are enough: nothing is lost with: zcluster up"
+    assert recover.advise(found, stopped.spec) == "n1, n2, n3 are enough; start the cluster without loss: zcluster up"
     shutil.rmtree(stopped.spec.data_directory("n1"))
     shutil.rmtree(stopped.spec.data_directory("n2") / "wal")
     found = recover.survey(stopped)
     assert [found[name].state for name in ("n1", "n2")] == ["missing", "damaged"]
-    with pytest.raises(zcluster.InvalidInput, match="its data are gone"):
+    with pytest.raises(zcluster.InvalidInput, match="its data is missing"):
         recover.explain(found, "n1", stopped.spec.settings)
-    assert recover.advise(found, stopped.spec).endswith("lost for good: zcluster recover --force-new n2")
+    assert recover.advise(found, stopped.spec).endswith("permanently lost: zcluster recover --force-new n2")
 
 
 def test_without_its_log_a_node_gives_what_its_checkpoint_holds(stopped: Cluster) -> None:
@@ -136,7 +136,7 @@ def test_the_command_asks_and_a_running_cluster_is_left_alone(stopped: Cluster, 
     assert os.listdir(private_home) == ["default"]
     done = runner.invoke(root, ["recover", "--force-new", "n2", "--yes"])
     assert done.exit_code == 0, done.output
-    assert "are LOST, acknowledged ones too" in done.output
+    assert "are LOST, even acknowledged ones" in done.output
     again = runner.invoke(root, ["recover", "--force-new", "n2", "--yes"])
     assert again.exit_code == 6
     assert "stop it first" in again.output

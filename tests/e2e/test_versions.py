@@ -76,7 +76,7 @@ def test_upgrade_node_by_node(engine: str, monkeypatch: pytest.MonkeyPatch) -> N
         assert client.kv.get("log") == b"xxx" and cluster.verify()["equal"]
 
         (cluster.directory / "n1.new").unlink()
-        with pytest.raises(zcluster.Timeout, match=r"n1 does not start again: .*upgrade.* logs n1"):
+        with pytest.raises(zcluster.Timeout, match=r"n1 failed to restart: .*upgrade.* logs n1"):
             cluster.restart("n1", timeout=5)
         assert cluster.status()["nodes"][0]["failure_code"] == "FormatTooNew"
         assert client.kv.increment("n") == 2

@@ -42,7 +42,7 @@ def test_without_arguments_the_user_learns_what_to_use_instead(module: str) -> N
     done = by_hand(module)
     assert done.returncode == 2
     assert done.stdout == ""
-    assert "zcluster starts this by itself; use: zcluster " in done.stderr
+    assert "this is an internal process of zcluster; use: zcluster " in done.stderr
     assert "Traceback" not in done.stderr
 
 

@@ -77,7 +77,7 @@ def test_purge_unfinished_creation(home: Path) -> None:
     assert not (home / "half").exists()
     (home / "mine").mkdir()
     (home / "mine" / "thesis").touch()
-    with pytest.raises(Conflict, match="left alone"):
+    with pytest.raises(Conflict, match="were not removed"):
         down("mine", purge=True)
     assert (home / "mine" / "thesis").exists()
 

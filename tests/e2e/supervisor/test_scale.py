@@ -199,7 +199,7 @@ def test_concurrent_changes_conflict(cluster: zcluster.LocalCluster) -> None:
         begun = threading.Event()
         first: Future[Any] = pool.submit(cluster.scale, 5, on_steps=when("starting", begun.set))
         assert begun.wait(60)
-        with pytest.raises(Conflict, match=r"another change is running: scale to 5 .*; ask again when it is done"):
+        with pytest.raises(Conflict, match=r"another change is running: scale to 5 .*; try again when it is done"):
             cluster.scale(4)
         assert cluster.scale(5)["nodes"] == first.result(30)["nodes"], "to ask for the same is to join"
     assert_settled(cluster, 5)
@@ -364,7 +364,7 @@ def test_change_outlives_down(private_home: Path) -> None:
             asked = pool.submit(cluster.scale, 5, on_steps=when("starting", begun.set))
             assert begun.wait(60)
             cluster.down()
-            with pytest.raises(Conflict, match="goes on when it is up again"):
+            with pytest.raises(Conflict, match="continues at the next start"):
                 asked.result(30)
         again, _ = up("default", {})
         assert_settled(again, 5)

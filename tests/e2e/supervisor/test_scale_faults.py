@@ -59,7 +59,7 @@ def test_scale_waits_for_majority() -> None:
         with ThreadPoolExecutor() as pool:
             asked = pool.submit(cluster.scale, 2, on_steps=when("too_few_answer", waits.set))
             assert waits.wait(60)
-            with pytest.raises(zcluster.Timeout, match=r"too few answer; start n2 first\); it goes on"):
+            with pytest.raises(zcluster.Timeout, match=r"voters respond; start n2 first\); it continues"):
                 cluster.scale(2, timeout=1)
             cluster.start("n2")
             assert asked.result(60)["nodes"] == ["n1", "n2"]

@@ -226,7 +226,7 @@ def test_selectors(cluster: Cluster) -> None:
     assert cluster.resolve("random")[0] in cluster.nodes
     with pytest.raises(InvalidInput, match="n1, n2, n3, leader"):
         cluster.resolve("n9")
-    with pytest.raises(InvalidInput, match="no signal"):
+    with pytest.raises(InvalidInput, match="unknown signal"):
         cluster.kill("n1", "BOOM")
     assert cluster.checkpoint() == {"n1": 7, "n2": 7, "n3": 7}
 
@@ -297,7 +297,7 @@ def test_up_fails_early(home: Path) -> None:
     spec = create("default", make_settings(nodes=1))
     (spec.path / "orders").mkdir()
     (spec.path / "orders" / "n1.w1").write_text("3")
-    with pytest.raises(Degraded, match=r"n1\.w1 keeps dying \(exit 3\)"):
+    with pytest.raises(Degraded, match=r"n1\.w1 keeps crashing \(exit 3\)"):
         up("default", {})
     Cluster(spec.path).down()
 
@@ -378,7 +378,7 @@ def test_second_supervisor_is_refused(cluster: Cluster) -> None:
 
 def test_garbage_requests(cluster: Cluster) -> None:
     control = Control(cluster.directory)
-    with pytest.raises(InvalidInput, match="no verb"):
+    with pytest.raises(InvalidInput, match="does not know the request"):
         control.call("dance")
     with pytest.raises(InvalidInput, match="no process"):
         control.call("kill", targets=["n9"])

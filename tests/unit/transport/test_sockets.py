@@ -58,7 +58,7 @@ def test_sockets_are_made_in_one_place() -> None:
         "system/ports.py",
         "tasks/worker/runner.py",
         "tasks/peers.py",
-        "tasks/shipping/multiprocessing.py",
+        "tasks/shipping/pickling/multiprocessing.py",
         "tasks/worker/loop.py",
         "tasks/worker/zygote.py",
     }  # not ZeroMQ's
@@ -75,7 +75,7 @@ def test_sockets_are_made_in_one_place() -> None:
     }  # their children use no inherited ZeroMQ socket
     # One spawns, the others only carry a program's settings over.
     users = {name for name, what in found if what.startswith("import multiprocessing")}
-    carriers = {f"tasks/shipping/{name}.py" for name in ("multiprocessing", "namespace", "program")}
+    carriers = {f"tasks/shipping/{name}.py" for name in ("description", "namespace", "pickling/multiprocessing")}
     carriers |= {"tasks/worker/runner.py", "tasks/worker/startup.py"}
     assert users == {"sim/prove.py", *carriers}
 
