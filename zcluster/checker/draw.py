@@ -1,8 +1,8 @@
-"""A failing window as a picture: clients are lanes, operations bars, the one that fits nowhere stands out.
+"""Draw a window: each client is a lane, each operation a bar, and the operation that fits nowhere is highlighted.
 
-Time runs to the right, but not to scale: only the order of calls and returns matters, so moments are as far apart as
-the labels need. Bars that no answer ends run out to the right. Below, the longest order that works, with the value
-after each step. One HTML file that needs nothing else, for light and dark screens.
+Time runs to the right, but not to scale: only the order of calls and returns matters, so moments are spaced as the
+labels require. The bar of an operation without a response extends to the right edge. Below the lanes is the longest
+valid order, with the value after each step. The result is one self-contained HTML file, with light and dark themes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ BAR: Final = 20.0
 LEFT: Final = 96.0
 TOP: Final = 18.0
 WIDTH: Final = 1178.0
-"""Of a small picture, which is stretched to it; others are wider."""
+"""The minimum width; a smaller picture is stretched to it."""
 STRETCH_MAX: Final = 4.0
 
 _STYLE: Final = """
@@ -51,12 +51,12 @@ class _Bar(NamedTuple):
     operation: Operation
     text: str
     lane: int
-    first: int  # of the moments
-    last: int | None  # None: no answer
+    first: int  # index of a moment
+    last: int | None  # None: no response
 
 
 def draw_window(window: Window) -> str:
-    """The HTML page."""
+    """Return the HTML page."""
     shown = sorted([*window.operations, *window.maybe], key=lambda o: (o.call, o.line))
     sentences = "".join(f"<p>{escape(line)}</p>" for line in explanation(window)[1:])
     return (
@@ -74,11 +74,11 @@ def _claim(window: Window) -> str:
     what = "this operation" if count == 1 else f"these {count} operations"
     start = "from the absent key at the beginning" if window.from_start else "whatever the value was before"
     dashed = " Dashed: may have taken effect at any time after its call, or never." if window.maybe else ""
-    return f"No order of {what} that respects time explains the answers, {start}.{dashed}"
+    return f"No order of {what} that respects real time explains the responses, {start}.{dashed}"
 
 
 def draw_lanes(window: Window) -> list[str]:
-    """The picture as lines of text, for a terminal that is wide enough.
+    """Draw the picture as lines of text, for a wide enough terminal.
 
     client 1   ├─ 1 put "2" ─┤   ├─ 2 put "3" ─┤
     client 2                                       ╞═ ✗ get: "2" ═╡
@@ -105,7 +105,7 @@ def draw_lanes(window: Window) -> list[str]:
 
 
 def _lane_text(window: Window, bar: _Bar) -> str:
-    """A bar as short as it can be: an end, a line, what was done, a line, and the other end if an answer came."""
+    """Return the shortest form of a bar: its label between two lines, with a closing end if a response came."""
     if bar.operation == window.stuck:
         return f"╞═ ✗ {bar.text} ═╡"
     if bar.operation.status != "ok":
@@ -116,13 +116,13 @@ def _lane_text(window: Window, bar: _Bar) -> str:
 
 # -- the lanes --------------------------------------------------------------------------------------------------------
 def _bars(window: Window, shown: Sequence[Operation]) -> tuple[list[_Bar], list[int], int]:
-    """(bars, the client of each lane, how many moments there are). Operations that overlap get lanes of their own."""
+    """Return (bars, the client of each lane, the number of moments). Overlapping operations get separate lanes."""
     moments = sorted({o.call for o in shown} | {o.returned for o in shown if o.returned is not None})
     rank = {moment: number for number, moment in enumerate(moments)}
     lanes: list[int] = []
     bars = []
     for client in sorted({o.client for o in shown}):
-        busy: list[float] = []  # until when, for each lane of this client
+        busy: list[float] = []  # for each lane of this client, the time until which it is occupied
         base = len(lanes)
         for operation in (o for o in shown if o.client == client):
             free = next((number for number, until in enumerate(busy) if until < operation.call), len(busy))
@@ -135,9 +135,9 @@ def _bars(window: Window, shown: Sequence[Operation]) -> tuple[list[_Bar], list[
 
 
 def _places(bars: Sequence[_Bar], moments: int) -> list[float]:
-    """Where each moment is, px: as near together as labels and numbers allow."""
+    """Return the x coordinate of each moment in px, as close together as labels and numbers allow."""
     places = [LEFT + 14 + number * STEP for number in range(moments)]
-    after: dict[int, list[tuple[int, float]]] = {}  # moment -> (earlier moment, distance that it must have)
+    after: dict[int, list[tuple[int, float]]] = {}  # moment -> (earlier moment, minimum distance from it)
     for bar in bars:
         following = [other.first for other in bars if other.lane == bar.lane and other.first > bar.first]
         if following:

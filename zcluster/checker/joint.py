@@ -1,30 +1,30 @@
-"""Linearizability of keys that only make sense together, and of numbers with increments of which no answer came.
+"""The general search: for keys that transactions join, and for counters with increments that got no response.
 
-`linearize` knows one key and a few kinds of effects; this search executes whatever an operation does, on the values of
-all keys of a component. It is the same search otherwise: calls and returns are walked through, an operation takes
-effect just in time, and what was visited is remembered. A configuration is
+`linearize` handles one key and a few kinds of effects. This search executes arbitrary operations on the values of all
+keys of a component. Otherwise it works the same way: it walks through the calls and returns, lets each operation take
+effect just in time, and remembers what it has visited. A configuration is
 
     position    the next event
-    values      of the keys
+    values      the values of the keys
     must        running operations that have yet to take effect before they return
-    may         running operations that can yet take effect; contains `must`
-    used        operations without an outcome that took effect
+    may         running operations that can still take effect; contains `must`
+    used        unknown operations that have taken effect
 
-These rules keep the number of configurations small, and lose no answer:
+These rules keep the number of configurations small without losing any order:
 
-1  In place. A running operation that may take effect now and changes nothing has its place; it stays in `may` unless it
-   can never change anything.
-2  Buried. So has a put or delete right before an operation that overwrites it and does not look at it.
-3  Connected. Before the operation that is about to return only those are ordered that share keys with it, directly or
-   through others: the rest may as well follow.
-4  Seen. A put or delete is ordered before another operation only if somebody looks at what it writes, or must not see
-   what is there.
-5  Alike. Of equal operations without an outcome the one called first is taken.
-6  Dominated. A configuration is given up if one was visited at the same position, with the same values, that had to do
-   no more, could do no less, and had used no more.
-7  Hope. It is given up, too, if somebody needs a value that nothing leaves behind any more.
+1  In place. A running operation that can take effect now and changes nothing is placed here. It stays in `may` unless
+   it can never change anything.
+2  Buried. A put or delete is also placed directly before an operation that overwrites it without reading it.
+3  Connected. Only operations that share keys with the returning operation, directly or through others, are ordered
+   before it; the rest can just as well follow it.
+4  Seen. A put or delete is ordered before another operation only if some operation reads the written value, or must
+   not see the current one.
+5  Alike. Among equal unknown operations, the one called first is taken.
+6  Dominated. A configuration is dropped if a visited one, with the same position and values, had no more obligations,
+   no fewer options, and had used no more unknown operations.
+7  Hope. A configuration is also dropped if an operation needs a value that no remaining operation can write.
 
-Every order found is checked against the definition before it is believed.
+Every order that the search finds is verified against the definition before it is returned.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from zcluster.checker.timeline import NEVER, Path
 
 
 class Special(Enum):
-    """ANY: a value at the beginning that nobody has seen yet. OTHER: one that nobody can tell from others any more."""
+    """ANY: an initial value that has not been read yet. OTHER: a value that no operation can distinguish any more."""
 
     ANY = 0
     OTHER = 1
@@ -61,14 +61,14 @@ _NUMBER: Final = re.compile(r"-?[0-9]{1,19}")
 
 
 class Impossible(Exception):
-    """The operation cannot have had its outcome here; one without an outcome: it does nothing here."""
+    """The operation cannot have its outcome in this state. For an unknown operation: it has no effect here."""
 
 
 # -- what operations do -----------------------------------------------------------------------------------------------
 
 
 def number_of(value: Value) -> int | None:
-    """What an increment makes of a value; None: no number."""
+    """Return the number that an increment reads from a value, or None if the value is not a number."""
     if value is None:
         return 0
     return int(value) if isinstance(value, str) and _NUMBER.fullmatch(value) else None
@@ -129,8 +129,10 @@ EXACTLY, PERHAPS, NOT = range(3)
 
 
 class Look(NamedTuple):
-    """An operation's outcome depends on whether the key at this place has this value: it must have it, it is one of two
-    that it may have, or it must have another one."""
+    """A dependency of an operation's outcome on whether the key at `place` has `value`.
+
+    The key must have that value, may have it as one of two, or must have a different one.
+    """
 
     place: int
     value: Value
@@ -140,10 +142,15 @@ class Look(NamedTuple):
 class Step:
     """An operation on the keys of a component.
 
-    called, returned: positions in the events. blind: a put or delete that looks at nothing. keeps: it never changes
-    anything. looks: all that its outcome depends on; `together`: not on each key by itself. writes: what it may leave,
-    by place. changes: its appends and increments that leave what depends on what they meet. unclear: keys of which
-    neither is known.
+    Attributes:
+        called, returned: positions in the list of events.
+        blind: a put or delete that reads nothing.
+        keeps: the operation never changes anything.
+        looks: everything that its outcome depends on.
+        together: the outcome depends on several keys jointly.
+        writes: the values that it may write, by place.
+        changes: its appends and increments whose result depends on the previous value.
+        unclear: the keys for which neither is known.
     """
 
     together = False
@@ -169,12 +176,12 @@ class Step:
         self._look(self.operation, self._place)
 
     def run(self, values: Values) -> Values:
-        """Raises: Impossible."""
+        """Execute the step. Raises: Impossible."""
         at = self._place
         return (*values[:at], value_after(self.operation, values[at]), *values[at + 1 :])
 
     def _look(self, operation: Operation, at: int) -> None:
-        """What the operation looks at, and what it leaves behind."""
+        """Record the values that the operation reads and writes."""
         known, output = operation.status == "ok", operation.output
         match operation.kind:
             case "get" if known:
@@ -199,7 +206,7 @@ class Step:
                     self.changes.append((at, operation))
 
     def _look_before(self, operation: Operation, output: str, at: int) -> None:
-        """At what an append or increment with this answer must have met."""
+        """Record the value that an append or increment with this response must have seen."""
         data = operation.value or ""
         if operation.kind == "increment":
             before = str(int(output) - int(data))
@@ -213,7 +220,7 @@ class Step:
 
 
 class TransactionStep(Step):
-    """A transaction. What is compared with a revision is compared with the value that somebody was told to have it."""
+    """A transaction. A comparison with a revision becomes a comparison with the value reported for that revision."""
 
     def __init__(self, operation: Operation, number: int, places: dict[str, int], revisions: Revisions) -> None:
         self._revisions = revisions
@@ -267,7 +274,7 @@ class TransactionStep(Step):
         return self._apply(o.applied, before)
 
     def _run_either(self, before: list[Value], held: Sequence[bool | None]) -> Values:
-        """Without an outcome: the branch that the comparisons choose; what depends on one that nobody knows is ANY."""
+        """Execute an unknown transaction: take the branch that the comparisons select; if undecidable, write ANY."""
         if False in held:
             return self._apply(self.operation.otherwise, before)
         after = self._apply(self.operation.then, list(before))
@@ -283,13 +290,13 @@ class TransactionStep(Step):
         return tuple(values)
 
     def _known(self, key: str, operand: str | int | None) -> Value:
-        """ANY, if nobody was told which value has this revision."""
+        """Return the value to compare with; ANY if no response reported a value for that revision."""
         if not isinstance(operand, int):
             return operand
         return self._revisions.get((key, operand), ANY) if operand else None
 
     def _holds(self, value: Value, key: str, operand: str | int | None) -> bool | None:
-        """None: nobody knows."""
+        """Evaluate a comparison; None if the result is unknown."""
         wanted = self._known(key, operand)
         if value is ANY or wanted is ANY:
             return None
@@ -297,24 +304,24 @@ class TransactionStep(Step):
 
 
 Revisions = dict[tuple[str, int], str]
-"""(key, revision) -> the value, where somebody was told"""
+"""(key, revision) -> the value, if a response reported it"""
 
 
 def revisions_of(operations: Iterable[Operation]) -> Revisions:
-    found: Revisions = {}
+    values_by_revision: Revisions = {}
     for operation in operations:
         for one in (operation, *operation.applied):
             value = one.output if one.kind == "get" else one.value
             if one.revision and isinstance(value, str):
-                found[one.key, one.revision] = value
-    return found
+                values_by_revision[one.key, one.revision] = value
+    return values_by_revision
 
 
 # -- the operations of a component in time ----------------------------------------------------------------------------
 
 
 class StepMaker:
-    """Makes steps of operations, for a component with these keys and operations."""
+    """Builds the steps for a component with these keys and operations."""
 
     def __init__(self, keys: Sequence[str], operations: Sequence[Operation]) -> None:
         self._places = {key: place for place, key in enumerate(keys)}
@@ -327,7 +334,7 @@ class StepMaker:
 
 
 class Component:
-    """The operations of some keys, in any order. events: (step, whether it returns). keys: their names, by place."""
+    """The operations of some keys, given in any order. events: (step, is a return). keys: the names, by place."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         alive = [operation for operation in operations if operation.status != "fail"]
@@ -336,12 +343,14 @@ class Component:
         self.steps = [self.new_step(operation, number) for number, operation in enumerate(alive)]
         self.events = self._order_events()
         self.groups = self._group()
-        self.wanted = [LastLooks() for _ in self.keys]  # by place, as all that follows
+        self.wanted = [LastLooks() for _ in self.keys]  # indexed by place, like all that follow
         self.avoided = [LastLooks() for _ in self.keys]
-        self.needed: list[dict[Value, int]] = [{} for _ in self.keys]  # value -> last call of who needs exactly it
-        self.compared = [-1] * len(self.keys)  # last return of a transaction that looks at several keys at once
+        self.needed: list[dict[Value, int]] = [
+            {} for _ in self.keys
+        ]  # value -> last call of an operation that needs exactly it
+        self.compared = [-1] * len(self.keys)  # last return of a transaction that reads several keys jointly
         self.changes: list[list[tuple[Step, Operation]]] = [[] for _ in self.keys]
-        self.makers: list[dict[Value, list[Step]]] = [{} for _ in self.keys]  # value -> who may leave it
+        self.makers: list[dict[Value, list[Step]]] = [{} for _ in self.keys]  # value -> the steps that may write it
         for step in self.steps:
             self._note(step)
         for values in self.makers:
@@ -350,7 +359,7 @@ class Component:
         self._open_odd_numbers(alive)
 
     def _order_events(self) -> list[tuple[Step, bool]]:
-        """In time. Of equal times calls come first: those operations ran together."""
+        """Sort the events by time. At equal times calls come first, since those operations overlap."""
         moments: list[tuple[int, bool, int]] = []
         for step in self.steps:
             moments.append((step.operation.call, False, step.number))
@@ -363,13 +372,15 @@ class Component:
             if returns:
                 step.returned = len(events)
             else:
-                step.called = len(events) - step.optional  # between two events: once those before have happened
+                step.called = (
+                    len(events) - step.optional
+                )  # between two events: called once the earlier ones have happened
             if returns or not step.optional:
                 events.append((step, returns))
         return events
 
     def _group(self) -> list[list[Step]]:
-        """Operations without an outcome that are alike, in the order of their calls."""
+        """Group equal unknown operations, in call order."""
         groups: dict[object, list[Step]] = {}
         for step in sorted((step for step in self.steps if step.optional and not step.keeps), key=lambda s: s.called):
             o = step.operation
@@ -395,7 +406,7 @@ class Component:
             self.compared[place] = max(self.compared[place], step.returned)
 
     def _open_odd_numbers(self, operations: Iterable[Operation]) -> None:
-        """ "007" counts as 7, but is another value: where such texts may be, increments look at more than one."""
+        """Widen what increments read if values like "007" can occur, which count as 7 but differ from "7"."""
         single = [one for operation in operations for one in (operation, *operation.then, *operation.otherwise)]
         counted = {operation.key for operation in single if operation.kind == "increment"}
         for operation in single:
@@ -404,14 +415,14 @@ class Component:
                 self.wanted[place].odd = self.avoided[place].odd = True
 
     def blurred(self, values: Values, position: int) -> Values:
-        """With OTHER in the place of what nobody looks at any more."""
+        """Replace each value that no remaining operation reads by OTHER."""
         return tuple(
             OTHER if isinstance(value, str) and self.last_look(place, value) < position else value
             for place, value in enumerate(values)
         )
 
     def is_worth(self, place: int, value: Value, before: Value, position: int) -> bool:
-        """Whether it can matter to somebody that `value` is written over `before` (rule 4)."""
+        """Whether writing `value` over `before` can matter to any operation (rule 4)."""
         last = (self.wanted[place].until(value), self.avoided[place].until(before), self.compared[place])
         return max(last) >= position
 
@@ -420,10 +431,10 @@ class Component:
 
 
 class LastLooks:
-    """Until when values of a key are looked at: the last return of an operation that does.
+    """For each value of a key, the last return of an operation that reads it.
 
-    changes: the kinds of appends and increments without an answer, by which one value may yet become another.
-    odd: numbers may be written in other ways than increments write them.
+    changes: the kinds of unknown appends and increments, which can still turn one value into another.
+    odd: numbers may occur in other spellings than an increment writes.
     """
 
     def __init__(self) -> None:
@@ -437,11 +448,11 @@ class LastLooks:
         self._last[value] = max(self._last.get(value, -1), returned)
 
     def until(self, value: Value) -> int:
-        """Of this value, and of those that it may yet become."""
+        """Return the last position at which this value, or one that it can still become, is read."""
         if not self.changes and not self.odd:
             return self._last.get(value, -1)
         if self.odd or len(self.changes) == 2 or ("increment" in self.changes and number_of(value) is not None):
-            value = ANY  # all of them are one class
+            value = ANY  # all of these are equivalent
         known = self._known.get(value)
         if known is None:
             known = max((self._last[text] for text in self._following(value)), default=-1)
@@ -463,14 +474,14 @@ class LastLooks:
 
 
 def may_leave(change: Operation, value: Value) -> bool:
-    """Whether an append or increment without an answer can give this value."""
+    """Whether an append or increment without a response can produce this value."""
     if change.kind == "append":
         return isinstance(value, str) and value.endswith(change.value or "")
     return value is not None and number_of(value) is not None
 
 
 def is_odd_number(operation: Operation) -> bool:
-    """Whether it may leave a number behind that is not written as increments write it."""
+    """Whether the operation may write a number in a spelling that increments do not produce."""
     if operation.kind == "append":
         return True
     text = operation.value if operation.kind in ("put", "cas") else None
@@ -490,12 +501,12 @@ class Configuration(NamedTuple):
 
 
 class JointSearch:
-    """The search on the keys of a component.
+    """The search on the keys of one component.
 
     Args:
-        operations: of these keys, in any order.
-        deadline: of `time.monotonic()`; later a search raises OutOfTime.
-        look_ahead: apply rule 7. Without it the search is slower, but stops only where it has to.
+        operations: the operations on these keys, in any order.
+        deadline: a `time.monotonic()` value, after which the search raises OutOfTime.
+        look_ahead: apply rule 7. Without it the search is slower, but stops only where it must.
     """
 
     def __init__(
@@ -510,8 +521,10 @@ class JointSearch:
         self._stuck: list[Configuration] = []
 
     def run(self, *, from_start: bool = True, thrift: int = THRIFT, patience: int = NEVER) -> SearchResult:
-        """Search, from absent keys or (not `from_start`) from any values. Arguments as of `linearize.Search.run`.
-        Raises: OutOfTime."""
+        """Search from absent keys or, without `from_start`, from arbitrary values. See `linearize.Search.run`.
+
+        Raises: OutOfTime.
+        """
         first: Value = None if from_start else ANY
         self._visited, self._queue, self._stuck = {}, [], []
         root = Configuration(0, (first,) * len(self._component.keys), frozenset(), frozenset(), frozenset(), None)
@@ -549,7 +562,7 @@ class JointSearch:
 
     # -- taking effect ------------------------------------------------------------------------------------------------
     def _advance(self, at: Configuration) -> Configuration:
-        """Go on to the next return of an operation that must or may take effect first, or to the end."""
+        """Advance to the next return of an operation that must or may take effect first, or to the end."""
         position, values, must, may, used, path = at
         events, end = self._events, len(self._events)
         while position < end:
@@ -572,7 +585,7 @@ class JointSearch:
         return Configuration(position, self._component.blurred(values, position), must, may, used, path)
 
     def _take(self, at: Configuration, step: Step) -> Configuration:
-        """`step` takes effect; rules 1 and 2 are applied. Raises: Impossible."""
+        """Let `step` take effect, and apply rules 1 and 2. Raises: Impossible."""
         position, before, must, may, used, path = at
         values = step.run(before)
         if step.optional:
@@ -599,7 +612,7 @@ class JointSearch:
 
     @staticmethod
     def _is_buried(blind: Step, before: Values, step: Step, after: Values) -> bool:
-        """Several that fit before `step` alone also fit there together: the last one to write a key decides."""
+        """Apply rule 2. Operations that each fit before `step` also fit together: the last writer of a key decides."""
         try:
             return step.run(blind.run(before)) == after
         except Impossible:
@@ -607,11 +620,11 @@ class JointSearch:
 
     # -- what may be next ---------------------------------------------------------------------------------------------
     def _moves(self, at: Configuration) -> list[Configuration]:
-        """The most promising last."""
+        """Return the next configurations, the most promising last."""
         position, _, must, may, _, _ = at
         returning = self._events[position][0]
         number = returning.number
-        found: list[tuple[tuple[bool, ...], Configuration]] = []
+        ranked: list[tuple[tuple[bool, ...], Configuration]] = []
         candidates = [step for group in self._component.groups if (step := self._next(group, at)) is not None]
         running = sorted((self._steps[n] for n in may), key=lambda step: -step.returned)
         candidates += running
@@ -626,16 +639,16 @@ class JointSearch:
             if self._is_useful(step, at, after, step is returning) and not self._is_lost(at.values, after):
                 lets_return = self._lets_return(returning, after)
                 promise = (not step.optional or lets_return, not step.optional and bool(step.looks), lets_return)
-                found.append((promise, after))
-        found.sort(key=lambda move: move[0])
-        following = [after for _, after in found]
+                ranked.append((promise, after))
+        ranked.sort(key=lambda move: move[0])
+        following = [after for _, after in ranked]
         if number not in must:
             following.append(at._replace(position=position + 1, may=may - {number}))
         return following
 
     @staticmethod
     def _lets_return(returning: Step, after: Configuration) -> bool:
-        """Whether the operation that is about to return has taken effect, or can do so at once."""
+        """Whether the returning operation has taken effect, or can do so immediately."""
         if returning.number not in after.must:
             return True
         try:
@@ -645,7 +658,7 @@ class JointSearch:
         return True
 
     def _next(self, group: list[Step], at: Configuration) -> Step | None:
-        """Rule 5."""
+        """Apply rule 5."""
         for step in group:
             if step.called >= at.position:
                 return None
@@ -655,7 +668,7 @@ class JointSearch:
 
     @staticmethod
     def _connected(returning: Step, candidates: list[Step]) -> list[Step]:
-        """Rule 3."""
+        """Apply rule 3."""
         keys, size = returning.keys, 0
         while size != len(keys):
             size = len(keys)
@@ -665,11 +678,11 @@ class JointSearch:
         return [step for step in candidates if not keys.isdisjoint(step.keys)]
 
     def _is_useful(self, step: Step, at: Configuration, after: Configuration, returns: bool) -> bool:
-        """Rule 4; also if it buries others."""
+        """Apply rule 4. A step that buries others is useful too."""
         if (returns and step.number in at.must) or len(after.must) < len(at.must - {step.number}):
             return True
         if after.values == at.values:
-            return step.number in at.must  # it changes nothing that anybody looks at, so this is a place for it
+            return step.number in at.must  # the step changes nothing that is read, so it can be placed here
         return not (step.blind or step.optional) or self._is_worth(at, enumerate(after.values))
 
     def _is_worth(self, at: Configuration, written: Iterable[tuple[int, Value]]) -> bool:
@@ -678,7 +691,7 @@ class JointSearch:
 
     # -- giving up ----------------------------------------------------------------------------------------------------
     def _dominated(self, at: Configuration) -> bool:
-        """Rule 6."""
+        """Apply rule 6."""
         visited = self._visited.setdefault((at.position, at.values), [])
         if any(o.must <= at.must and o.may >= at.may and o.used <= at.used for o in visited):
             return True
@@ -686,7 +699,7 @@ class JointSearch:
         return False
 
     def _hopeless(self, at: Configuration) -> bool:
-        """Rule 7, of those that run."""
+        """Apply rule 7 to the running operations."""
         if not self._look_ahead:
             return False
         return any(
@@ -696,7 +709,7 @@ class JointSearch:
         )
 
     def _is_lost(self, before: Values, at: Configuration) -> bool:
-        """Rule 7, of those that are yet to be called: a value that they need was overwritten."""
+        """Apply rule 7 to operations not yet called: whether a value that they need was overwritten for good."""
         if not self._look_ahead:
             return False
         return any(
@@ -709,12 +722,12 @@ class JointSearch:
         )
 
     def _may_come(self, place: int, value: Value, at: Configuration) -> bool:
-        """Whether an operation that may take effect now or later leaves this value, as far as can be seen at once."""
+        """Whether an operation that can take effect now or later may write this value, by a quick estimate."""
         if self._component.wanted[place].odd:
             return True
         for step in self._component.makers[place].get(value, ()):
             if step.returned < at.position:
-                break  # so did all that follow
+                break  # so have all the following ones
             if self._is_left(step, at):
                 return True
         return any(
@@ -723,14 +736,14 @@ class JointSearch:
 
     @staticmethod
     def _is_left(step: Step, at: Configuration) -> bool:
-        """Whether it may take effect now or later."""
+        """Whether the step can still take effect, now or later."""
         if step.optional:
             return step.number not in at.used
         return step.called >= at.position or step.number in at.may
 
     # -- the order ----------------------------------------------------------------------------------------------------
     def _order(self, path: Path) -> list[Operation]:
-        """A path as an order: an operation that got its place early stands there, unless it took effect later."""
+        """Turn a path into an order. An operation that was placed early stays there, unless it took effect later."""
         placed: set[int] = set()
         order: list[Operation] = []
         while path is not None:
@@ -743,6 +756,6 @@ class JointSearch:
         return order
 
     def _check(self, order: Sequence[Operation], values: Values) -> None:
-        """Execute an order from the beginning. Raises: Impossible, if it does not explain every answer: a bug."""
+        """Replay an order from the start. Raises: Impossible, if it does not explain every response, which is a bug."""
         for operation in order:
             values = self._component.new_step(operation, 0).run(values)

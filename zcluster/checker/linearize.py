@@ -1,52 +1,51 @@
-"""Linearizability of one key's history: is there an order of its operations that explains all outcomes?
+"""The fast search: find an order of one key's operations that explains all their outcomes.
 
-The operations must keep their order in real time: one that returned before another was called stands before it. Each
-one that is `ok` stands in the order exactly once, with its outcome; each `unknown` one at most once, anywhere after
-its call. The search is that of Wing and Gong (1993) with the memory of configurations by Lowe (2017), in his form that
-decides "just in time": it walks through calls and returns, and orders operations only when one returns that has not
-taken effect. A configuration is
+The order must respect real time: an operation that returned before another was called comes first. Each `ok` operation
+appears exactly once, with its outcome; each `unknown` one at most once, anywhere after its call. The algorithm is that
+of Wing and Gong (1993), with Lowe's (2017) memoization of configurations, in his "just in time" form: it walks through
+the calls and returns, and orders operations only when one returns that has not taken effect. A configuration is
 
     position    the next event
     state       the value of the key, see `timeline`
     must        running operations that have yet to take effect before they return
-    may         running operations that can yet take effect; contains `must`
+    may         running operations that can still take effect; contains `must`
     used        unknown operations that took effect
 
-Without further thought the number of configurations is exponential in the number of unknown operations and of writes
-that run together. Seven rules, none of which loses an answer, keep it small in practice. Let s be the current state; a
+In a naive search the number of configurations is exponential in the number of unknown operations and of concurrent
+writes. Seven rules keep it small in practice, and none of them loses an order. Let s be the current state; a
 *completion* of a configuration is an order of operations that takes it to the end of the history.
 
 1  Unchanged. If an operation may take effect in s and leaves s as it is, it takes effect at once: in any completion it
    can be moved to the front, since it changes nothing for the others and all that precede it are in place already. If
-   it needs nothing, it becomes optional instead (in `may`, no longer in `must`): it has its place, yet can still serve.
-2  Buried. When y takes effect, and what y leaves behind does not depend on what was there, every running operation p
-   that needs nothing, and after which y would still be possible, becomes optional: right before y, nobody sees it.
+   it needs nothing, it becomes optional instead (in `may`, no longer in `must`): it is placed, but remains usable.
+2  Buried. When y takes effect, and its result does not depend on the previous state, every running operation p
+   that needs nothing, and after which y would still be possible, becomes optional: directly before y, it is never seen.
    (All of them together fit there: see `_bury`.)
 3  Needed. Before the operation x that is about to return, another one, c, is ordered only for a reason. Let c be first
    in a completion, and y follow it.
-   * y is possible in s, too, and leaves a fixed state: without c all is the same. If c was optional, drop it; if not,
+   * y is possible in s, too, and leaves a fixed state: dropping c changes nothing. If c was optional, drop it; if not,
      y buries it (rule 2). Only an operation with a need of its own can be lost that way, so those are always tried.
    * y is possible in s and keeps the state: then rule 1 has taken it before.
    * y is not possible in s: c makes a state that y needs. `Moves` finds all such states, also those from which unknown
      operations lead to one that is needed, or back to s while s is needed (so c is buried). If y keeps the state and
      only must not see s, it can wait for the first operation that leaves s; so it is a reason only when it returns
      itself, or one does that comes back to s.
-   * y appends: what it leaves behind depends on c. As long as an append without an answer must take effect, everything
+   * y appends: its result depends on c. As long as an append without a response must take effect, everything
      is tried, except for c that leads to OTHER: y after c then gives OTHER, as c after y would.
 4  Alike. Of operations with the same effect the one that returns first is taken, of unknown ones the one called first:
-   the other can do whatever that one could have done later. Values that nobody mentions any more are alike, too.
-5  Dominated. A configuration is given up if one was visited at the same position and state that had to do no more,
-   could do no less, and had used no more unknown operations: it can follow every completion of this one.
-6  Hope. A configuration is given up if an operation that must take effect, or one that is yet to be called, needs a
-   state that is not there and that no remaining operation leaves behind.
-7  Reasons. Once all that follows from a configuration has failed, only the reason is remembered: what it had to do,
-   what it could do no more, and what it had used, as far as that mattered. It refutes every configuration at that
-   position and state of which the same is true, however they differ otherwise. See `Reason`.
+   the other can do whatever that one could have done later. Values that are no longer mentioned are alike too.
+5  Dominated. A configuration is dropped if a visited one, with the same position and state, had no more obligations,
+   no fewer options, and had used no more unknown operations: that one can follow every completion of this one.
+6  Hope. A configuration is dropped if an operation that must take effect, or one that is yet to be called, needs a
+   state other than s that no remaining operation can produce.
+7  Reasons. Once every move from a configuration has failed, only the reason is remembered: the obligations, lost
+   options and used operations that contributed to the failure. The reason refutes every configuration with that
+   position and state to which it applies, however they differ otherwise. See `Reason`.
 
-Which configuration is next: the one furthest on, where each unknown operation used counts as some events back. So the
-search looks around a little before it spends one, for another order may do without, and there may be need of it later.
+The search expands the configuration that is furthest ahead, with a penalty of some events per unknown operation used.
+It thus tries alternatives before it spends one: another order may not need it, and a later operation may.
 
-No recursion; what is visited is kept, so memory grows with the number of configurations that did not lead on.
+The search does not recurse. It keeps visited configurations, so its memory grows with the number of dead ends.
 """
 
 from __future__ import annotations
@@ -80,12 +79,15 @@ from zcluster.checker.timeline import (
 _CLOCK_EVERY: Final = 64
 _STUCK_KEPT: Final = 200
 THRIFT: Final = 10
-"""Events that an unknown operation counts as, unless told otherwise."""
+"""The default penalty for using an unknown operation, in events."""
 
 
 class OutOfTime(Exception):
-    """The search was not done before its deadline. `near`: where to look for what is wrong, if anything is: the
-    operation at whose return the search was furthest, and the first and the last that hope was given up for there."""
+    """The search did not finish before its deadline.
+
+    `near` says where a violation is likely, if there is one: the operation at whose return the search was furthest, and
+    the first and last operation for which rule 6 dropped a configuration there.
+    """
 
     def __init__(self, near: list[Operation]) -> None:
         super().__init__()
@@ -93,11 +95,13 @@ class OutOfTime(Exception):
 
 
 class SearchResult(NamedTuple):
-    """What the search found.
+    """The result of a search.
 
-    If `linearizable`, `order` is a complete order that proves it. If not, `stuck` is an operation that cannot take
-    effect before it returns, whatever the order of all that was called before (or, looking ahead, a return after which
-    some later operation cannot); `order` is one of the longest that lead there, and `orders` several of those.
+    If `linearizable`, `order` is a complete order that proves it. Otherwise `stuck` is an operation that cannot take
+    effect
+    before it returns, in any order of the operations called earlier (or, with look-ahead, one after whose return a
+    later
+    operation cannot). `order` is then one of the longest orders that lead there, and `orders` holds several of them.
     """
 
     linearizable: bool
@@ -110,9 +114,9 @@ class Search:
     """The search on one key.
 
     Args:
-        operations: of one key, in any order.
-        deadline: of `time.monotonic()`; later a search raises OutOfTime.
-        look_ahead: apply rule 6. Without it the search is slower, but stops only where it has to.
+        operations: the operations on one key, in any order.
+        deadline: a `time.monotonic()` value, after which the search raises OutOfTime.
+        look_ahead: apply rule 6. Without it the search is slower, but stops only where it must.
     """
 
     def __init__(
@@ -126,16 +130,16 @@ class Search:
         self._learned = Learned(timeline, self._moves)
         self._queue: list[tuple[int, int, Opened, Configuration, Step | None]] = []
         self._stuck: list[Configuration] = []
-        self._missed: list[int] = []  # calls of operations that need what was lost, since `_stuck` got here
+        self._missed: list[int] = []  # calls of operations that need a lost state, since `_stuck` last advanced
         self._thrift = THRIFT
         self._pushed = 0
 
     def run(self, *, from_start: bool = True, thrift: int = THRIFT, patience: int = NEVER) -> SearchResult:
-        """Search, from the absent key or (not `from_start`) from every state. Raises: OutOfTime.
+        """Search from the absent key or, without `from_start`, from every state. Raises: OutOfTime.
 
         Args:
-            thrift: events that an unknown operation counts as when the next configuration is chosen.
-            patience: moves tried without getting further before OutOfTime is raised anyway; a second has some 20,000.
+            thrift: the penalty, in events, for each unknown operation used when choosing the next configuration.
+            patience: raise OutOfTime after this many moves without progress; a second allows about 20,000.
         """
         self._learned = Learned(self._timeline, self._moves)
         self._queue, self._stuck, self._thrift = [], [], thrift
@@ -161,7 +165,7 @@ class Search:
         return SearchResult(False, orders[0], self._events[self._stuck[0].position][0].operation, orders)
 
     def _push(self, opened: Opened, moves: list[tuple[Configuration, Step | None]]) -> None:
-        """Of equal ones the last is the first to be tried."""
+        """Queue a move. Among moves of equal priority, the last one queued is tried first."""
         opened.left = len(moves)
         for before, step in moves:
             self._pushed += 1
@@ -172,7 +176,7 @@ class Search:
             opened.fail()
 
     def _follow(self, opened: Opened, before: Configuration, step: Step | None) -> Configuration | None:
-        """Try one move, and open what it leads to unless that is refuted. None: it was at once."""
+        """Try one move, and open the resulting configuration. Returns None if that is refuted immediately."""
         bit = step.bit if step is not None and step.optional else 0
         after = before if step is None else self._take(before, step)
         reason = None if step is None else self._lost(before.state, after)
@@ -198,7 +202,7 @@ class Search:
         return at
 
     def _open(self, at: Configuration, parent: Opened, bit: int) -> None:
-        """Queue all moves from here, and remember it."""
+        """Remember a configuration, and queue all its moves."""
         opened = self._learned.open(at, parent, bit)
         moves: list[tuple[Configuration, Step | None]] = [(at, move) for move in reversed(self._moves.choose(at))]
         opened.must, opened.lacks, opened.used = self._moves.must, self._moves.lacks, self._moves.used
@@ -211,11 +215,11 @@ class Search:
 
     # -- taking effect ------------------------------------------------------------------------------------------------
     def _advance(self, at: Configuration) -> tuple[Configuration, int]:
-        """Go on to the next return of an operation that must or may take effect first, or to the end.
+        """Advance to the next return of an operation that must or may take effect first, or to the end.
 
         Returns:
-            Also the operations whose return was passed since they took effect already, and that might have been of use
-            there otherwise, at the last chance.
+            Also the operations whose return was passed because they had already taken effect, and which could otherwise
+            have been useful there, at their last chance.
         """
         position, state, must, may, used, path = at
         events, states, end = self._events, self._states, len(self._events)
@@ -242,7 +246,7 @@ class Search:
         return self._settle(Configuration(position, state, must, may, used, path)), passed
 
     def _take(self, at: Configuration, step: Step) -> Configuration:
-        """`step` takes effect; rules 1 and 2 are applied."""
+        """Let `step` take effect, and apply rules 1 and 2."""
         position, state, must, may, used, path = at
         after = step.after(state, self._states)
         if step.optional:
@@ -255,11 +259,13 @@ class Search:
         return self._settle(Configuration(position, after, must, may, used, (path, step.number)))
 
     def _bury(self, at: Configuration, step: Step, must: int, path: Path) -> tuple[int, Path]:
-        """Rule 2. Several that fit before `step` alone also fit there together, in any order.
+        """Apply rule 2. Operations that each fit before `step` also fit there together, in any order.
 
-        The last of them decides. If it is a put or a delete, it leaves the same behind wherever it stands. If it is an
-        append, then `step` needs nothing; or a value, which every append leaves; or ABSENT or "", and the append is an
-        empty one as all others there; or exactly s, and the same holds.
+        The last of them decides. A put or delete produces the same state wherever it stands. If the last one is an
+        append,
+        then `step` needs one of these: nothing; some value, which every append produces; ABSENT or "", in which case
+        all the
+        appends are empty; or exactly s, in which case they are empty too.
         """
         for other in self._timeline.running(must, at.position):
             if other.need == NOTHING and step.holds(other.after(at.state, self._states)):
@@ -268,7 +274,7 @@ class Search:
         return must, path
 
     def _settle(self, at: Configuration) -> Configuration:
-        """Rule 1, for all running operations."""
+        """Apply rule 1 to all running operations."""
         position, state, must, may, used, path = at
         timeline = self._timeline
         rest: list[Step] = []
@@ -289,7 +295,7 @@ class Search:
 
     # -- giving up ----------------------------------------------------------------------------------------------------
     def _hopeless(self, at: Configuration) -> Reason | None:
-        """Rule 6: an operation must take effect that needs a state which cannot come any more."""
+        """Apply rule 6: an operation that must take effect needs a state that can no longer occur."""
         if not self._look_ahead:
             return None
         for step in self._timeline.running(at.must, at.position):
@@ -302,13 +308,13 @@ class Search:
         return None
 
     def _lost(self, state: State, at: Configuration) -> Reason | None:
-        """Rule 6: a state was left that an operation yet to be called needs, and that cannot come again."""
+        """Apply rule 6: an operation not yet called needs a state that was left and cannot occur again."""
         if not self._look_ahead or state == at.state or self._timeline.last_exact.get(state, -1) < at.position:
             return None
         return self._cannot_come(state, at)
 
     def _cannot_come(self, state: State, at: Configuration) -> Reason | None:
-        """None if an operation that may take effect now or later leaves this state, as far as can be seen at once."""
+        """Return None if an operation that can take effect now or later may produce this state, by a quick estimate."""
         lacks = used = 0
         for step in self._timeline.makers(state):
             if step.optional:
@@ -318,14 +324,14 @@ class Search:
             elif step.called > at.position or (step.returned >= at.position and at.may & step.bit):
                 return None
             elif step.returned < at.position:
-                break  # so did all that follow
+                break  # so have all the following ones
             else:
                 lacks |= step.bit
         return Reason(0, lacks, used)
 
     # -- the order ----------------------------------------------------------------------------------------------------
     def _order(self, path: Path) -> list[Operation]:
-        """A path as an order: an operation that became optional stands there, unless it took effect later."""
+        """Turn a path into an order. An operation stays where it became optional, unless it took effect later."""
         placed: set[int] = set()
         order: list[Operation] = []
         while path is not None:
@@ -347,30 +353,30 @@ def find_order(operations: Sequence[Operation], *, deadline: float = float("inf"
 
 
 Kind = tuple[int, State, int, State, str, bool]
-"""Operations with the same one are alike here and now; the last: whether it must take effect."""
+"""Operations with equal values are interchangeable here. The last field: whether the operation must take effect."""
 
 
 class _Situation(NamedTuple):
-    """A configuration at the return of `forced`, taken apart for the rules."""
+    """A configuration at the return of `forced`, unpacked for the rules."""
 
     at: Configuration
     forced: Step
-    running: list[Step]  # those in `may`, the first to return first
-    obliged: list[Step]  # those in `must`
-    needed: set[State]  # by `obliged`
-    appending: list[Step]  # appends without an answer that must take effect
-    another: bool  # whether any other state than this one would be of use
-    wanted: dict[State, int] | None  # see `_wanted`; None: every state may be of use
+    running: list[Step]  # the steps in `may`, earliest return first
+    obliged: list[Step]  # the steps in `must`
+    needed: set[State]  # the states that `obliged` need
+    appending: list[Step]  # appends without a response that must take effect
+    another: bool  # whether any state other than the current one would help
+    wanted: dict[State, int] | None  # see `_wanted`; None: every state may help
 
 
 class Moves:
-    """What may take effect next in a configuration: rules 3 and 4, and what rule 7 must know of what was not there.
+    """Chooses the next operations to try in a configuration (rules 3 and 4), and records why, for rule 7.
 
-    After `choose`, these are what the choice rests on:
+    After `choose`, these attributes hold the facts on which the choice depends:
 
-    must    operations taken for others that are alike since both must take effect, and these return first
-    lacks   running operations that would have been chosen if they had not taken effect already
-    used    unknown operations whose group was asked for and found used up
+    must    operations chosen in place of equal ones, because both must take effect and these return first
+    lacks   running operations that would have been chosen if they had not already taken effect
+    used    unknown operations whose group was needed but exhausted
     """
 
     def __init__(self, timeline: Timeline) -> None:
@@ -380,11 +386,11 @@ class Moves:
         self.must = self.lacks = self.used = 0
 
     def choose(self, at: Configuration) -> list[Step]:
-        """What is worth trying, the most promising first."""
+        """Return the steps worth trying, the most promising first."""
         self.must = self.lacks = self.used = 0
         now, dead = self._situation(at), self._timeline.dead(at.position)
-        found: list[Step] = []
-        alike: dict[Kind, Step] = {}  # -> the one chosen
+        steps: list[Step] = []
+        alike: dict[Kind, Step] = {}  # -> the chosen step
         for step in (*now.running, *self._unknown_moves(now)):
             if not step.holds(at.state):
                 continue
@@ -397,14 +403,16 @@ class Moves:
                 self.must |= alike[kind].bit if obliged else 0
             elif self._useful(step, after, obliged, now):
                 alike[kind] = step
-                found.append(step)
+                steps.append(step)
         self._find_lacks(now, alike)
-        found.sort(key=lambda step: self._order(step, now))
-        return found
+        steps.sort(key=lambda step: self._order(step, now))
+        return steps
 
     def _order(self, step: Step, now: _Situation) -> tuple[int, ...]:
-        """First operations that need just this state, for it may not come again. Unknown ones last: those that leave
-        the fewest to be used after them, then those of which there are most."""
+        """Return a step's sort key. Operations that need exactly this state come first, since it may not recur.
+
+        Unknown operations come last: first those that need the fewest further ones, then those from the largest groups.
+        """
         if not step.optional:
             return 0, step.need == NOTHING, step is not now.forced
         after = step.after(now.at.state, self._states)
@@ -415,14 +423,16 @@ class Moves:
         return self._timeline.now(step.after(now.at.state, self._states), now.at.position, now.needed)
 
     def _next(self, group: Group, at: Configuration) -> Step | None:
-        found = group.next(at.used, at.position)
-        if found is None:
+        unused = group.next(at.used, at.position)
+        if unused is None:
             self.used |= at.used & group.mask
-        return found
+        return unused
 
     def _find_lacks(self, now: _Situation, alike: dict[Kind, Step]) -> None:
-        """Running operations that took effect already and would be chosen otherwise, now or further on a chain that
-        starts now; not those that are alike to a chosen one that returns earlier (rule 4)."""
+        """Find running operations that have taken effect and would otherwise be chosen, now or later in a chain.
+
+        Operations that equal a chosen one with an earlier return are excluded (rule 4).
+        """
         at = now.at
         for step in self._timeline.running(self._timeline.active[at.position] & ~at.may, at.position):
             if step.effect == KEEP:
@@ -438,8 +448,10 @@ class Moves:
                     self.lacks |= step.bit
 
     def blurred(self, at: Configuration) -> int:
-        """Running operations that took effect already, and if not could make use of a state that is OTHER without them,
-        for nobody else mentions it: what is said of OTHER holds only where they lack."""
+        """Return the running operations that have taken effect and could otherwise use a state that is now OTHER.
+
+        No other operation mentions that state, so a conclusion about OTHER holds only while these are unavailable.
+        """
         timeline = self._timeline
         needed = timeline.needed(timeline.running(at.must, at.position))
         absent = timeline.running(timeline.active[at.position] & ~at.may, at.position)
@@ -466,9 +478,13 @@ class Moves:
         return _Situation(at, forced, running, obliged, timeline.needed(obliged), appending, another, wanted)
 
     def _wanted(self, at: Configuration, running: Sequence[Step], obliged: Sequence[Step]) -> dict[State, int]:
-        """The states that operations need which must take effect, and states from which optional appends and unknown
-        operations lead to those: -> by how many of these. This state is among them while others must leave it that
-        need nothing: they are buried if it is left and come back to now, and later they would take it away."""
+        """Map each useful state to its distance from a state that an operation in `must` needs.
+
+        The distance counts the optional appends and unknown operations on the way. The current state is included while
+        operations that need nothing must still leave it: leaving and returning now buries them, whereas later they
+        would
+        destroy it.
+        """
         states, unknown = self._states, self._unknown
         wanted: dict[State, int] = {}
         work: list[State] = []
@@ -491,7 +507,7 @@ class Moves:
             elif holds and step.need == NOT:
                 want(0, at.state)
         appends = [step.data for step in running if step.effect == APPEND]
-        for target in work:  # grows meanwhile
+        for target in work:  # the list grows during the loop
             length = wanted[target] + 1
             for expected, group in unknown.swaps_to.get(target, ()):
                 if self._next(group, at):
@@ -505,7 +521,7 @@ class Moves:
         return wanted
 
     def _unknown_moves(self, now: _Situation) -> Iterator[Step]:
-        """Unknown operations that may lead to a wanted state (to any, if that is None), or that leave this one."""
+        """Return the unknown operations that may lead to a wanted state (any, if None), or that leave this state."""
         unknown, state = self._unknown, now.at.state
         groups: Iterable[Group | None] = unknown.groups
         if now.wanted is not None:
@@ -538,13 +554,15 @@ class Moves:
             return True
         if step.effect == SET:
             return step.need != NOTHING
-        # To append what leads to OTHER matters before another append only if the other order leads elsewhere.
+        # An append that leads to OTHER matters before another append only if the opposite order leads elsewhere.
         append = self._states.append
         return any(append(append(state, o.data), step.data) != OTHER for o in now.appending if o is not step)
 
     def _buries_in_time(self, step: Step, after: State, now: _Situation) -> bool:
-        """Whether something must be buried that what comes next could not bury, though it is possible without `step`:
-        operations that need exactly this state, or append to it."""
+        """Whether `step` must bury an operation that the next operation could not bury.
+
+        The next operation is possible without `step`: it needs exactly this state, or appends to it.
+        """
         if step.effect != SET or step.need != NOTHING or after == OTHER:
             return False
         if not any(other.need == NOTHING and other is not step for other in now.obliged):
@@ -559,8 +577,10 @@ class Moves:
         return bool(appends) or state in self._unknown.swaps_from or any(o.need == EXACTLY for o in guarded)
 
     def _better_other(self, now: _Situation) -> bool:
-        """Whether OTHER may serve better than this state, and those that puts would have to make instead: only if an
-        operation needs anything but one of these."""
+        """Whether OTHER may be more useful than this state and those that puts would produce instead.
+
+        That is so only if an operation needs any state except one of these.
+        """
         if self._timeline.prefixes:
             return True
         states = {now.at.state, *(step.result for step in now.obliged if step.need == NOTHING)}
@@ -573,17 +593,21 @@ class Moves:
 
 
 class Reason(NamedTuple):
-    """Why there is no completion (rule 7): none from any configuration at that position and state in which all of
-    `must` must take effect, none of `lacks` can any more, and all of `used` is used.
+    """The reason why a configuration has no completion (rule 7).
 
-    It is made of: the operation that returns, if it must take effect; what the choice of moves rests on (`Moves`); what
-    took effect already when its return was passed, the last chance to be of use; what hope was given up for; and the
-    reasons of all configurations that follow, as far as they speak of what was there
-    before. A configuration that is still open refutes others by all that it is.
+    No configuration with that position and state has a completion if all of `must` must take effect, none of `lacks`
+    still can, and all of `used` are used.
 
-    That this holds is seen at the end of a search that failed: of all configurations that some reason covers wrongly
-    take the one with the shortest completion. Its first step leads to one that another reason covers, and that has a
-    shorter one.
+    A reason combines: the returning operation, if it must take effect; the facts behind the choice of moves (`Moves`);
+    the operations that had already taken effect when their return, their last chance to help, was passed; the
+    operations
+    that triggered rule 6; and the reasons of all successor configurations, as far as they concern the earlier state. A
+    configuration that is still open refutes others with all of its fields.
+
+    Soundness, at the end of a failed search: among all configurations that some reason wrongly covers, take the one
+    with
+    the shortest completion. Its first step leads to a configuration that another reason covers and that has a shorter
+    completion, which is a contradiction.
     """
 
     must: int
@@ -592,27 +616,27 @@ class Reason(NamedTuple):
 
 
 class Opened:
-    """A configuration from which not all moves have failed yet, and the reason as far as it is known."""
+    """A configuration with moves that have not failed yet, and the part of its reason that is known so far."""
 
     __slots__ = ("absent", "at", "bit", "lacks", "left", "must", "parent", "reason", "used")
 
     def __init__(self, at: Configuration, parent: Opened | None, bit: int, absent: int) -> None:
         self.at = at
         self.parent = parent
-        self.bit = bit  # of the unknown operation that led here from the parent, or 0
+        self.bit = bit  # the unknown operation that led here from the parent, or 0
         self.absent = absent  # running operations that cannot take effect any more
         self.left = 0  # moves that have not failed yet
         self.must = self.lacks = self.used = 0
         self.reason = Reason(at.must, absent, at.used)
 
     def add(self, reason: Reason, bit: int) -> None:
-        """What followed from here, by the unknown operation `bit`, failed for this reason."""
+        """Add the reason why a successor, reached by the unknown operation `bit`, failed."""
         self.must |= reason.must & self.at.must
         self.lacks |= reason.lacks & self.absent
         self.used |= reason.used & ~bit
 
     def fail(self) -> None:
-        """One of its moves failed; if it was the last one, so did this, and so on up."""
+        """Count a failed move. If it was the last one, this configuration fails too, and so on up to its ancestors."""
         opened = self
         opened.left -= 1
         while opened.left == 0 and opened.parent is not None:
@@ -623,10 +647,10 @@ class Opened:
 
 
 class Learned:
-    """Every configuration that a search has opened, with the reason why it leads nowhere, as far as that is known.
+    """Every configuration that a search has opened, with the reason for its failure, as far as that is known.
 
-    open --its moves fail, each for a reason--> failed, for all of these reasons; so may be what led there, and so on
-    another configuration at that position and state, of which the reason is true as well --refuted--> not tried
+    open --its moves fail, each for a reason--> failed, for all of these reasons; its parent may then fail too
+    another configuration at that position and state, to which the reason applies --refuted--> not tried
     """
 
     def __init__(self, timeline: Timeline, moves: Moves) -> None:
@@ -635,13 +659,13 @@ class Learned:
         self._opened: dict[tuple[int, State], list[Opened]] = {}
 
     def open(self, at: Configuration, parent: Opened, bit: int) -> Opened:
-        """Moves from here will be tried. `bit`: as in `Opened`."""
+        """Register a configuration whose moves will be tried. `bit`: as in `Opened`."""
         opened = Opened(at, parent, bit, self._timeline.active[at.position] & ~at.may)
         self._opened.setdefault((at.position, at.state), []).append(opened)
         return opened
 
     def refuted(self, at: Configuration) -> Reason | None:
-        """Rules 5 and 7: the reason, if one is known already."""
+        """Apply rules 5 and 7: return a known reason that refutes the configuration, if there is one."""
         must, may, used = at.must, at.may, at.used
         dead = self._timeline.dead(at.position)
         alive = used & ~dead
@@ -651,14 +675,14 @@ class Learned:
                 continue
             count = (reason.used & dead).bit_count()
             if count <= (used & dead).bit_count():
-                # The dead are alike, so what counts is their number; the same number is blamed of those used here.
+                # Dead operations are interchangeable, so only their number counts; blame as many of those used here.
                 lacks = reason.lacks | (self._moves.blurred(at) if at.state == OTHER else 0)
                 return Reason(reason.must, lacks, reason.used & ~dead | _lowest(used & dead, count))
         return None
 
 
 def _lowest(mask: int, count: int) -> int:
-    """So many of the lowest bits that are set."""
+    """Return the given number of lowest set bits."""
     rest = mask
     for _ in range(count):
         rest &= rest - 1

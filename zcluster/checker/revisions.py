@@ -1,12 +1,12 @@
-"""What clients were told about revisions, compared: whatever the order, each change of the store has one of its own.
+"""Check the revisions that clients received. In every order, each change of the store has its own revision:
 
-* A revision is that of one key and one value. Only the lowest that is read may be that of several keys: all values that
-  are older than an upgrade to revisions have the same (`machines.kv.store`).
-* A write has a higher revision than everything that had been told before it was called.
-* A read gives no lower revision of its key than was told before it was called.
+* A revision belongs to one key and one value. Only the lowest revision that is read may belong to several keys, because
+  all values written before the upgrade to revisions share it (`machines.kv.store`).
+* A write has a higher revision than any that was reported before it was called.
+* A read never returns a lower revision of its key than was reported before it was called.
 
-Where this does not hold no order explains the history. It takes no search, so it is looked at first. What orders there
-are is never taken from revisions: they come from the store that is judged.
+If a rule is broken, no order explains the history. This check needs no search, so it runs first. Revisions are never
+used to choose an order, because they come from the store under test.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from zcluster.checker.history import Operation
 
 
 class Contradiction(NamedTuple):
-    """Two operations whose revisions cannot both be right, the later one last, and why."""
+    """Two operations whose revisions cannot both be right, the later one second, and the reason."""
 
     first: Operation
     second: Operation
     why: str
 
 
-class _Told(NamedTuple):
-    """A revision that an operation, or a part of a transaction, was told."""
+class _Report(NamedTuple):
+    """A revision that was reported to an operation, or to a part of a transaction."""
 
     whole: Operation
     key: str
@@ -37,21 +37,21 @@ class _Told(NamedTuple):
 
 
 def find_contradiction(operations: Sequence[Operation]) -> Contradiction | None:
-    """The earliest one, by the call of its second operation."""
-    told = sorted((told for operation in operations for told in _told(operation)), key=lambda t: t.whole.call)
-    floor = min((one.revision for one in told if not one.writes), default=0)
-    owners: dict[tuple[int, str | None], _Told] = {}  # by revision and key; None: of all keys
-    returned: list[tuple[int, int]] = []  # (when, number in `told`) of those that run
-    highest: dict[str | None, _Told] = {}  # key -> of those that have returned; None: of all keys
-    for number, one in enumerate(told):
+    """Return the earliest contradiction, by the call of its second operation, or None."""
+    reports = sorted((one for operation in operations for one in _reports(operation)), key=lambda t: t.whole.call)
+    floor = min((one.revision for one in reports if not one.writes), default=0)
+    owners: dict[tuple[int, str | None], _Report] = {}  # by (revision, key); key None: any key
+    returned: list[tuple[int, int]] = []  # heap of (return time, index) of running operations
+    highest: dict[str | None, _Report] = {}  # key -> highest revision returned so far; None: any key
+    for number, one in enumerate(reports):
         while returned and returned[0][0] < one.whole.call:
-            before = told[heappop(returned)[1]]
+            before = reports[heappop(returned)[1]]
             for key in (None, before.key):
                 if key not in highest or highest[key].revision < before.revision:
                     highest[key] = before
         latest = highest.get(None if one.writes else one.key)
         if latest is not None and one.revision < latest.revision + one.writes:
-            return Contradiction(latest.whole, one.whole, f"{_named(latest)} had been told before {_named(one)}")
+            return Contradiction(latest.whole, one.whole, f"{_named(latest)} was reported before {_named(one)}")
         for key in (one.key,) if one.revision == floor and not one.writes else (one.key, None):
             owner = owners.setdefault((one.revision, key), one)
             if (owner.key, owner.value) != (one.key, one.value) or (owner.writes and one.writes and owner is not one):
@@ -61,15 +61,15 @@ def find_contradiction(operations: Sequence[Operation]) -> Contradiction | None:
     return None
 
 
-def _named(told: _Told) -> str:
-    return f"revision {told.revision} of {told.key!r}"
+def _named(report: _Report) -> str:
+    return f"revision {report.revision} of {report.key!r}"
 
 
-def _told(operation: Operation) -> list[_Told]:
+def _reports(operation: Operation) -> list[_Report]:
     return [
-        _Told(operation, one.key, one.value if one.kind == "put" else _text(one), one.revision, one.kind == "put")
+        _Report(operation, one.key, one.value if one.kind == "put" else _text(one), one.revision, one.kind == "put")
         for one in (operation, *operation.applied)
-        if one.revision and one.status == "ok"  # 0: there is no such key, which may become true again
+        if one.revision and one.status == "ok"  # 0: the key is absent, which can happen again
     ]
 
 

@@ -1,6 +1,6 @@
-"""The operations of one key in the terms of the search in `linearize`: what each needs and does, and when it ran.
+"""Preprocess one key's operations for `linearize`: the precondition, effect and time span of each.
 
-**States.** What an operation needs of the key's value and does to it, in terms of small whole numbers:
+**States.** States are small integers that stand for the key's value. Each operation has a need and an effect:
 
     get -> v              needs v                     keeps
     cas(e, w) -> true     needs e                     sets w
@@ -14,15 +14,16 @@
     increment(n) -> m     needs m - n                 sets m        (if m = n: needs ABSENT or "0")
 
 A value matters only if some operation can tell it from others: if it is *mentioned* (an operation needs it, or
-anything but it) or, where appends without an answer may extend it, begins a mentioned one. All other values behave the
+anything but it) or, where appends without a response may extend it, is a prefix of one that is. All other values behave
+the
 same and are one state, OTHER: no operation needs exactly one of them, `anything but e` holds for all of them, and
-appending to one gives one again. So states are few, and a long value is a place in a mentioned text.
+appending to one gives one again. So states are few, and a long value is an offset in a mentioned text.
 
 **Time.** Events are the calls and returns of operations with an outcome, in time; a *position* counts them. An
 operation with an outcome gets a *place*, a bit that no other has while it runs, so that sets of running operations are
 small numbers; an unknown one, which may take effect for ever, gets a bit of its own in another set of numbers.
 
-All of it is made once and never changed. What does not live here: which operation takes effect when (`linearize`).
+A timeline is built once and never changed. `linearize` decides which operation takes effect when.
 """
 
 from __future__ import annotations
@@ -41,28 +42,29 @@ OTHER: Final[State] = 1
 NOTHING, EXACTLY, NOT, AT_FIRST, NEVER_HOLDS = range(5)
 """Kinds of need: none; `argument`; anything but `argument`; ABSENT or `argument`; one that no state meets."""
 KEEP, SET, APPEND = range(3)
-"""Kinds of effect: none; `result` whatever was there; `data` at the end of it."""
+"""Kinds of effect: none; set the state to `result`; append `data`."""
 
 
 class States:
     """The states of one key.
 
     Args:
-        mentioned: values that operations can tell from all others.
-        prefixes: whether their beginnings matter too.
+        mentioned: the values that some operation can distinguish from all others.
+        prefixes: whether their prefixes are states too.
     """
 
     def __init__(self, mentioned: Iterable[str], *, prefixes: bool) -> None:
         self._texts = sorted(set(mentioned))
         self._prefixes = prefixes
-        # A beginning is known as (number of the first mentioned text that has it, length): equal for equal beginnings.
+        # A prefix is identified by (number of the first mentioned text that has it, length), so equal prefixes are
+        # equal.
         self._places: list[tuple[int, int]] = [(-1, 0), (-1, 0)]
         self._states: dict[tuple[int, int], State] = {}
         self._appended: dict[tuple[State, str], State] = {}
         self.empty = self.of("")
 
     def of(self, value: str | None) -> State:
-        """The state of a key with this value (None: without any)."""
+        """Return the state of a key with this value (None: absent)."""
         if value is None:
             return ABSENT
         first = bisect_left(self._texts, value)
@@ -81,12 +83,12 @@ class States:
         return state
 
     def text(self, state: State) -> str:
-        """The value of a state other than ABSENT and OTHER."""
+        """Return the value of a state other than ABSENT and OTHER."""
         first, length = self._places[state]
         return self._texts[first][:length]
 
     def beginning_with(self, state: State) -> tuple[int, int]:
-        """The mentioned texts, by number in order, that a state other than ABSENT and OTHER may yet become."""
+        """Return the numbers of the mentioned texts that a state other than ABSENT and OTHER can still become."""
         first, length = self._places[state]
         if not self._prefixes:
             return first, first + 1
@@ -94,7 +96,7 @@ class States:
         return first, bisect_right(self._texts, text, lo=first, key=lambda other: other[:length])
 
     def append(self, state: State, data: str) -> State:
-        """The state after appending. A missing key counts as empty."""
+        """Return the state after an append. An absent key counts as empty."""
         if state == OTHER:
             return OTHER
         known = self._appended.get((state, data))
@@ -106,14 +108,15 @@ class States:
         if state == ABSENT:
             return self.of(data)
         first, length = self._places[state]
-        # All texts with a given beginning are neighbours, so if the first of them goes on with `data`, it is also the
-        # first that begins with both. Otherwise look for it.
+        # Texts with a common prefix are adjacent. So if the first of them continues with `data`, it is also the first
+        # with
+        # the longer prefix. Otherwise search for that one.
         if self._texts[first].startswith(data, length):
             return self._at((first, length + len(data)))
         return self.of(self._texts[first][:length] + data)
 
     def before_append(self, state: State, data: str) -> list[State]:
-        """The states from which appending gives this one, itself not ABSENT or OTHER."""
+        """Return the states from which an append gives this one, which must not be ABSENT or OTHER."""
         first, length = self._places[state]
         text = self._texts[first]
         if not text.endswith(data, 0, length) or len(data) > length:
@@ -122,12 +125,12 @@ class States:
         return [ABSENT, *before] if len(data) == length else before
 
     def ending(self, state: State, length: int) -> str | None:
-        """The last characters of a state's value; None if it is shorter, or the state is ABSENT or OTHER."""
+        """Return the last characters of a state's value; None if it is shorter, or the state is ABSENT or OTHER."""
         first, size = self._places[state]
         return self._texts[first][size - length : size] if first >= 0 and length <= size else None
 
     def rest(self, state: State, longer: State) -> str | None:
-        """What must be appended to `state` to get `longer`; None if nothing can."""
+        """Return the text to append to `state` to get `longer`, or None if there is none."""
         first, size = self._places[longer]
         if first < 0 or state == OTHER:
             return None
@@ -140,7 +143,7 @@ class States:
 
 
 class Latest:
-    """The latest of the moments at which texts are mentioned that a state may yet become.
+    """Finds the latest moment at which any text is mentioned that a state can still become.
 
     Args:
         moments: one for each mentioned text, in their order.
@@ -172,8 +175,9 @@ class Latest:
 class Step:
     """An operation in terms of states.
 
-    `called` and `returned` are positions in the list of the key's events. `bit` is its place in sets of operations: a
-    place of its own among those that run at the same time; for optional ones, a place of its own for good.
+    `called` and `returned` are positions in the key's list of events. `bit` represents the step in sets of operations.
+    It
+    is unique among concurrent operations, and permanently unique for an optional one.
     """
 
     operation: Operation
@@ -189,7 +193,7 @@ class Step:
     bit: int = 0
 
     def holds(self, state: State) -> bool:
-        """Whether it may take effect in this state with the outcome that it had."""
+        """Whether the operation can take effect in this state with its recorded outcome."""
         need = self.need
         if need == NOTHING:
             return True
@@ -200,14 +204,14 @@ class Step:
         return need == AT_FIRST and state in (ABSENT, self.argument)
 
     def after(self, state: State, states: States) -> State:
-        """The state that it leaves behind."""
+        """Return the state after the operation."""
         if self.effect == KEEP:
             return state
         return self.result if self.effect == SET else states.append(state, self.data)
 
 
 def mentioned_by(operation: Operation) -> str | None:
-    """The value that the operation's outcome depends on, if there is one."""
+    """Return the value that the operation's outcome depends on, if there is one."""
     if operation.kind == "cas":
         return operation.expect
     if operation.status != "ok":
@@ -221,19 +225,19 @@ def mentioned_by(operation: Operation) -> str | None:
 
 
 def before_increment(operation: Operation) -> str:
-    """The number, as text, that an increment with an answer has met; "0" also stands for the absent key."""
+    """Return the number, as text, that an increment with a response has seen; "0" also stands for the absent key."""
     assert isinstance(operation.output, str)
     assert operation.value is not None
     return str(int(operation.output) - int(operation.value))
 
 
 def extends_unseen(operation: Operation) -> bool:
-    """Whether it appends to a value that its own outcome does not tell."""
+    """Whether the operation appends to a value that its own outcome does not reveal."""
     return operation.kind == "append" and (operation.status != "ok" or operation.output is None)
 
 
 def make_step(operation: Operation, number: int, states: States) -> Step | None:
-    """None: an operation that can be left out, as nothing depends on it and it changes nothing."""
+    """Build the step of an operation; None if it changes nothing and nothing depends on it."""
     if operation.status == "fail":
         return None
     known = operation.status == "ok"
@@ -275,7 +279,7 @@ def make_step(operation: Operation, number: int, states: States) -> Step | None:
 
 
 def _append_seen(output: str, data: str, states: States) -> tuple[int, State, int, State]:
-    """(need, argument, effect, result) of an append whose answer is known."""
+    """Return (need, argument, effect, result) for an append whose response is known."""
     if not output.endswith(data):
         return NEVER_HOLDS, ABSENT, KEEP, ABSENT
     if output == data:
@@ -292,7 +296,7 @@ Path = tuple["Path", int] | None
 
 
 class Configuration(NamedTuple):
-    """How far an order has come, as `linearize` describes, and the way to it."""
+    """The progress of an order, as described in `linearize`, and the path that led to it."""
 
     position: int
     state: State
@@ -303,7 +307,7 @@ class Configuration(NamedTuple):
 
 
 class Group:
-    """Unknown operations that are alike, in the order of their calls; they are used in that order (rule 4)."""
+    """Equal unknown operations, in call order. They are used in that order (rule 4)."""
 
     def __init__(self) -> None:
         self.steps: list[Step] = []
@@ -316,17 +320,17 @@ class Group:
         self.mask |= step.bit
 
     def next(self, used: int, position: int) -> Step | None:
-        """The first that is not used, if it has been called."""
+        """Return the first unused operation, if it has been called."""
         index = (used & self.mask).bit_count()
         return self.steps[index] if index < len(self.steps) and self.calls[index] < position else None
 
     def left(self, used: int, position: int) -> int:
-        """How many have been called and are not used."""
+        """Return the number of operations that have been called and are unused."""
         return bisect_left(self.calls, position) - (used & self.mask).bit_count()
 
 
 class Unknown:
-    """The unknown operations of a key, to be found by what they do."""
+    """The unknown operations of a key, indexed by their effects."""
 
     def __init__(self, steps: Iterable[Step]) -> None:
         self.group_of: dict[int, Group] = {}  # Step.number -> its group
@@ -337,7 +341,7 @@ class Unknown:
             group.add(step)
             self.group_of[step.number] = group
         self.groups = list(groups.values())
-        self.writes: dict[State, Group] = {}  # puts and deletes, by the state they leave behind
+        self.writes: dict[State, Group] = {}  # puts and deletes, by their resulting state
         self.swaps_from: dict[State, list[tuple[State, Group]]] = {}  # cas: expected -> (new, group)
         self.swaps_to: dict[State, list[tuple[State, Group]]] = {}  # cas: new -> (expected, group)
         self.appends: dict[str, Group] = {}
@@ -353,10 +357,12 @@ class Unknown:
 
 
 class Timeline:
-    """One key's operations, in any order.
+    """The preprocessed operations of one key, given in any order.
 
-    events: (step, whether it returns). active: for each event, the places of those that run before it. last_exact and
-    last_exclusion: state -> the last call of an operation that needs just it, or anything but it.
+    Attributes:
+        events: (step, whether this is its return).
+        active: for each event, the places of the operations that are running just before it.
+        last_exact, last_exclusion: state -> the last call of an operation that needs exactly it, or anything but it.
     """
 
     def __init__(self, operations: Sequence[Operation]) -> None:
@@ -389,7 +395,7 @@ class Timeline:
 
     # -- preparation --------------------------------------------------------------------------------------------------
     def _order_events(self) -> list[tuple[Step, bool]]:
-        """In time. Of equal times calls come first: those operations ran together."""
+        """Sort the events by time. At equal times calls come first, since those operations overlap."""
         moments: list[tuple[int, bool, int]] = []
         for step in self.steps.values():
             moments.append((step.operation.call, False, step.number))
@@ -435,7 +441,7 @@ class Timeline:
         return active
 
     def _find_mentions(self, mentions: Sequence[tuple[Operation, str]]) -> tuple[Latest, Latest]:
-        """When states are mentioned last: by calls of operations, and by their returns."""
+        """Find the last mention of each state: by the calls of operations, and by their returns."""
         steps = {id(step.operation): step for step in self.steps.values()}
         called, returned = dict.fromkeys(self._mentioned, -1), dict.fromkeys(self._mentioned, -1)
         for operation, text in mentions:
@@ -446,8 +452,10 @@ class Timeline:
         return Latest(self.states, list(called.values())), Latest(self.states, list(returned.values()))
 
     def _find_dead(self) -> tuple[list[int], list[int]]:
-        """Unknown puts and appends which, from some position on, give values that nobody mentions, whatever was there:
-        ([position], [the set from there on]). All of them are alike (rule 4)."""
+        """Find the unknown puts and appends that, from some position on, can only produce unmentioned values.
+
+        These dead operations are interchangeable (rule 4). Returns: ([position], [the set from that position on]).
+        """
         ends: list[tuple[int, int]] = []
         texts = {text: self._last_return.of(self.states.of(text)) for text in self._mentioned}
         for step in self.steps.values():
@@ -466,12 +474,14 @@ class Timeline:
 
     # -- questions ----------------------------------------------------------------------------------------------------
     def dead(self, position: int) -> int:
-        """The unknown operations that are alike at a position because nobody mentions any more what they give."""
+        """Return the unknown operations that are interchangeable at a position, since their values are not
+        mentioned.
+        """
         index = bisect_right(self._dead_from, position - 1)
         return self._dead_masks[index - 1] if index else 0
 
     def running(self, mask: int, position: int) -> Iterator[Step]:
-        """The operations of a set of places, as they are at a position."""
+        """Return the operations that occupy a set of places at a position."""
         while mask:
             lowest = mask & -mask
             place = lowest.bit_length() - 1
@@ -479,11 +489,11 @@ class Timeline:
             yield self._place_steps[place][bisect_right(self._place_called[place], position) - 1]
 
     def needed(self, must: Iterable[Step]) -> set[State]:
-        """The states that operations mention."""
+        """Return the states that the operations mention."""
         return {step.argument for step in must if step.need != NOTHING}
 
     def now(self, state: State, position: int, needed: set[State]) -> State:
-        """The state, or OTHER if no operation that is yet to take effect, or to be called, mentions it (rule 4).
+        """Return the state, or OTHER if no pending or future operation mentions it (rule 4).
 
         Args:
             needed: the states mentioned by the operations in `must`.
@@ -495,7 +505,7 @@ class Timeline:
         return OTHER
 
     def makers(self, state: State) -> list[Step]:
-        """All operations that can leave a state behind: unknown ones first, then the last to return first."""
+        """Return all operations that can produce a state: unknown ones first, then by latest return."""
         known = self._makers.get(state)
         if known is None:
             known = list(self._setting.get(state, ()))
@@ -509,14 +519,14 @@ class Timeline:
         return known
 
     def first_states(self) -> list[State]:
-        """Every state that the operations can tell from all others."""
-        found = [ABSENT, OTHER, *(self.states.of(text) for text in self._mentioned)]
-        seen = set(found)
+        """Return every state that the operations can distinguish from all others."""
+        reachable = [ABSENT, OTHER, *(self.states.of(text) for text in self._mentioned)]
+        seen = set(reachable)
         data = {step.data for step in self.steps.values() if step.effect == APPEND}
-        for state in found:  # grows meanwhile
+        for state in reachable:  # the list grows during the loop
             if state > OTHER:
                 for text in sorted(data):
                     new = [before for before in self.states.before_append(state, text) if before not in seen]
                     seen.update(new)
-                    found += new
-        return list(dict.fromkeys(found))
+                    reachable += new
+        return list(dict.fromkeys(reachable))

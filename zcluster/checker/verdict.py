@@ -1,18 +1,18 @@
-"""The verdict on a whole history, and the *window*: the smallest part of it that no order explains. Keys are judged one
-by one, but for those that transactions join.
+"""Check a whole history and, if it is not linearizable, find its *window*: a minimal part that no order explains.
 
-It is made by steps each of which only weakens what is asked. If the window has no order, then neither has the history:
+Keys are checked one by one, except for keys that transactions join.
 
-* only operations called before the stuck one returned are kept; of those that had not returned by then, the outcome is
-  forgotten, and whether they took effect;
-* whatever came before the window is forgotten, and the key may have had any value at its beginning (unless the history
-  is wrong only because the key had none at first: then the window begins with the history);
-* operations are forgotten one after the other: those that change nothing altogether, of others the outcome, and
-  whether they took effect.
+Each step that shrinks the window only weakens the constraints, so if the window has no order, neither has the history:
 
-Those left that only may have taken effect, and write what nothing in the window looks at, are counted, not shown.
+* Only operations that were called before the stuck one returned are kept. Those that had not returned by then become
+  unknown: their outcome is dropped, and they may or may not have taken effect.
+* Everything before the window is dropped, and the key may have any value at its start. (If the history is wrong only
+  because the key was absent at first, the window starts where the history does.)
+* Operations are forgotten one by one: read-only ones are dropped, and the others become unknown.
 
-What does not live here: the search for an order (`linearize`), the picture of a window (`draw`).
+Remaining unknown operations whose values nothing in the window reads are counted, but not shown.
+
+The search for an order is in `linearize` and `joint`; `text` and `draw` present a window.
 """
 
 from __future__ import annotations
@@ -37,19 +37,18 @@ SHRINK_S_MAX: Final = 20.0
 WHOLE_PATIENCE: Final = 5_000
 JOINT_PATIENCE: Final = 500
 PART_PATIENCE: Final = 2_000
-"""Moves tried without getting further: in a key as a whole before parts of it are searched (twice as many
-each time), and in a part."""
+"""Moves to try without progress: on a whole key before its parts are searched (doubled each round), and on a part."""
 THRIFTS: Final = (10, 30, 3, 100)
-"""See `linearize`; which one gets through depends on the history."""
+"""Values for `thrift` of `linearize.Search.run`. Which one succeeds depends on the history."""
 NEIGHBOURS: Final = 60
-"""Operations in a part."""
+"""The number of operations in a part."""
 PARTS: Final = 16
-"""Parts that are searched before the whole is again."""
+"""The number of parts to search before returning to the whole key."""
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """On a history. Keys are in the order of their first operation."""
+    """The result of checking a history. Keys are listed in the order of their first operation."""
 
     result: Result
     operations: int
@@ -62,10 +61,10 @@ class Verdict:
 
 
 def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, explain: bool = True) -> Verdict:
-    """Decide within `timeout_s`, as far as that suffices.
+    """Check whether a history is linearizable. Keys that are not decided within `timeout_s` are reported as undecided.
 
     Args:
-        explain: also find the window of a wrong history, which may take as long again, at most SHRINK_S_MAX.
+        explain: also find the window of a failing history, which may take as long again, at most SHRINK_S_MAX.
     """
     began = time.monotonic()
     deadline = began + timeout_s
@@ -76,14 +75,16 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
         return _contradicted(operations, groups, contradiction, time.monotonic() - began)
     failed: dict[tuple[str, ...], SearchResult] = {}
     undecided: set[str] = set()
-    for keys, group in sorted(groups.items(), key=lambda item: len(item[1])):  # a large one shall not starve small ones
+    for keys, group in sorted(
+        groups.items(), key=lambda item: len(item[1])
+    ):  # a large group must not starve the small ones
         try:
-            found = _decide(group, deadline)
+            searched = _decide(group, deadline)
         except OutOfTime:
             undecided.update(keys)
             continue
-        if not found.linearizable:
-            failed[keys] = found
+        if not searched.linearizable:
+            failed[keys] = searched
     window = None
     if failed and explain:
         keys = min(failed, key=lambda k: returned(failed[k].stuck))
@@ -101,16 +102,18 @@ def check_history(operations: Sequence[Operation], timeout_s: float = 60.0, *, e
 
 
 def _contradicted(
-    operations: Sequence[Operation], groups: Iterable[tuple[str, ...]], found: Contradiction, seconds: float
+    operations: Sequence[Operation], groups: Iterable[tuple[str, ...]], contradiction: Contradiction, seconds: float
 ) -> Verdict:
-    window = _window_of(found)
+    window = _window_of(contradiction)
     clients, keys = len({operation.client for operation in operations}), sum(map(len, groups))
     return Verdict("not_linearizable", len(operations), clients, keys, seconds, [*window.keys], [], window)
 
 
 def check_record(operations: Sequence[Operation], timeout_s: float = 60.0) -> Verdict:
-    """`check_history` of what clients of a running store saw. Where no operation succeeded nothing was checked: the
-    record fits any store, so it is undecided, without an undecided key."""
+    """Like `check_history`, for the history of a running store, in which at least one operation must succeed.
+
+    A history without a success fits any store, so its verdict is undecided, with no undecided keys.
+    """
     verdict = check_history(operations, timeout_s)
     if any(operation.status == "ok" for operation in operations):
         return verdict
@@ -120,7 +123,7 @@ def check_record(operations: Sequence[Operation], timeout_s: float = 60.0) -> Ve
 def new_search(
     operations: Sequence[Operation], deadline: float = float("inf"), *, look_ahead: bool = True
 ) -> Search | JointSearch:
-    """The search that knows what these operations do; where both do, the faster one."""
+    """Return the search that supports these operations; if both do, the faster one."""
     if any(operation.kind == "transact" for operation in operations) or len({o.key for o in operations}) > 1:
         return JointSearch(operations, deadline, look_ahead=look_ahead)
     if any(operation.kind == "increment" for operation in operations) and not all(map(_is_plain, operations)):
@@ -129,15 +132,15 @@ def new_search(
 
 
 def _is_plain(operation: Operation) -> bool:
-    """Whether it may stand beside increments in a `timeline`."""
+    """Whether a `timeline` supports this operation next to increments."""
     return not is_odd_number(operation) and (operation.kind != "increment" or operation.status != "unknown")
 
 
 def _decide(operations: Sequence[Operation], deadline: float) -> SearchResult:
-    """Search the whole; if that takes long, look for a contradiction among neighbours, and so on. Raises: OutOfTime.
+    """Alternate between searching all operations and searching small parts for a contradiction. Raises: OutOfTime.
 
-    In a wrong history the search must try all that might have been done from the beginning on, while a few operations
-    suffice to show what is wrong, mostly near the furthest point that it came to.
+    To refute a history, the full search must exhaust every order from the start. A few operations usually prove the
+    violation, and they usually lie near the furthest point that the search reached.
     """
     search = new_search(operations, deadline)
     parts: Iterator[Part] | None = None
@@ -151,16 +154,16 @@ def _decide(operations: Sequence[Operation], deadline: float) -> SearchResult:
             parts = parts or _parts(operations, stopped.near)
         for _, part in zip(range(PARTS), parts, strict=False):
             try:
-                found = any_order(part, False, deadline, patience=PART_PATIENCE)
+                searched = any_order(part, False, deadline, patience=PART_PATIENCE)
             except OutOfTime:
                 continue
-            if not found.linearizable:
-                return found
+            if not searched.linearizable:
+                return searched
     raise AssertionError("unreachable")
 
 
 def _parts(operations: Sequence[Operation], near: Sequence[Operation]) -> Iterator[Part]:
-    """Parts of a history, each half of the one before and half new, the nearest to some operations first."""
+    """Yield parts of a history that overlap by half, starting with those closest to the given operations."""
     alive = sorted((o for o in operations if o.status != "fail"), key=lambda o: o.call)
     certain = [o for o in alive if o.status == "ok"]
     calls = [o.call for o in certain]
@@ -176,18 +179,24 @@ def _parts(operations: Sequence[Operation], near: Sequence[Operation]) -> Iterat
 
 POSSIBLE_MAX: Final = 5
 Part = tuple[list[Operation], list[Operation]]
-"""(operations to be explained, in the order of their calls; operations that may have taken effect)"""
+"""(operations that must be explained, in call order; operations that may have taken effect)"""
 
 
 @dataclass(frozen=True)
 class Window:
-    """A part of a history that no order explains. `keys`: those that it is about.
+    """A part of a history that no order explains.
 
-    `operations` must all be explained, and any of `maybe` may have taken effect; both in the order of their calls.
-    `from_start`: it begins with the history, and the key is absent; otherwise the value at first may be any. `order` is
-    one of the longest orders that work and `values` the values (as text) before it and after each of its operations;
-    `stuck` fits nowhere, and `possible` are the values that it can have met. `hidden` operations do not help.
-    `why`: said instead, where no search was needed to see it.
+    Attributes:
+        keys: the keys involved.
+        operations: the operations that must all be explained, in call order.
+        maybe: the operations that may have taken effect, in call order.
+        from_start: the window starts with the history, so the key is absent; otherwise its first value is arbitrary.
+        stuck: the operation that fits nowhere.
+        order: one of the longest valid orders.
+        values: the values, as text, before `order` and after each of its operations.
+        possible: the values that `stuck` could have seen.
+        hidden: the number of operations that are omitted because they do not help.
+        why: the explanation, if the violation was found without a search.
     """
 
     keys: tuple[str, ...]
@@ -206,7 +215,7 @@ class Window:
         return ", ".join(self.keys)
 
     def describe(self, operation: Operation) -> str:
-        """What was asked and answered."""
+        """Describe an operation's request and response."""
         return describe(operation, named=len(self.keys) > 1)
 
 
@@ -216,7 +225,7 @@ def returned(operation: Operation | None) -> int:
 
 
 def forget(operation: Operation) -> Operation | None:
-    """The operation without its outcome, which may or may not have taken effect; None if it changes nothing anyway."""
+    """Return the operation as an unknown one, without its outcome; or None if it is read-only."""
     if operation.kind == "transact":
         return _forget_transaction(operation)
     same = operation.kind == "cas" and operation.expect == operation.value
@@ -245,24 +254,25 @@ def forget_all(operations: Sequence[Operation]) -> list[Operation]:
 def any_order(
     part: Part, from_start: bool, deadline: float, *, look_ahead: bool = True, patience: int = NEVER
 ) -> SearchResult:
-    """Search a part for an order; see `Search`. Raises: OutOfTime."""
+    """Search a part of a history for an order; see `Search`. Raises: OutOfTime."""
     certain, maybe = part
     search = new_search([*certain, *helpful(certain, maybe)], deadline, look_ahead=look_ahead)
     return search.run(from_start=from_start, patience=patience)
 
 
 def helpful(certain: Sequence[Operation], maybe: Sequence[Operation]) -> Sequence[Operation]:
-    """Those of `maybe` that suffice: if there is an order with all of them, there is one with these.
+    """Return a sufficient subset of `maybe`: if an order exists with all of them, one exists with the subset.
 
-    Between two of `certain` nothing that may have taken effect is needed but to lead from one value to another one that
-    is looked at, on a way that meets no value twice. So of those with the same effect no more are needed than there are
-    in `certain`, and all values that lead nowhere are alike. (Not so with appends, increments and
-    several keys; then all are kept.)
+    Between two operations of `certain`, unknown ones are only needed to get from one value to another value that is
+    read,
+    on a path that visits no value twice. So at most len(certain) operations with the same effect are needed, and all
+    values
+    that lead nowhere are equivalent. This does not hold with appends, increments or several keys; then all are kept.
     """
     if any(operation.kind in ("append", "increment", "transact") for operation in (*certain, *maybe)):
         return maybe
     looked_at = {operation.expect if operation.kind == "cas" else operation.output for operation in certain}
-    leads_to: dict[object, set[str | None]] = {}  # new value -> what a cas expects before it
+    leads_to: dict[object, set[str | None]] = {}  # new value -> the values that a cas expects before it
     for operation in maybe:
         if operation.kind == "cas":
             leads_to.setdefault(operation.value, set()).add(operation.expect)
@@ -285,31 +295,31 @@ def helpful(certain: Sequence[Operation], maybe: Sequence[Operation]) -> Sequenc
 
 
 class _Elsewhere:
-    """A value that nothing looks at."""
+    """A value that no operation reads."""
 
 
 def _fails(part: Part, from_start: bool, deadline: float) -> bool:
-    """Whether there is certainly no order."""
+    """Whether it is certain that no order exists."""
     try:
         return not any_order(part, from_start, deadline).linearizable
     except OutOfTime:
         return False
 
 
-def find_window(operations: Sequence[Operation], found: SearchResult, deadline: float) -> Window:
-    """Shrink the history of a key that has no order; when time is up, what has been reached by then counts."""
+def find_window(operations: Sequence[Operation], searched: SearchResult, deadline: float) -> Window:
+    """Shrink a failing history to a window. At the deadline, return the smallest window found so far."""
     alive = [operation for operation in operations if operation.status != "fail"]
-    from_start, certain, maybe = _cut(*_end(alive, returned(found.stuck), deadline), deadline)
+    from_start, certain, maybe = _cut(*_end(alive, returned(searched.stuck), deadline), deadline)
     thin, maybe = _thin(certain, maybe, from_start, deadline)
-    # What was forgotten of operations that matter is remembered for the reader: that only asks more.
+    # Restore the outcomes of the relevant operations for the reader; that only adds constraints.
     matter = {_name(o) for o in maybe if _concerns(o, thin, certain[-1])}
     thin = [o for o in certain if o in thin or _name(o) in matter]
     maybe = [o for o in maybe if o.status != "ok" and _name(o) not in {_name(kept) for kept in thin}]
     try:
         small = any_order((thin, maybe), from_start, max(deadline, time.monotonic() + 5.0), look_ahead=False)
     except OutOfTime:
-        small = found
-    return _window(thin, maybe, from_start, found if small.linearizable else small)
+        small = searched
+    return _window(thin, maybe, from_start, searched if small.linearizable else small)
 
 
 def _name(operation: Operation) -> tuple[int, int, int]:
@@ -317,7 +327,7 @@ def _name(operation: Operation) -> tuple[int, int, int]:
 
 
 def until(operations: Sequence[Operation], end: int) -> Part:
-    """What is known at a moment: the outcome of what has returned, and that the rest may have taken effect."""
+    """Cut the history at a moment: returned operations keep their outcomes, and running ones become unknown."""
     certain: list[Operation] = []
     rest: list[Operation] = []
     for operation in operations:
@@ -327,34 +337,34 @@ def until(operations: Sequence[Operation], end: int) -> Part:
 
 
 def since(part: Part, begin: int) -> Part:
-    """What is known if nothing is before a moment: what was called before it and had not returned may take effect."""
+    """Drop the history before a moment: operations that were running then become unknown."""
     certain, maybe = part
     running = [o for o in certain if o.call < begin <= returned(o)]
     return [o for o in certain if o.call >= begin], [*maybe, *forget_all(running)]
 
 
 def _first(true: Callable[[int], bool], low: int, high: int) -> int | None:
-    """The smallest number from `low` to `high` for which a monotone condition is true, near `low` preferably."""
+    """Return the smallest number from `low` to `high` that meets a monotone condition. Fastest near `low`."""
     step, false = 1, low - 1
     while not true(min(false + step, high)):
         if false + step >= high:
             return None
         false, step = false + step, 2 * step
-    found = min(false + step, high)
-    while false + 1 < found:
-        middle = (false + found) // 2
-        false, found = (false, middle) if true(middle) else (middle, found)
-    return found
+    upper = min(false + step, high)
+    while false + 1 < upper:
+        middle = (false + upper) // 2
+        false, upper = (false, middle) if true(middle) else (middle, upper)
+    return upper
 
 
 NEAR: Final = 200
-"""Operations before the furthest point the search came to, among which a contradiction is looked for first."""
+"""The number of operations before the search's furthest point that are searched for a contradiction first."""
 
 
 def _end(alive: Sequence[Operation], reached: int, deadline: float) -> Part:
-    """The part up to the first return after which there is no order.
+    """Return the history up to the first return after which no order exists.
 
-    The search looks ahead, so this may be later than where it stopped (`reached`), never earlier.
+    The search looks ahead, so that return may be later than where it stopped (`reached`), but never earlier.
     """
     returns = sorted(returned(o) for o in alive if o.status == "ok")
     low = returns.index(reached)
@@ -378,7 +388,7 @@ def _end(alive: Sequence[Operation], reached: int, deadline: float) -> Part:
 def _cut(
     certain: list[Operation], maybe: list[Operation], deadline: float
 ) -> tuple[bool, list[Operation], list[Operation]]:
-    """The latest beginning from which there is still no order: (from the start, operations, those that may be)."""
+    """Find the latest start from which no order exists. Returns: (from the start?, certain, unknown operations)."""
 
     def fails(count: int) -> bool:
         kept, possible = since((certain, maybe), certain[-count].call)
@@ -393,7 +403,7 @@ def _cut(
 def _thin(
     certain: list[Operation], maybe: list[Operation], from_start: bool, deadline: float
 ) -> tuple[list[Operation], list[Operation]]:
-    """Forget operations as long as there is no order: halves first, then smaller pieces, then single ones."""
+    """Forget operations while the rest still has no order: halves first, then smaller pieces, then single ones."""
     size = max(1, len(certain) // 2)
     while True:
         position, changed = 0, False
@@ -410,33 +420,36 @@ def _thin(
         size = max(1, size // 2)
 
 
-def _window_of(found: Contradiction) -> Window:
-    operations = sorted({found.first.call: found.first, found.second.call: found.second}.values(), key=lambda o: o.call)
+def _window_of(contradiction: Contradiction) -> Window:
+    operations = sorted(
+        {contradiction.first.call: contradiction.first, contradiction.second.call: contradiction.second}.values(),
+        key=lambda o: o.call,
+    )
     keys = tuple(dict.fromkeys(key for o in operations for key in o.keys))
-    return Window(keys, operations, [], False, found.second, [], [quoted(ANY)], [], why=found.why)
+    return Window(keys, operations, [], False, contradiction.second, [], [quoted(ANY)], [], why=contradiction.why)
 
 
-def _window(certain: list[Operation], maybe: list[Operation], from_start: bool, found: SearchResult) -> Window:
-    assert found.stuck is not None
-    shown = [o for o in maybe if o in found.order or _concerns(o, certain, found.stuck)]
-    keys = tuple(dict.fromkeys(key for o in (*certain, *shown, found.stuck) for key in o.keys))
+def _window(certain: list[Operation], maybe: list[Operation], from_start: bool, searched: SearchResult) -> Window:
+    assert searched.stuck is not None
+    shown = [o for o in maybe if o in searched.order or _concerns(o, certain, searched.stuck)]
+    keys = tuple(dict.fromkeys(key for o in (*certain, *shown, searched.stuck) for key in o.keys))
     first = None if from_start else ANY
-    ends = [values_of(order, first, keys, found.stuck.keys)[-1] for order in found.orders]
+    ends = [values_of(order, first, keys, searched.stuck.keys)[-1] for order in searched.orders]
     return Window(
         keys,
         sorted(certain, key=lambda o: o.call),
         sorted(shown, key=lambda o: o.call),
         from_start,
-        found.stuck,
-        found.order,
-        values_of(found.order, first, keys),
+        searched.stuck,
+        searched.order,
+        values_of(searched.order, first, keys),
         sorted(set(ends))[:POSSIBLE_MAX],
         len(maybe) - len(shown),
     )
 
 
 def _concerns(operation: Operation, certain: Sequence[Operation], stuck: Operation) -> bool:
-    """Whether what the operation writes is what one of the others looks at (absence: what `stuck` looks at)."""
+    """Whether another operation reads the value that this one writes. Absence counts only if `stuck` reads it."""
     if operation.kind == "transact":
         return any(_concerns(part, certain, stuck) for part in (*operation.then, *operation.otherwise))
     key = operation.key
@@ -452,7 +465,7 @@ def _concerns(operation: Operation, certain: Sequence[Operation], stuck: Operati
 
 
 def _looks_at(operation: Operation, key: str) -> list[str | None]:
-    """Values of a key that the operation's outcome depends on, or that it tells."""
+    """Return the values of a key that the operation's outcome depends on or reports."""
     if operation.kind == "transact":
         compared = [value for at, value in operation.compare if at == key and not isinstance(value, int)]
         return compared + [text for part in operation.applied for text in _looks_at(part, key)]
@@ -464,7 +477,9 @@ def _looks_at(operation: Operation, key: str) -> list[str | None]:
 
 
 def explanation(window: Window) -> list[str]:
-    """Sentences: what is known before, the longest order that works, what does not fit."""
+    """Explain a window in sentences: the initial state, the longest valid order, and the operation that does not
+    fit.
+    """
     if window.why:
         return [f"Whatever the order: {window.why}."]
     absent = "the key is absent" if len(window.keys) == 1 else "all keys are absent"
@@ -481,7 +496,7 @@ def explanation(window: Window) -> list[str]:
     if len(window.keys) > 1:
         met = f"there could only be {possible}"
     if window.possible == ["any value"]:
-        met = "nothing gives it that"
+        met = "no operation provides that"
     lines.append(
         f"No place is left for {window.describe(stuck)} (client {stuck.client}): it {needs(stuck)}, and {met}."
     )
@@ -495,7 +510,7 @@ def explanation(window: Window) -> list[str]:
 
 
 class _Any:
-    """Of a value: nothing is known about it."""
+    """The marker for a value about which nothing is known."""
 
 
 ANY: Final = _Any()
@@ -503,7 +518,7 @@ TEXT_MAX: Final = 32
 
 
 def quoted(value: str | _Any | None, size_max: int = TEXT_MAX) -> str:
-    """A value as people read it; a long one without its middle.
+    """Quote a value for display, omitting the middle of a long one.
 
     >>> quoted("a"), quoted(None), quoted("0123456789" * 9, 20)
     ('"a"', 'absent', '"01234567…123456789"')
@@ -522,8 +537,12 @@ def quoted(value: str | _Any | None, size_max: int = TEXT_MAX) -> str:
 def values_of(
     order: Sequence[Operation], first: str | _Any | None, keys: Sequence[str], told: Sequence[str] | None = None
 ) -> list[str]:
-    """The values before an order and after each of its operations, as text. Of several keys: before it those that are
-    `told` (None: all), then those that an operation has changed, or all that are told."""
+    """Return the values, as text, before an order and after each of its operations.
+
+    With several keys, the first entry has the keys in `told` (None: all). Each later entry has the keys that the
+    operation
+    changed, or else all keys in `told`.
+    """
     values: dict[str, str | _Any | None] = defaultdict(lambda: first, dict.fromkeys(keys, first))
     texts = [_texts(values, told or keys, len(keys) > 1)]
     for operation in order:
@@ -544,7 +563,7 @@ def _texts(values: Mapping[str, str | _Any | None], keys: Sequence[str], named: 
 
 
 def _executed(operation: Operation, values: dict[str, str | _Any | None]) -> Sequence[Operation]:
-    """What an operation does, one by one."""
+    """Return the single-key operations that an operation executes."""
     if operation.kind != "transact":
         return (operation,)
     if operation.status == "ok":
@@ -578,7 +597,7 @@ def _after(operation: Operation, before: str | _Any | None) -> str | _Any | None
 
 
 def describe(operation: Operation, *, named: bool = False) -> str:
-    """What was asked and answered: `cas "1" → "2": true`. `named`: with the key."""
+    """Describe a request and its response: `cas "1" → "2": true`. `named`: include the key."""
     if operation.key_range is not None:
         return _describe_range(operation.key_range, answered=operation.status == "ok")
     if operation.kind == "transact":
@@ -600,7 +619,7 @@ def describe(operation: Operation, *, named: bool = False) -> str:
 
 
 def _describe_range(key_range: KeyRange, *, answered: bool) -> str:
-    """`list "a/": a/1 = "x"`, `count "a/": 1`."""
+    """Describe an operation on a prefix: `list "a/": a/1 = "x"`, `count "a/": 1`."""
     text = f"{key_range.kind} {quoted(key_range.prefix)}"
     text += "" if key_range.after is None else f" after {quoted(key_range.after)}"
     text += "" if key_range.limit is None else f" limit {key_range.limit}"
@@ -611,7 +630,9 @@ def _describe_range(key_range: KeyRange, *, answered: bool) -> str:
 
 
 def _describe_transaction(operation: Operation) -> str:
-    """`if a = "1": put a "2", get b: "3"`; of one with an outcome the branch that was applied."""
+    """Describe a transaction: `if a = "1": put a "2", get b: "3"`. With an outcome, only the applied branch is
+    shown.
+    """
     compared = " and ".join(map(_comparison_text, operation.compare))
     then = ", ".join(describe(part, named=True) for part in operation.then) or "nothing"
     otherwise = ", ".join(describe(part, named=True) for part in operation.otherwise) or "nothing"
@@ -625,23 +646,27 @@ def _describe_transaction(operation: Operation) -> str:
 def _comparison_text(comparison: Comparison) -> str:
     key, value = comparison
     value = None if value == 0 else value
-    return f"{key} is of revision {value}" if isinstance(value, int) else f"{key} = {quoted(value)}"
+    return f"{key} has revision {value}" if isinstance(value, int) else f"{key} = {quoted(value)}"
 
 
 def needs(operation: Operation) -> str:
-    """What an operation's outcome says about the value that it met."""
+    """Describe the value that an operation must have seen, given its outcome."""
     if operation.status == "ok" and operation.key_range is not None and operation.key_range.size is not None:
         return f"needs exactly {operation.key_range.size} of its keys to exist"
     if operation.kind == "transact":
         compared = " and ".join(map(_comparison_text, operation.compare))
         told = [f"{part.key}: {needs(part)}" for part in operation.applied if part.output is not None]
-        wanted = [f"needs {compared}" if operation.output else f"needs that not {compared}"] if compared else []
+        wanted = [f"needs {compared}" if operation.output else f"needs {compared} to be false"] if compared else []
         return "; ".join(wanted + told) or "must take effect"
     if operation.kind == "get":
         assert not isinstance(operation.output, bool)
         return f"needs {quoted(operation.output)}"
     if operation.kind == "cas":
-        return f"needs {quoted(operation.expect)}" if operation.output else f"needs any but {quoted(operation.expect)}"
+        return (
+            f"needs {quoted(operation.expect)}"
+            if operation.output
+            else (f"needs any value except {quoted(operation.expect)}")
+        )
     if operation.kind == "delete" and operation.output is not None:
         return "needs a value" if operation.output else "needs no value"
     if operation.kind == "append" and isinstance(operation.output, str):
@@ -657,7 +682,7 @@ def needs(operation: Operation) -> str:
 
 
 def duration_text(ns: int) -> str:
-    """About three figures.
+    """Format a duration with about three significant digits.
 
     >>> duration_text(0), duration_text(12), duration_text(34_500), duration_text(2_500_000_000)
     ('0', '12ns', '34.5µs', '2.5s')
@@ -671,6 +696,6 @@ def duration_text(ns: int) -> str:
 
 
 def span_text(operation: Operation, begin: int) -> str:
-    """When an operation ran, counted from `begin`."""
+    """Format the time span of an operation, relative to `begin`."""
     end = duration_text(operation.returned - begin) if operation.returned is not None else "…"
     return f"{duration_text(operation.call - begin)} – {end}"

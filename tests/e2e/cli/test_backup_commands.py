@@ -84,7 +84,7 @@ def test_backup_through_pipes(cluster: dict[str, Any], tmp_path: Path) -> None:
     assert writer.returncode == 0
     assert sorted(os.listdir(tmp_path)) == ["home", "pipe"]
     assert (
-        b"no backup"
+        b"is unusable"
         in subprocess.run(
             f"{' '.join(COMMAND)} backup - | head -c 9 >&2",
             shell=True,

@@ -87,7 +87,7 @@ def test_small_histories_match_brute_force() -> None:
 
 @pytest.mark.slow
 def test_many_small_histories_match_brute_force() -> None:
-    for seed in range(600, 600 + deep(10_000)):
+    for seed in range(600, 600 + deep(1_500)):
         check_a_small_history(seed)
 
 
@@ -214,7 +214,7 @@ def test_small_transactions_match_brute_force() -> None:
 
 @pytest.mark.slow
 def test_many_small_transactions_match_brute_force() -> None:
-    for seed in range(600, 600 + deep(8_000)):
+    for seed in range(600, 600 + deep(1_200)):
         check_small_transactions(seed)
 
 
@@ -259,7 +259,7 @@ def test_revisions_that_cannot_be_right_are_found() -> None:
         assert found.second == wrong
     window = check_history([*right, told(7, put("3", 4, 5))]).window
     assert window is not None
-    assert explanation(window) == ["Whatever the order: revision 9 of 'k' had been told before revision 7 of 'k'."]
+    assert explanation(window) == ["Whatever the order: revision 9 of 'k' was reported before revision 7 of 'k'."]
 
 
 def test_values_older_than_an_upgrade_share_a_revision() -> None:

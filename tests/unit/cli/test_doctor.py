@@ -70,7 +70,7 @@ def test_doctor_fails_where_up_does(run: Run, file: str, text: str, check: str) 
 def test_the_trial_finds_what_no_other_check_does(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("sys.executable", str(tmp_path / "gone"))
     trial = doctor.examine("default")[-1]
-    assert (trial.name, trial.verdict, "is gone" in trial.text) == ("trial", FAIL, True)
+    assert (trial.name, trial.verdict, "no longer exists" in trial.text) == ("trial", FAIL, True)
 
 
 def test_a_socket_path_that_is_too_long_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
