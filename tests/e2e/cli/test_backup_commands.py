@@ -5,28 +5,16 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.judging import STEADY_MS
 
 pytestmark = pytest.mark.slow
-COMMAND = [sys.executable, "-P", "-m", "zcluster"]
-
-
-def z(*arguments: str, code: int = 0) -> subprocess.CompletedProcess[str]:
-    done = subprocess.run([*COMMAND, *arguments], capture_output=True, text=True, check=False, timeout=180)
-    assert done.returncode == code, f"{arguments}: {done.returncode}\n{done.stdout}\n{done.stderr}"
-    assert "Traceback" not in done.stderr
-    return done
-
-
-def z_json(*arguments: str, code: int = 0) -> dict[str, Any]:
-    return dict(json.loads(z(*arguments, "--json", code=code).stdout))
 
 
 @pytest.fixture

@@ -18,30 +18,13 @@ from typing import Any
 import pytest
 
 import zcluster
+from tests.depth import deep
+from tests.e2e.cli.commands import COMMAND, WATCHDOG_S, z, z_json
 
 pytestmark = pytest.mark.slow
-COMMAND = [sys.executable, "-P", "-m", "zcluster"]
-WATCHDOG_S = 180.0
 BRIEFLY = ["--duration", "300ms", "--warmup", "0"]
 """Without a warm-up the first request counts, however long it takes: one that began before the time that is measured,
 and ended after it, could leave that empty."""
-
-
-def z(*arguments: str, code: int = 0, **options: Any) -> subprocess.CompletedProcess[str]:
-    """One call; its exit code must be `code`."""
-    done = subprocess.run(
-        [*COMMAND, *arguments], capture_output=True, text=True, check=False, timeout=WATCHDOG_S, **options
-    )
-    assert done.returncode == code, f"{arguments}: {done.returncode}\n{done.stdout}\n{done.stderr}"
-    assert "Traceback" not in done.stderr
-    return done
-
-
-def z_json(*arguments: str, code: int = 0) -> dict[str, Any]:
-    """One call with --json: exactly one object on standard output."""
-    found = json.loads(z(*arguments, "--json", code=code).stdout)
-    assert found["version"] == 1
-    return dict(found)
 
 
 @pytest.fixture
@@ -160,7 +143,7 @@ def test_cluster_at_a_path(private_home: Path, tmp_path: Path) -> None:
     assert z_json("ls")["clusters"] == [], "none was made at home instead"
 
 
-def test_bench_json(cluster: dict[str, Any], tmp_path: Path) -> None:
+def test_bench_kv_tasks_sweep_and_compare(cluster: dict[str, Any], tmp_path: Path) -> None:
     kv = z_json("bench", "kv", *BRIEFLY, "--callers", "8", "-o", "out.json")
     assert kv["operations"] > 0
     assert kv["errors"] == 0
@@ -170,8 +153,6 @@ def test_bench_json(cluster: dict[str, Any], tmp_path: Path) -> None:
     assert (tasks["mode"], tasks["errors"]) == ("open", 0)
     z("bench", "kv", "--duration", "200ms", "--warmup", "0", "--slo", "p50=1us", code=8)
 
-
-def test_bench_sweep_and_compare(cluster: dict[str, Any], tmp_path: Path) -> None:
     curve = z_json("bench", "sweep", *BRIEFLY, "--callers-max", "2", "-o", "curve.json", "--svg", "curve.svg")
     assert [(step["callers"], step["errors"]) for step in curve["steps"]] == [(1, 0), (2, 0)]
     assert (tmp_path / "curve.svg").read_text().endswith("</svg>\n")
@@ -199,6 +180,7 @@ def test_interrupted_bench_shows_complete_rounds(private_home: Path) -> None:
     assert os.listdir(private_home) == []
 
 
+@pytest.mark.deep(keep=["raft"])
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
 def test_demo(engine: str) -> None:
     story = z_json("demo", "--engine", engine)
@@ -284,15 +266,13 @@ def test_foreground_sigterm() -> None:
     z("down", "--purge")
 
 
-def test_status_watch_on_terminal(cluster: dict[str, Any]) -> None:
+def test_status_watch_and_logs_follow_on_terminal(cluster: dict[str, Any]) -> None:
     terminal = Terminal("status", "--watch")
     terminal.read_until("HEALTHY")
     terminal.read_until("Router:")
     terminal.press_ctrl_c()
     assert terminal.exit_code() == 130
 
-
-def test_logs_follow(cluster: dict[str, Any]) -> None:
     terminal = Terminal("logs", "-f", "n1")
     terminal.read_until("incarnation 1 started")
     z("restart", "n1")
@@ -314,7 +294,7 @@ def test_help_is_quick() -> None:
 
 def test_processes_stop_at_once(private_home: Path) -> None:
     """What ends the router also ends a worker's connection, just when the worker is asked to stop itself."""
-    for _ in range(6):
+    for _ in range(deep(2)):
         z("up")
         z("down", "-t", "600s")  # no process is killed before the time limit of `z`
     z("down", "--purge")

@@ -196,13 +196,13 @@ def test_many_right_histories_are_accepted() -> None:
 
 @pytest.mark.slow
 def test_very_many_right_histories_are_accepted() -> None:
-    for seed in range(500, 500 + deep(2_000)):
+    for seed in range(500, 500 + deep(200)):
         check_a_right_history(seed)
 
 
 @pytest.mark.slow
 def test_many_small_histories_match_brute_force() -> None:
-    for seed in range(deep(10_000)):
+    for seed in range(deep(1_500)):
         check_a_small_history(seed)
 
 

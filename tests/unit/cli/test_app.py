@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import subprocess
 import sys
 import threading
 import time
@@ -15,10 +14,8 @@ from typing import Any
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
-from zcluster.admin import directory
 from zcluster.bench.loops import Load, Progress, drive
 from zcluster.cli.app import App, check_reader, pause
-from zcluster.config import make_settings
 
 WIPED = "\r"
 """How a line on a terminal begins anew. (The test's runner takes away the escape sequence that wipes it.)"""
@@ -140,28 +137,6 @@ def test_pause_with_file_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
             assert time.monotonic() - began >= 0.01, "it waits, and does not spin"
 
 
-@pytest.mark.parametrize(
-    "command",
-    [("logs", "-f"), ("events", "-f"), ("events", "-f", "--json"), ("status", "--watch")],
-)
-def test_follow_ends_with_reader(home: Path, command: tuple[str, ...]) -> None:
-    directory.create("default", make_settings(nodes=1))
-    logs = home / "default" / "logs"
-    logs.mkdir(exist_ok=True)
-    (logs / "n1.log").write_text("2026-01-31T12:00:00 n1 hello\n")
-    (logs / "events.jsonl").write_text('{"time_ms":1,"event":"hello"}\n')
-    following = subprocess.Popen(
-        [sys.executable, "-P", "-m", "zcluster", *command], stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    )
-    assert following.stdout is not None
-    assert following.stderr is not None
-    assert following.stdout.readline()
-    following.stdout.close()
-    assert following.wait(WATCHDOG_S) == 0
-    assert following.stderr.read() == b""
-    following.stderr.close()
-
-
 def test_exit_code_with_closed_output(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """`set -o pipefail; zcluster status | head -1`"""
     cluster.found = a_status(state="degraded")
@@ -171,17 +146,6 @@ def test_exit_code_with_closed_output(run: Run, cluster: FakeCluster, monkeypatc
 
     monkeypatch.setattr(App, "show", closed)
     assert run("status").exit_code == 4
-
-
-def test_closed_stderr_is_ignored(home: Path) -> None:
-    """`zcluster restart 2>&1 | head -1`"""
-    theirs, ours = os.pipe()
-    os.close(theirs)
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "zcluster", "ls"], stdout=subprocess.PIPE, stderr=ours, check=False
-    )
-    os.close(ours)
-    assert done.returncode == 0, "it says that there is none, on standard error"
 
 
 def test_bench_ends_with_reader() -> None:

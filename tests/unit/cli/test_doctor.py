@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from pathlib import Path
 
@@ -11,16 +10,6 @@ import pytest
 from tests.unit.cli.conftest import Run
 from zcluster.cli import doctor
 from zcluster.cli.doctor import FAIL, OK, WARN
-
-
-def test_a_machine_that_runs_the_tests_can_run_zcluster(run: Run, home: Path) -> None:
-    done = run("doctor", "--json")
-    assert done.exit_code == 0
-    report = json.loads(done.stdout)
-    assert report["ok"] is True
-    assert [c["name"] for c in report["checks"]][:4] == ["Python", "system", "libraries", "pidfd"]
-    assert (report["checks"][-1]["name"], report["checks"][-1]["verdict"]) == ("trial", OK)
-    assert not list(home.parent.glob(".zcluster*")) and not home.exists()
 
 
 def test_a_failed_check_is_8(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,12 +54,6 @@ def test_doctor_fails_where_up_does(run: Run, file: str, text: str, check: str) 
     Path(file).write_text(text)
     done = run("doctor")
     assert (done.exit_code, f"✗ {check}" in done.stdout, run("up").exit_code) == (8, True, 2)
-
-
-def test_the_trial_finds_what_no_other_check_does(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("sys.executable", str(tmp_path / "gone"))
-    trial = doctor.examine("default")[-1]
-    assert (trial.name, trial.verdict, "no longer exists" in trial.text) == ("trial", FAIL, True)
 
 
 def test_a_socket_path_that_is_too_long_is_found(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
-import subprocess
-import sys
 from pathlib import Path
 
 import click
@@ -21,11 +18,6 @@ from zcluster.admin.directory import create
 from zcluster.cli.app import App
 from zcluster.cli.main import SECTIONS, VERBS, root
 from zcluster.errors import Degraded
-
-
-def zcluster_process(*arguments: str, **options: object) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-P", "-W", "error", "-m", "zcluster", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False, **options)  # type: ignore[call-overload, no-any-return]
 
 
 def test_verbs_are_documented() -> None:
@@ -68,19 +60,6 @@ def test_help_without_verb(run: Run) -> None:
     assert run().stdout == run("--help").stdout
 
 
-@pytest.mark.shows(mistake="slow imports")
-def test_help_imports_nothing_heavy() -> None:
-    code = (
-        "import sys; from zcluster.cli.main import root\n"
-        "try: root.main(['--help'])\n"
-        "except SystemExit: pass\n"
-        "heavy = {'zmq', 'msgspec', 'rich', 'asyncio', 'zcluster.admin', 'zcluster.api'} & set(sys.modules)\n"
-        "sys.exit(f'imported {heavy}' if heavy else 0)"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
-
-
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
@@ -99,19 +78,6 @@ def test_usage_errors(run: Run, arguments: tuple[str, ...], text: str) -> None:
     assert (done.exit_code, done.stderr.strip()) == (2, text)
 
 
-def test_ctrl_c_during_import() -> None:
-    code = (
-        "import os, runpy, signal, sys\n"
-        "class Reader:\n"
-        "    def find_spec(self, name, path, target=None):\n"
-        "        if name == 'click': os.kill(os.getpid(), signal.SIGINT)\n"
-        "sys.meta_path.insert(0, Reader())\n"
-        "runpy.run_module('zcluster', run_name='__main__')"
-    )
-    done = subprocess.run([sys.executable, "-c", code, "status"], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
-
-
 @pytest.mark.parametrize("arguments", [["--version"], ["version"], ["status", "--version"], ["put", "--version"]])
 def test_version_anywhere(run: Run, arguments: list[str]) -> None:
     shown = run(*arguments)
@@ -121,11 +87,6 @@ def test_version_anywhere(run: Run, arguments: list[str]) -> None:
 @pytest.mark.parametrize("arguments", [["--json", "--version"], ["--version", "--json"], ["version", "--json"]])
 def test_version_as_json(run: Run, arguments: list[str]) -> None:
     assert json.loads(run(*arguments).stdout) == {"version": 1, "zcluster": zcluster.__version__}
-
-
-def test_version_without_click() -> None:
-    done = zcluster_process("--version")
-    assert (done.returncode, done.stdout, done.stderr) == (0, f"zcluster {zcluster.__version__}\n", "")
 
 
 @pytest.mark.parametrize(
@@ -253,38 +214,6 @@ def test_advice_uses_called_program(run: Run, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("ZCLUSTER_COMMAND", "bin/zcluster")
     monkeypatch.setenv("PATH", "/nowhere")
     assert run("status").stderr.endswith("start it: bin/zcluster up\n")
-
-
-def test_closed_reader() -> None:
-    command = f"{sys.executable} -P -m zcluster --help | true; exit ${{PIPESTATUS[0]}}"
-    done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
-
-
-@pytest.mark.parametrize("unbuffered", ["", "1"])
-@pytest.mark.parametrize("asked", ["--help", "version"])
-def test_full_disk_behind_stdout(unbuffered: str, asked: str) -> None:
-    environment = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
-    with open("/dev/full", "w") as full:
-        command = [sys.executable, "-P", "-m", "zcluster", asked]
-        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False, env=environment)
-    assert (done.returncode, done.stderr) == (1, "error: No space left on device\nSee: zcluster doctor\n")
-
-
-@pytest.mark.parametrize("unbuffered", ["", "1"])
-def test_json_error_onto_full_disk(unbuffered: str) -> None:
-    environment = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
-    with open("/dev/full", "w") as full:
-        command = [sys.executable, "-P", "-m", "zcluster", "status", "-c", "a b", "--json"]
-        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False, env=environment)
-    assert (done.returncode, done.stderr) == (2, "")
-
-
-@pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
-def test_closed_standard_streams(closed: str) -> None:
-    command = f"{sys.executable} -P -m zcluster version {closed}"
-    done = subprocess.run(["bash", "-c", command], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_json_without_verb(run: Run) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import functools
 import json
 from pathlib import Path
 from typing import Any
@@ -104,12 +106,17 @@ def call(*arguments: str) -> tuple[int, str]:
     return result.exit_code, result.stdout
 
 
+@functools.cache
+def simulated() -> Outcome:
+    return run_case(Case(seed=3, nodes=3, groups=("network",)))
+
+
 def test_sim_json() -> None:
     code, output = call("--seed", "3", "--nodes", "3", "--faults", "network", "--json")
     found = json.loads(output)
     assert code == 0
     assert (found["engine"], found["seeds"], found["violations"]) == ("raft", 1, [])
-    outcome = run_case(Case(seed=3, nodes=3, groups=("network",)))
+    outcome = simulated()
     assert found["events"] == outcome.events > 100
     assert found["simulated_seconds"] == pytest.approx(outcome.simulated / 1e9, abs=0.001)
     assert found["wall_seconds"] > 0
@@ -124,17 +131,19 @@ def test_sim_output() -> None:
 
 
 def test_sim_violation_names_replay(monkeypatch: pytest.MonkeyPatch) -> None:
+    failed = copy.copy(simulated())
+    failed.property, failed.detail = "election safety", "two leaders"
+
     def broken(case: Case) -> Outcome:
-        outcome = run_case(case)
-        outcome.property, outcome.detail = "election safety", "two leaders"
-        return outcome
+        """Fail without simulating again: shrinking calls this many times."""
+        return copy.copy(failed)
 
     monkeypatch.setattr("zcluster.sim.run.run_case", broken)
     monkeypatch.setattr("zcluster.sim.prove.run_case", broken)
-    code, output = call("--seed", "3", "--nodes", "3", "--faults", "pause")
+    code, output = call("--seed", "3", "--nodes", "3", "--faults", "network")
     assert code == 8
     assert "seed 3: election safety: two leaders" in output
-    assert "Replay: zcluster sim --engine raft --seed 3 --nodes 3 --faults pause" in output
+    assert "Replay: zcluster sim --engine raft --seed 3 --nodes 3 --faults network" in output
 
 
 def test_sim_progress(monkeypatch: pytest.MonkeyPatch) -> None:

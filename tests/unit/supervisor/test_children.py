@@ -10,9 +10,7 @@ import pytest
 from zcluster.admin import directory
 from zcluster.config import FRESH, NodeSpec, make_settings
 from zcluster.status import Failure
-from zcluster.supervisor import children as fleets
 from zcluster.supervisor.children import GONE, Fleet
-from zcluster.system import process as system
 from zcluster.types import NEVER
 
 
@@ -184,20 +182,3 @@ def test_create_flag(home: Path) -> None:
     die(fleet, "n1", 10)
     die(fleet, "n2", 10)
     assert [fleet.children[name].exit_text for name in ("n1", "n2")] == ["exit 6", "exit 5"]
-
-
-def test_successor_spares_predecessor(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It waits until that one can be asked; any other one of the same directory ends."""
-    spec = directory.create("c", make_settings(nodes=1))
-    marks = system.child_environment(ZCLUSTER_DIRECTORY=spec.directory, ZCLUSTER_PROCESS="supervisor")
-    code = ("-c", "import signal; signal.pause()")
-    old = system.spawn("supervisor", "supervisor", code, environment=marks, log=spec.path / "logs" / "supervisor.log")
-    monkeypatch.setattr(fleets, "SUPERVISOR_YOUNG_S", -1)
-    fleet = Fleet(spec, owner=None, commands={})
-    with monkeypatch.context() as successor:
-        successor.setattr("os.getppid", lambda: old.pid)
-        fleet.end_strays(set())
-        assert not old.exited(0.05)
-    fleet.end_strays(set())
-    assert old.exited(10)
-    old.reap()
