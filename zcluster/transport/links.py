@@ -30,6 +30,8 @@ MessageT = TypeVar("MessageT")
 ENVELOPES_MAX: Final = 1024
 ENVELOPE_BYTES_MAX: Final = 1024
 PEER_MESSAGES_MAX: Final = 2_000
+PEER_RECONNECT_MS_MAX: Final = 20
+"""Messages to a peer that has just started are dropped until the link reconnects, so its backoff stays short."""
 CLIENTS_MAX: Final = 10_000
 
 ClientRequest = tuple[bytes, int, int, bytes]
@@ -95,7 +97,12 @@ class PeerLinks(Generic[MessageT]):
         for replica, endpoint in peers.items():
             if replica not in self._outbound:
                 socket = make_socket(
-                    self._context, zmq.PUSH, connect=endpoint, security=self._security, high_water=PEER_MESSAGES_MAX
+                    self._context,
+                    zmq.PUSH,
+                    connect=endpoint,
+                    security=self._security,
+                    high_water=PEER_MESSAGES_MAX,
+                    reconnect_ms_max=PEER_RECONNECT_MS_MAX,
                 )
                 envelope = wire.encode(msgspec.structs.replace(self._me, receiver=replica))
                 self._outbound[replica] = _PeerLink(socket, envelope)

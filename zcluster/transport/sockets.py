@@ -79,6 +79,7 @@ def make_socket(
     message_bytes_max: int = MESSAGE_BYTES_MAX,
     probe: bool = False,
     reconnect: bool = True,
+    reconnect_ms_max: int = RECONNECT_MS_MAX,
     immediate: bool = True,
 ) -> zmq.Socket[bytes]:
     """A bound or connected socket with our options. Raises: zmq.ZMQError (address in use, ...).
@@ -90,7 +91,7 @@ def make_socket(
     socket.sndhwm = socket.rcvhwm = high_water
     socket.setsockopt(zmq.IMMEDIATE, int(immediate))  # counts from the next connect on, so it is set here
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS if reconnect else -1)
-    socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MS_MAX)
+    socket.setsockopt(zmq.RECONNECT_IVL_MAX, reconnect_ms_max)
     socket.setsockopt(zmq.MAXMSGSIZE, message_bytes_max)
     if kind == zmq.ROUTER:
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
