@@ -1,0 +1,5 @@
+"""A released import path of `zcluster.Executor`."""
+
+from zcluster.executor import Executor
+
+__all__ = ["Executor"]
