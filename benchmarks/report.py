@@ -1,12 +1,12 @@
-"""Write what was measured last into docs/performance.md, and draw its curves.
+"""Write the latest results into docs/performance.md, its chart and the README's headline figures.
 
-    for scenario in kv_throughput coordination shapes costs tasks big_data backup failover recovery startup; do
+    for scenario in kv_throughput coordination shapes engines costs tasks big_data backup failover recovery startup; do
         python benchmarks/$scenario.py --json benchmarks/results/$scenario.json
     done
     python benchmarks/report.py
 
-The page keeps its text. A table stands between `<!-- SCENARIO -->` and `<!-- end -->`, and is made anew from
-results/SCENARIO.json; the curves are in docs/performance.svg.
+The pages keep their text. Only the part between `<!-- SCENARIO -->` and `<!-- end -->` is regenerated, from
+results/SCENARIO.json.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from zcluster.bench.sweep import Scale, ticks
 
 HERE = Path(__file__).resolve().parent
 PAGE = HERE.parent / "docs" / "performance.md"
+README = HERE.parent / "README.md"
 PICTURE = PAGE.with_suffix(".svg")
 BLOCK = re.compile(r"(<!-- (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 POOL = "ProcessPoolExecutor"
@@ -31,12 +32,12 @@ Rows = Iterator[list[str]]
 
 
 def load(scenario: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads((HERE / "results" / f"{scenario}.json").read_text())
-    return found
+    results: dict[str, Any] = json.loads((HERE / "results" / f"{scenario}.json").read_text())
+    return results
 
 
 def middle(rounds: list[Any], *names: str) -> float:
-    """The median over the rounds of what is found by these names."""
+    """Return the median over the rounds of the value at the key path `names`."""
     values = []
     for one in rounds:
         for name in names:
@@ -47,21 +48,21 @@ def middle(rounds: list[Any], *names: str) -> float:
 
 # -- tables: a header, then rows ---------------------------------------------------------------------------------------
 def kv_throughput(measured: dict[str, Any]) -> Rows:
-    yield ["", "callers", "zcluster", "etcd", "Redis", "p50", "etcd's", "Redis'"]
+    yield ["", "callers", "zcluster", "etcd", "Redis", "zcluster p50", "etcd p50", "Redis p50"]
     for case, outcomes in measured.items():
         operation, callers = case.split()
         rounds = [outcomes.get(name) for name in ("zcluster", "etcd", "Redis")]
         rates = [f"{middle(each, 'throughput_per_s'):,.0f}" if each else "" for each in rounds]
         waits = [f"{middle(each, 'latency_us', 'p50') / 1000:,.2f} ms" if each else "" for each in rounds]
-        yield [f"{operation}s a second", callers, *rates, *waits]
+        yield [f"{operation}s per second", callers, *rates, *waits]
 
 
 def coordination(measured: dict[str, Any]) -> Rows:
     names = {
-        "puts_per_s": "puts a second, 100 callers",
-        "increments_per_s": "increments of one key a second, 100 callers",
+        "puts_per_s": "puts per second, 100 callers",
+        "increments_per_s": "increments of one key per second, 100 callers",
         "put_us": "one put, µs",
-        "seen_us": "from before the put until a watcher has it, µs",
+        "seen_us": "from the start of a put until a watcher sees it, µs",
         "lock_us": "lock and unlock, µs",
     }
     yield ["", "zcluster", "etcd"]
@@ -71,18 +72,31 @@ def coordination(measured: dict[str, Any]) -> Rows:
 
 def shapes(measured: dict[str, Any]) -> Rows:
     first, disk = middle(measured["3 nodes"]), middle(measured["disk"])
-    yield ["", "puts a second", ""]
+    yield ["", "puts per second", ""]
     for name, rounds in measured.items():
         rate = middle(rounds)
         if name.endswith("nodes"):
             yield [name, f"{rate:,.0f}", f"{rate / first:.0%} of 3 nodes"]
         elif name != "disk":
             share = rate * int(name.removesuffix(" B").replace(",", "")) / disk
-            yield [f"values of {name}", f"{rate:,.0f}", f"{share:.0%} of what three copies to this disk reach"]
+            yield [f"values of {name}", f"{rate:,.0f}", f"{share:.0%} of the disk's rate for three copies"]
+
+
+def engines(measured: dict[str, Any]) -> Rows:
+    yield ["callers", "Raft", "Paxos", "ratio", "Raft p50 / p99", "Paxos p50 / p99"]
+    for case, outcome in measured.items():
+        both = [outcome["engines"][name] for name in ("raft", "paxos")]
+        if "failover" in both[0]:
+            outages = [f"{each['failover']['recovery_ms']:.1f} ms" for each in both]
+            yield ["outage after the leader is killed", *outages, f"{outcome['ratio']['recovery_ms']:.2f}", "", ""]
+            continue
+        rates = [f"{each['throughput_per_s']:,.0f} ops/s" for each in both]
+        waits = ["{:.2f} / {:.2f} ms".format(*(each["latency_us"][p] / 1000 for p in ("p50", "p99"))) for each in both]
+        yield [case, *rates, f"{outcome['ratio']['throughput_per_s']:.2f}", *waits]
 
 
 def costs(measured: dict[str, Any]) -> Rows:
-    yield ["processor time of", "process", "µs", "of that in the system", "sleeps", "system calls"]
+    yield ["operation", "process", "CPU time, µs", "of which in the kernel", "sleeps", "system calls"]
     for case, rounds in measured.items():
         operation, callers = case.split()
         if callers != "1":
@@ -94,23 +108,23 @@ def costs(measured: dict[str, Any]) -> Rows:
             calls = sum(rounds[0]["calls"].get(process, {}).values())
             yield [
                 f"one {operation}",
-                process,
+                "runner" if process == "its task's" else process,
                 f"{user + system:,.0f}",
                 f"{system:,.0f}",
                 f"{sleeps:.1f}",
                 f"{calls:.0f}",
             ]
-        yield ["", f"**all**, in {middle(rounds, 'p50_us'):,.0f} µs", f"**{total:,.0f}**", "", "", ""]
+        yield ["", f"**total**, at a latency of {middle(rounds, 'p50_us'):,.0f} µs", f"**{total:,.0f}**", "", "", ""]
 
 
 def tasks(measured: dict[str, Any]) -> Rows:
     names = {
-        "submit_per_s": "submitted a second, all results back",
-        "trip_p50_us": "one there and back, p50, µs",
-        "auto_map_per_s": "items a second by `map`; the peer's with its best `chunksize`",
-        "look_up_map_per_s": "the same, looking into a global of 200,000 entries",
+        "submit_per_s": "tasks per second, submitted and gathered",
+        "trip_p50_us": "round trip of one task, p50, µs",
+        "auto_map_per_s": "items per second with `map`; the pool uses its best `chunksize`",
+        "look_up_map_per_s": "the same, reading a global of 200,000 entries",
         "dask_ms": "2,000 small `dask.delayed` calls with `scheduler=pool`, ms",
-        "joblib_block_ms": "a second joblib block, ms; the peer is loky",
+        "joblib_block_ms": "a repeated joblib `Parallel` block, compared with loky, ms",
     }
     yield ["", "zcluster", f"`{POOL}`"]
     for name, title in names.items():
@@ -118,18 +132,19 @@ def tasks(measured: dict[str, Any]) -> Rows:
 
 
 def big_data(measured: dict[str, Any]) -> Rows:
-    yield ["an array of", "zcluster", f"`{POOL}`"]
+    yield ["array", "zcluster", f"`{POOL}`"]
     for case in measured["zcluster"][0]:
-        yield [case, *(f"{middle(each, case):,.0f} ms" for each in measured.values())]
+        title = case.replace("there and back", "as argument and result").replace("there", "as argument")
+        yield [title, *(f"{middle(each, case):,.0f} ms" for each in measured.values())]
 
 
 def backup(measured: dict[str, Any]) -> Rows:
-    yield ["a million keys of 256 B; meanwhile", "which takes", "p99 of writes, 16 callers", ""]
+    yield ["background work, with a million keys of 256 B", "duration", "write p99, 16 callers", "ratio"]
     titles = {
-        "without": "nothing",
+        "without": "none",
         "checkpoint": "all nodes write a routine checkpoint",
-        "asked": "all nodes are asked for one",
-        "with": "a backup is made",
+        "asked": "all nodes write a requested checkpoint",
+        "with": "a backup",
     }
     for kind, title in titles.items():
         lasts = "" if kind == "without" else f"{middle(measured[f'{kind}_s']):.0f} s"
@@ -138,7 +153,7 @@ def backup(measured: dict[str, Any]) -> Rows:
 
 def failover(measured: dict[str, Any]) -> Rows:
     titles = {"kill": "the leader is killed", "pause": "the leader hangs"}
-    yield ["without service when", "zcluster", "etcd"]
+    yield ["time without service when", "zcluster", "etcd"]
     for fault, outcomes in measured.items():
         yield [titles.get(fault, fault), *(f"{middle(each, 'outage_ms'):,.0f} ms" for each in outcomes.values())]
 
@@ -146,13 +161,13 @@ def failover(measured: dict[str, Any]) -> Rows:
 def recovery(measured: dict[str, Any]) -> Rows:
     yield ["a million keys of 100 B", ""]
     yield ["memory of a replica", f"{middle(measured['memory_mb']):,.0f} MB"]
-    yield ["all nodes killed: from their start to the next write", f"{middle(measured['serving_s']):.1f} s"]
+    yield ["from restart to the first write, after all nodes were killed", f"{middle(measured['serving_s']):.1f} s"]
 
 
 def startup(measured: dict[str, Any]) -> Rows:
     names = {
-        "up_s": ("from the command to a cluster that serves", "{:.2f} s"),
-        "idle_percent": ("processor time of an idle cluster", "{:.1f} %"),
+        "up_s": ("from the start command until the cluster serves", "{:.2f} s"),
+        "idle_percent": ("CPU use of an idle cluster", "{:.1f} %"),
         "replica_rss_mb": ("memory of an empty replica", "{:.0f} MB"),
     }
     yield ["", "zcluster", "etcd"]
@@ -171,22 +186,37 @@ def conditions(facts: dict[str, Any], scenario: str) -> str:
     return f"*{', '.join(filter(None, [*known, facts['date']]))}*"
 
 
-TABLES: dict[str, Callable[[dict[str, Any]], Rows]] = {
-    each.__name__: each
-    for each in (kv_throughput, coordination, shapes, costs, tasks, big_data, backup, failover, recovery, startup)
-}
+SCENARIOS = (kv_throughput, coordination, shapes, engines, costs, tasks, big_data, backup, failover, recovery, startup)
+TABLES: dict[str, Callable[[dict[str, Any]], Rows]] = {table.__name__: table for table in SCENARIOS}
+
+
+def headlines() -> str:
+    """Return the README's paragraph of figures."""
+    store = load("kv_throughput")
+    puts = middle(store["measured"]["put 256"]["zcluster"], "throughput_per_s")
+    outage_ms = middle(load("failover")["measured"]["kill"]["zcluster"], "outage_ms")
+    round_trip_us = middle(load("tasks")["measured"]["zcluster"], "trip_p50_us")
+    return (
+        f"\n**Performance** on {store['facts']['cores']} cores, with every write synced to disk: "
+        f"{round(puts, -3):,.0f} writes per second from 256 callers,\n"
+        f"{outage_ms:.0f} ms without service when the leader is killed, "
+        f"and {round_trip_us:.0f} µs for the round trip of a task.\n"
+        "[Performance](docs/performance.md) compares these figures with etcd, Redis and `ProcessPoolExecutor`.\n\n"
+    )
 
 
 def block(scenario: str) -> str:
-    found = load(scenario)
-    header, *rows = TABLES[scenario](found["measured"])
+    if scenario == "headlines":
+        return headlines()
+    results = load(scenario)
+    header, *rows = TABLES[scenario](results["measured"])
     lines = [header, ["---", *["---:"] * (len(header) - 1)], *rows]
     table = "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
-    return f"\n{table}\n\n{conditions(found['facts'], scenario)}\n\n"
+    return f"\n{table}\n\n{conditions(results['facts'], scenario)}\n\n"
 
 
 def page(text: str) -> str:
-    return BLOCK.sub(lambda found: found[1] + block(found[2]) + found[3], text)
+    return BLOCK.sub(lambda match: match[1] + block(match[2]) + match[3], text)
 
 
 # -- curves -----------------------------------------------------------------------------------------------------------
@@ -197,7 +227,7 @@ line { stroke: #d0d7de } @media (prefers-color-scheme: dark) { text { fill: #919
 
 
 def picture(measured: dict[str, Any]) -> str:
-    """Throughput by callers: puts on the left, gets on the right."""
+    """Draw throughput by number of callers, with puts on the left and gets on the right."""
     rates = [middle(rounds, "throughput_per_s") for outcomes in measured.values() for rounds in outcomes.values()]
     callers = sorted({int(case.split()[1]) for case in measured})
     marks = ticks(min(rates), max(rates))
@@ -206,7 +236,7 @@ def picture(measured: dict[str, Any]) -> str:
     for number, operation in enumerate(("put", "get")):
         left = LEFT + number * (EACH + 90)
         across = Scale(callers[0], callers[-1], left, left + EACH)
-        parts.append(text(left, TOP - 16, f"{operation}s a second, by callers"))
+        parts.append(text(left, TOP - 16, f"{operation}s per second, by callers"))
         for mark in marks:
             parts.append(f'<line x1="{left}" x2="{left + EACH}" y1="{up(mark):.1f}" y2="{up(mark):.1f}"/>')
             parts.append(text(left - 6, up(mark) + 4, f"{mark:,.0f}", anchor="end"))
@@ -231,7 +261,8 @@ def text(x: float, y: float, words: str, *, colour: str = "", anchor: str = "sta
 
 
 def main() -> None:
-    PAGE.write_text(page(PAGE.read_text()))
+    for path in (PAGE, README):
+        path.write_text(page(path.read_text()))
     PICTURE.write_text(picture(load("kv_throughput")["measured"]))
 
 

@@ -1,13 +1,13 @@
 """The same program on one machine and on many: only the address differs.
 
-    python anywhere.py                          a private cluster of zcluster
-    python anywhere.py dask://                  Dask, started here; dask://host:8786 for one that runs
-    python anywhere.py ray://                   Ray, started here; ray://host:10001 for one that runs
+    python anywhere.py                          a private zcluster cluster
+    python anywhere.py dask://                  a local Dask; dask://host:8786 for a running one
+    python anywhere.py ray://                   a local Ray; ray://host:10001 for a running one
     python anywhere.py etcd://host:2379         keys in etcd
     python anywhere.py dask:// etcd://host      tasks on Dask, keys in etcd
 
-It counts primes on all workers, and keeps the result. What an engine has not it says, before anything is done: then
-this program does that part by itself.
+The program counts primes on all workers and stores the result. If the address offers no tasks or no store, the adapter
+raises `NotSupported` before it does anything, and the program manages without that part.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def main(addresses: list[str]) -> None:
         assert total == 9592
 
         try:
-            with Lock(client, "primes"):  # others may run this at the same time
+            with Lock(client, "primes"):  # other programs may be running this too
                 client.kv.put("primes/total", str(total).encode())
             print("written", client.kv.increment("primes/written"), "times so far")
         except zcluster.NotSupported as error:

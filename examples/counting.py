@@ -1,4 +1,4 @@
-"""Which words does Python's own library use most? One task a module, the answer in the replicated store."""
+"""Find the most common words in Python's standard library, with one task per module, and store the result."""
 
 import re
 from collections import Counter

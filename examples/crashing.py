@@ -1,5 +1,7 @@
-"""A bank whose nodes are killed while money moves. Every crown is there at the end, because each transfer is one
-compare-and-swap, applied exactly once, however often its caller has to ask."""
+"""A bank whose leaders are killed while money moves.
+
+The total never changes, because each transfer is one compare-and-swap that is applied once, even if it is retried.
+"""
 
 import json
 import random
@@ -11,7 +13,7 @@ ACCOUNTS = ["ada", "ben", "cleo", "dan"]
 
 
 def transfer(client: zcluster.Client, rng: random.Random) -> None:
-    """Move one crown from somebody who has one to somebody else."""
+    """Move one coin from a random account that has one to a random account."""
     while True:
         before = client.kv.get("bank") or b""
         bank = json.loads(before)
@@ -39,7 +41,7 @@ with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as 
 
     for _ in range(5):
         victim = cluster.wait_leader()
-        victim.kill()  # SIGKILL: no good-bye, no last sync
+        victim.kill()  # SIGKILL: no handover and no final sync
         print(f"{victim.name} killed; the others have", json.loads(client.kv.get("bank") or b""))
         victim.start()
 

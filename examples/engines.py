@@ -1,19 +1,20 @@
-"""The same program over Raft and over Multi-Paxos: writes, and what the death of the leader costs."""
+"""Run the same program on Raft and on Multi-Paxos, and time a write before and after the leader is killed."""
 
 import time
 
 import zcluster
 
+WRITES = 200
+
 for engine in ("raft", "paxos"):
     with zcluster.LocalCluster(engine=engine, nodes=3, workers=0) as cluster, cluster.connect() as client:
         began = time.monotonic()
-        for number in range(500):
+        for number in range(WRITES):
             client.kv.put(f"key-{number}", b"value")
-        each = (time.monotonic() - began) / 500
+        each = (time.monotonic() - began) / WRITES
 
         cluster.wait_leader().kill()
         began = time.monotonic()
         client.kv.put("after", b"the crash")
-        print(
-            f"{engine:>5}: {1e3 * each:.2f} ms a write, {1e3 * (time.monotonic() - began):.0f} ms to the next leader's"
-        )
+        outage = time.monotonic() - began
+        print(f"{engine:>5}: {1e3 * each:.2f} ms per write, {1e3 * outage:.0f} ms for the first write after the kill")

@@ -1,5 +1,7 @@
-"""A feed that reaches its followers. Each of them reads every post of the people they follow, once and in order: also
-Dora, whose phone is off for most of the day, and although the leader of the cluster is killed meanwhile."""
+"""A feed in which followers read every post of the people they follow, once and in order.
+
+That holds although the cluster's leader is killed, and although Dora's phone is off for most of the day.
+"""
 
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
@@ -12,13 +14,13 @@ POSTS_A_DAY = 200
 
 
 class Post(NamedTuple):
-    revision: int  # of the store: it rises with every change, so it says who was first
+    revision: int  # the store's revision rises with every change, so it orders the posts
     author: str
     text: str
 
 
 def write(author: str) -> list[Post]:
-    """Post all day long, then say good night. Returns: the posts."""
+    """Post all day long, then say good night. Return the posts."""
     posts = []
     for number in range(1, POSTS_A_DAY + 1):
         text = f"thought {number}" if number < POSTS_A_DAY else "good night"
@@ -28,10 +30,10 @@ def write(author: str) -> list[Post]:
 
 
 def read(follower: str, since: int = 0, most: int | None = None) -> list[Post]:
-    """Read what was and will be posted after a revision, until all have said good night, or until `most` are read."""
+    """Read the posts after revision `since`, until all authors have said good night or `most` posts are read."""
     timeline: list[Post] = []
     awake = set(FOLLOWS[follower])
-    # Who was away for 100,000 changes would get `Compacted` here, and begin with `kv.list("post/")`.
+    # A follower who missed 100,000 changes would get `Compacted` here, and would start from `kv.list("post/")`.
     for key, value, revision in client.kv.watch("post/", since=since):
         author = key.split("/")[1]
         if value is None or author not in FOLLOWS[follower]:
@@ -52,7 +54,7 @@ with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as 
         before = read("dora", most=50)  # then her phone is off
         print(f"{cluster.kill('leader')[0]} killed while people post")
         posts = sorted(post for writer in writers for post in writer.result())
-        after = read("dora", since=before[-1].revision)  # she goes on where she was
+        after = read("dora", since=before[-1].revision)  # she resumes where she left off
 
     timelines = {name: reader.result() for name, reader in readers.items()}
     timelines["dora"] = before + after
@@ -60,4 +62,4 @@ with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as 
 for name, timeline in timelines.items():
     print(f"{name:>4} follows {' and '.join(FOLLOWS[name])}: {len(timeline)} posts")
     assert timeline == [post for post in posts if post.author in FOLLOWS[name]]
-print(f"Everybody has read all they follow, once and in order; Dora too, who had missed {len(after)} of {len(posts)}.")
+print(f"All followers read every post once and in order. Dora caught up on {len(after)} of {len(posts)}.")

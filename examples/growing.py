@@ -1,4 +1,4 @@
-"""Grow a cluster and shrink it again while clients write: how long does anybody wait?"""
+"""Grow and shrink a cluster while clients write, and measure the longest wait."""
 
 import threading
 import time
@@ -7,7 +7,7 @@ import zcluster
 
 
 def write(cluster: zcluster.LocalCluster, stop: threading.Event, waits: list[float]) -> None:
-    """Put after put; each one's time to the acknowledgement, in milliseconds."""
+    """Put keys until `stop` is set, and append each put's latency in milliseconds to `waits`."""
     with cluster.connect() as client:
         number = 0
         while not stop.is_set():
@@ -26,7 +26,7 @@ with zcluster.LocalCluster(nodes=1, workers=0) as cluster:
 
     for nodes in (3, 5, 3):
         waits.clear()
-        cluster.scale(nodes)  # new nodes vote once they have caught up; a leader that goes hands over first
+        cluster.scale(nodes)  # new nodes vote once they have caught up; a leaving leader hands over first
         print(f"now {nodes} nodes, led by {cluster.wait_leader().name}: {len(waits):,} writes meanwhile", end="")
         print(f", the slowest took {max(waits):.0f} ms")
 

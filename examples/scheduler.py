@@ -1,5 +1,8 @@
-"""A job scheduler that survives its own death. Three run, and one at a time is elected to do the jobs in the store. One
-freezes with a result in hand: when it wakes up another one leads, and it can write no more. One is killed."""
+"""A job scheduler that survives crashes: three copies run, and the elected one works through the jobs in the store.
+
+One copy freezes just before it writes a result. When it wakes up, another has been elected, and its write is refused.
+A second copy is killed.
+"""
 
 import multiprocessing
 import os
@@ -10,16 +13,16 @@ import zcluster
 from zcluster.coordination import Election
 
 NUMBERS = range(100_000, 100_020)
-FAULTS = {5: signal.SIGSTOP, 10: signal.SIGKILL}  # for whoever does the 5th run of a job, and the 10th
+FAULTS = {5: signal.SIGSTOP, 10: signal.SIGKILL}  # for the schedulers that make the 5th and the 10th run
 
 
 def largest_factor(number: int) -> int:
-    """A job. It runs on a worker."""
+    """Compute one job, on a worker."""
     return max(factor for factor in range(1, number) if number % factor == 0)
 
 
 def schedule(client: zcluster.Client, name: str) -> None:
-    """Wait until I am elected, then do one job after the other until there are none."""
+    """Wait to be elected, then do one job at a time until none is left."""
     election = Election(client, "scheduler", ttl=2)
     election.campaign(name)
     print(f"{name} is elected", flush=True)
@@ -29,14 +32,14 @@ def schedule(client: zcluster.Client, name: str) -> None:
         factor = client.submit(largest_factor, int(number)).result()
 
         if fault := FAULTS.get(client.kv.increment("runs")):
-            print(f"{name} gets {fault.name}, with the result of {job} in hand", flush=True)
+            print(f"{name} gets {fault.name} before it writes the result of {job}", flush=True)
             os.kill(os.getpid(), fault)
 
-        done = election.transaction()  # changes nothing if another one has been elected since
+        done = election.transaction()  # changes nothing if another scheduler has been elected since
         done.delete(job)
         done.append(f"result/{int(number)}", b"%d;" % factor)  # a second result would show
         if not done.commit():
-            print(f"{name} is too late with {job}, and stands again", flush=True)
+            print(f"{name} is too late with {job}, and campaigns again", flush=True)
             election.campaign(name)
 
     election.resign()
@@ -55,7 +58,7 @@ if __name__ == "__main__":
         wait([scheduler.sentinel for scheduler in schedulers])  # until one was killed
         for scheduler in schedulers:
             if scheduler.pid and scheduler.is_alive():
-                os.kill(scheduler.pid, signal.SIGCONT)  # so the frozen one wakes up
+                os.kill(scheduler.pid, signal.SIGCONT)  # wake up the frozen one
         for scheduler in schedulers:
             scheduler.join()
 

@@ -1,5 +1,8 @@
-"""A shop that never sells more than it has. Hundreds of customers want the same few things at once, and the leader of
-the cluster is killed meanwhile; still the books add up, because stock, till and order change in one transaction."""
+"""A shop that never sells more than it has.
+
+Hundreds of customers want the same few things at once, and the cluster's leader is killed meanwhile. The books still
+balance, because the stock, the till and the order change in one transaction.
+"""
 
 import json
 import random
@@ -13,7 +16,7 @@ CUSTOMERS = 400
 
 
 def order(customer: int) -> bool:
-    """Buy a basket of things, all of it or nothing. Returns: whether there was enough of everything."""
+    """Buy a whole basket of things or nothing. Return whether everything was in stock."""
     rng = random.Random(customer)
     basket = {thing: rng.randint(1, 3) for thing in rng.sample(sorted(PRICES), k=2)}
 
@@ -24,12 +27,12 @@ def order(customer: int) -> bool:
 
         sale = client.kv.transaction()
         for thing, pieces in basket.items():
-            sale.compare(f"stock/{thing}", b"%d" % stock[thing])  # nobody has bought one since we looked
+            sale.compare(f"stock/{thing}", b"%d" % stock[thing])  # the stock is unchanged since we read it
             sale.increment(f"stock/{thing}", -pieces)
         sale.increment("till", sum(PRICES[thing] * pieces for thing, pieces in basket.items()))
         sale.put(f"order/{customer:03}", json.dumps(basket).encode())
         if sale.commit():
-            return True  # else somebody was quicker: look again
+            return True  # otherwise another customer was faster, so read the stock again
 
 
 with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as client:
@@ -44,7 +47,7 @@ with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as 
                 print(f"{cluster.kill('leader')[0]} killed while customers queue")
                 before = len(client.kv.list("order/"))
 
-    # The books: what is in the store must agree with what was delivered, and with what each customer was told.
+    # Check the books: the store must agree with the deliveries and with what each customer was told.
     orders = {int(key.removeprefix("order/")): json.loads(basket) for key, basket in client.kv.list("order/").items()}
     assert sorted(orders) == [customer for customer, bought in enumerate(served) if bought]
     takings = 0

@@ -1,4 +1,4 @@
-"""Cut the leader off from the others, and ask both sides. Only one of them may answer."""
+"""Cut the leader off from the other nodes, and check that reads never return its stale value."""
 
 import zcluster
 
@@ -6,8 +6,8 @@ with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as 
     client.kv.put("who", b"the first leader")
     old = cluster.wait_leader()
 
-    cluster.isolate(old.name)  # its process runs on, and still believes that it leads
-    client.kv.put("who", b"its successor")  # the majority elects another one and goes on
+    cluster.isolate(old.name)  # its process keeps running and still believes that it leads
+    client.kv.put("who", b"its successor")  # the majority elects a new leader and keeps serving
     print(f"{old.name} is cut off; {cluster.wait_leader().name} leads the others")
 
     print("linearizable read:", client.kv.get("who"))
@@ -16,4 +16,4 @@ with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as 
     cluster.heal()  # the old leader learns of its successor, and catches up
     cluster.wait_healthy()
     assert cluster.verify()["equal"]
-    print("healed: all three hold the same again")
+    print("healed: all three replicas have the same state again")

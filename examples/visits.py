@@ -1,5 +1,7 @@
-"""Which pages of a web site are read most? Workers on all cores count a month of its logs and add to totals in the
-store. A task whose worker dies is run again, maybe after it has counted; still every visit counts once."""
+"""Count the visits in a month of web server logs on all cores, with the totals in the store.
+
+A task whose worker dies runs again, possibly after it has added its counts. Every visit is still counted once.
+"""
 
 import os
 import random
@@ -11,11 +13,11 @@ from pathlib import Path
 import zcluster
 
 PAGES = {"/": 50, "/prices": 20, "/blog": 15, "/contact": 10, "/jobs": 5}
-VISITS_A_DAY = 10_000
+VISITS_A_DAY = 2_000
 
 
 def write_logs(directory: Path) -> Counter[str]:
-    """One file a day. Returns: the visits of each page, to compare with."""
+    """Write one log file per day. Return the true number of visits to each page."""
     visits: Counter[str] = Counter()
     for day in range(1, 31):
         pages = random.choices(list(PAGES), list(PAGES.values()), k=VISITS_A_DAY)
@@ -26,32 +28,32 @@ def write_logs(directory: Path) -> Counter[str]:
 
 
 def count(log: Path) -> None:
-    """Add one day to the totals: all of it, and once, however often this is run."""
+    """Add one day to the totals, atomically and only once, however often this task runs."""
     run = client.kv.increment("runs")
     visits = Counter(line.split()[5] for line in log.read_text().splitlines())
 
     day = client.kv.transaction()
-    day.compare(f"counted/{log.stem}", None)  # else an earlier run got as far as here: change nothing
+    day.compare(f"counted/{log.stem}", None)  # fails if an earlier run has counted this day
     day.put(f"counted/{log.stem}", b"yes")
     for page, number in visits.items():
         day.increment(f"visits{page}", number)
     day.commit()
 
     if run % 10 == 0:
-        os.kill(os.getpid(), signal.SIGKILL)  # the worst moment: it has counted, and nobody knows
+        os.kill(os.getpid(), signal.SIGKILL)  # the worst moment: the day is counted, but the result is lost
 
 
 cores = os.cpu_count() or 1
 with (
     tempfile.TemporaryDirectory() as directory,
-    zcluster.LocalCluster(nodes=3, workers=-(-cores // 3)) as cluster,  # at least one worker a core
+    zcluster.LocalCluster(nodes=3, workers=-(-cores // 3)) as cluster,  # at least one worker per core
     cluster.connect() as client,
 ):
     written = write_logs(Path(directory))
     logs = sorted(Path(directory).iterdir())
     for done, _ in enumerate(client.map(count, logs, chunksize=1)):
         if done == 5:
-            print(f"{cluster.kill('random')[0]} killed with its workers, in the middle of whatever they did")
+            print(f"{cluster.kill('random')[0]} killed with its workers, in the middle of their tasks")
 
     counted = {key.removeprefix("visits"): int(number) for key, number in client.kv.list("visits/").items()}
     runs = int(client.kv.get("runs") or 0)

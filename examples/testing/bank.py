@@ -1,4 +1,4 @@
-"""Payments from one account to another. The other bank takes its time, so workers do them, many at once."""
+"""Payments between accounts. Each one waits for another bank, so workers run many of them at once."""
 
 import time
 
@@ -7,10 +7,10 @@ import zcluster
 
 def pay(client: zcluster.Client, number: int, giver: str, taker: str, amount: int) -> None:
     client.kv.put(f"payment/{number}", b"the other bank is asked")
-    time.sleep(1)  # its answer
+    time.sleep(1)  # wait for its answer
 
     payment = client.kv.transaction()
-    payment.compare(f"paid/{number}", None)  # else an earlier run of this task has paid
+    payment.compare(f"paid/{number}", None)  # fails if an earlier run of this task has paid
     payment.put(f"paid/{number}", b"")
     payment.increment(giver, -amount)
     payment.increment(taker, amount)

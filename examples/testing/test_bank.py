@@ -12,7 +12,7 @@ def test_no_money_is_lost_when_the_leader_dies(zcluster_cluster: ClusterUnderTes
 
         payments = [client.submit(bank.pay, client, n, "account/ada", "account/ben", 10) for n in range(3)]
         while len(client.kv.list("payment/")) < 3:
-            pass  # until all of them are on their way, one on each node
+            pass  # until all three are in progress, one on each node
         zcluster_cluster.kill("leader")
         client.gather(payments)
 

@@ -1,4 +1,4 @@
-"""The examples check what they claim: without the line that their promise hangs on, they fail."""
+"""The examples check their own claims: each fails without the line that its guarantee depends on."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 HESITATE = 'while customer < 3 and thing == "teapot" and int(client.kv.get("stock/teapot")) > 0: pass'
-"""Somebody buys a teapot after the last one has gone; by chance alone that happens in two runs of three."""
+"""Makes a customer buy a teapot after the last one is sold. By chance alone, that happens in only two runs of three."""
 
 pytestmark = pytest.mark.slow
 
