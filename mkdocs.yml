@@ -1,6 +1,47 @@
-# The site of docs/, README.md and the docstrings. `bin/docs` adds the pages and what belongs to this checkout.
+# The manual as a website. `bin/docs` adds the Python reference and the paths of this checkout.
 site_name: zcluster
-site_description: A whole distributed system on one machine, for real
+site_description: A whole distributed system on one machine
+nav: # in the order of docs/README.md
+  - Start: README.md
+  - Contents: docs/README.md
+  - Tutorial:
+      - docs/install.md
+      - docs/tutorial.md
+  - Guides:
+      - docs/store.md
+      - docs/coordination.md
+      - docs/tasks.md
+      - docs/command-line.md
+      - docs/faults.md
+      - docs/testing.md
+      - docs/checking.md
+      - docs/simulator.md
+      - docs/operations.md
+      - docs/metrics.md
+      - docs/adapters.md
+      - examples/README.md
+  - Reference:
+      - docs/reference.md
+      - docs/status.md
+      - docs/events.md
+      - docs/performance.md
+      - benchmarks/README.md
+      - docs/glossary.md
+      - Python API: # written by bin/docs
+          - reference/clusters-and-clients.md
+          - reference/store.md
+          - reference/coordination.md
+          - reference/testing.md
+          - reference/errors.md
+          - reference/events-metrics.md
+  - Internals:
+      - docs/ARCHITECTURE.md
+      - docs/extending.md
+      - docs/paxos.md
+      - docs/decisions.md
+      - docs/pitfalls.md
+      - docs/crash-points.md
+      - CONTRIBUTING.md
 theme:
   name: material
   font: false # nothing is fetched from elsewhere
@@ -20,7 +61,7 @@ markdown_extensions:
   - pymdownx.highlight
   - toc:
       permalink: true
-      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # as links in the repository have it
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # the same anchors as in the repository
 plugins:
   - search
   - mkdocstrings:
@@ -29,7 +70,7 @@ plugins:
           options:
             extensions: [../../bin/docs_doctests.py] # from build/docs
             docstring_style: google
-            docstring_options: { warnings: false } # links alone are judged
+            docstring_options: { warnings: false } # only links are checked
             heading_level: 2
             inherited_members: true
             line_length: 100

@@ -42,7 +42,7 @@ class Fields:
     def __init__(self) -> None:
         self.seen: set[str] = set()
         self.known: dict[str, dict[str, str]] = {}
-        first, *others = section("What `--json` prints").split("\n### ")
+        first, *others = section("JSON output").split("\n### ")
         owner = ""
         for commands, fields, meaning in rows(first):
             owner = code(commands)[0] if commands else owner

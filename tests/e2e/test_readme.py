@@ -1,98 +1,141 @@
-"""What users are invited to run: commands and programs of the README and the docs, and the examples, as they stand."""
+"""The commands and programs in the manual run as they are printed, and so do the examples."""
 
 from __future__ import annotations
 
+import configparser
+import doctest
+import os
 import re
+import shlex
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
-README = (ROOT / "README.md").read_text()
-STORE = (ROOT / "docs" / "store.md").read_text()
-COORDINATION = (ROOT / "docs" / "coordination.md").read_text()
-SHELL = re.compile(r"```sh\n(.*?)```", re.DOTALL)
-START, *_, BREAK = SHELL.findall((ROOT / "docs" / "command-line.md").read_text())
-COMMANDS = [*SHELL.findall(README), START, BREAK]
-FIRST = re.findall(r"<<'END'\n(.*?)\nEND\n", README, re.DOTALL)
-"""The program that the first commands write."""
-SNIPPETS = FIRST + re.findall(r"```python\n(.*?)```", README + STORE + COORDINATION, re.DOTALL)
-TASKS = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "tasks.md").read_text(), re.DOTALL)
 EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
+UNIT = ROOT / "examples" / "systemd" / "zcluster.service"
+ZCLUSTER = [sys.executable, "-m", "zcluster"]
 
 pytestmark = pytest.mark.slow
 
 
+def blocks(page: str, language: str) -> list[str]:
+    return re.findall(rf"```{language}\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+
+
+def programs(page: str) -> dict[str, str]:
+    """Return a page's programs by name. A block that imports zcluster begins one, and other blocks continue it."""
+    sources: list[str] = []
+    for block in blocks(page, "python"):
+        if re.search("^import zcluster$", block, re.MULTILINE):
+            sources.append("")
+        sources[-1] += block
+    return {f"{Path(page).stem}_{number}": source for number, source in enumerate(sources, 1)}
+
+
+TYPED = programs("README.md") | programs("docs/store.md") | programs("docs/coordination.md")
+PROGRAMS = TYPED | programs("docs/tasks.md") | programs("docs/checking.md") | programs("docs/operations.md")
+
+
 def run(script: Path, directory: Path) -> str:
-    """What it prints; it must end well, and complain of nothing."""
-    done = subprocess.run(
-        [sys.executable, "-W", "error", str(script)],
-        capture_output=True,
-        text=True,
-        timeout=120,
-        cwd=directory,
-        check=False,
-    )
+    """Run a script, which must succeed without warnings, and return its output."""
+    command = [sys.executable, "-W", "error", str(script)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, cwd=directory, check=False)
     assert done.returncode == 0, done.stderr
     assert done.stderr == ""
     return done.stdout
 
 
-def test_there_are_snippets_and_examples() -> None:
-    assert len(FIRST) == 1
-    assert len(SNIPPETS) >= 5
-    listed = re.findall(r"^\| `(.*?\.py)`", (ROOT / "examples" / "README.md").read_text(), re.MULTILINE)
-    assert sorted(listed) == [example.name for example in EXAMPLES]
-
-
-@pytest.mark.parametrize("number", range(len(TASKS)))
-def test_program_of_the_page_on_tasks_runs(number: int, tmp_path: Path) -> None:
-    script = tmp_path / "program.py"
-    script.write_text(TASKS[number])
-    run(script, tmp_path)
-
-
-@pytest.mark.parametrize("number", range(len(SNIPPETS)))
-def test_snippet_runs_as_a_script(number: int, tmp_path: Path) -> None:
-    script = tmp_path / "snippet.py"
-    script.write_text(SNIPPETS[number])
-    run(script, tmp_path)
-
-
-def test_snippets_and_examples_pass_strict_type_checks(tmp_path: Path) -> None:
-    scripts = [tmp_path / f"snippet_{number}.py" for number in range(len(SNIPPETS))]
-    for script, snippet in zip(scripts, SNIPPETS, strict=True):
-        script.write_text(snippet)
-    wrong = tmp_path / "wrong.py"
-    wrong.write_text("import zcluster\n\nzcluster.LocalClutser()\nzcluster.LocalCluster(engine='raf')\n")
-    checked = map(str, [*scripts, *EXAMPLES, wrong])
-    command = [sys.executable, "-m", "mypy", "--no-error-summary", "--hide-error-context", *checked]
-    done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
-    assert done.stderr == ""
-    found = re.findall(r"(\w+\.py:\d+): error: .*\[([\w-]+)\]", done.stdout)
-    assert found == [("wrong.py:3", "attr-defined"), ("wrong.py:4", "arg-type")], done.stdout
-
-
-def test_commands_can_be_pasted_one_after_the_other(tmp_path: Path) -> None:
-    """In one shell: those of the README, and of the command line's page all but what waits for a person."""
+@pytest.fixture
+def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A directory that looks like a clone, with this environment on the PATH. Its clusters are stopped afterwards."""
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "zcluster").symlink_to(ROOT / "bin" / "zcluster")
     (tmp_path / ".venv").symlink_to(Path(sys.prefix))
-    script = """trap 'echo "$? from: $BASH_COMMAND" >&2' ERR\n""" + "\n".join(
-        block.replace("--for 1m", "--for 6s") for block in COMMANDS
-    )
-    try:
-        done = subprocess.run(
-            ["bash"], input=script, capture_output=True, text=True, timeout=300, cwd=tmp_path, check=False
-        )
-    finally:
-        subprocess.run([sys.executable, "-m", "zcluster", "-q", "--yes", "down", "--purge"], check=True)
-    failed = re.findall(r"^\d+ from: (.*)", done.stderr, re.MULTILINE)
-    assert failed == ["zcluster status"] * 2, done.stderr  # whose exit code says that a node is down
-    assert "b'hello'\n1024\n" in done.stdout
-    assert "2432902008176640000\n" in done.stdout
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    yield tmp_path
+    subprocess.run([*ZCLUSTER, "-q", "--yes", "down", "--all", "--purge"], check=True)
+
+
+def paste(commands: list[str], directory: Path) -> tuple[str, list[str]]:
+    """Run commands in one shell. Return all its output, and the commands that failed."""
+    script = "\n".join(["exec 2>&1", """trap 'echo "failed: $BASH_COMMAND"' ERR""", *commands])
+    done = subprocess.run(["bash"], input=script, capture_output=True, text=True, timeout=300, cwd=directory, check=False)
+    return done.stdout, re.findall(r"failed: (.*)", done.stdout)
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_program_runs(name: str, tmp_path: Path) -> None:
+    script = tmp_path / "program.py"
+    script.write_text(PROGRAMS[name])
+    run(script, tmp_path)
+
+
+def test_programs_and_examples_pass_strict_type_checks(tmp_path: Path) -> None:
+    (first,) = re.findall(r"<<'END'\n(.*?\n)END\n", (ROOT / "README.md").read_text(), re.DOTALL)
+    wrong = "import zcluster\n\nzcluster.LocalClutser()\nzcluster.LocalCluster(engine='raf')\n"
+    for name, source in (TYPED | {"first": first, "wrong": wrong}).items():
+        (tmp_path / f"{name}.py").write_text(source)
+    checked = map(str, [*tmp_path.glob("*.py"), *EXAMPLES])
+    command = [sys.executable, "-m", "mypy", "--no-error-summary", "--hide-error-context", *checked]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
+    assert done.stderr == ""
+    errors = re.findall(r"(\w+\.py:\d+): error: .*\[([\w-]+)\]", done.stdout)
+    assert errors == [("wrong.py:3", "attr-defined"), ("wrong.py:4", "arg-type")], done.stdout
+
+
+def test_tutorial_prints_what_it_shows(clone: Path) -> None:
+    for source in blocks("docs/tutorial.md", "python"):
+        (clone / source.splitlines()[0].removeprefix("# ")).write_text(source)
+    session = "".join(blocks("docs/tutorial.md", "console"))
+    steps = re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", session, re.MULTILINE)
+
+    output, failed = paste([f"{command}; printf '\\0'" for command, _ in steps], clone)
+
+    assert failed == [], output
+    for (command, shown), printed in zip(steps, output.split("\0")[:-1], strict=True):
+        matches = doctest.OutputChecker().check_output(shown.strip(), printed.strip(), doctest.ELLIPSIS)
+        assert matches, f"$ {command}\n{printed}"
+
+
+def test_commands_can_be_pasted_one_after_the_other(clone: Path) -> None:
+    """All but the commands that wait for a person or need lost data."""
+    use, manage, _, faults = blocks("docs/command-line.md", "sh")
+    backup, wipe, _ = blocks("docs/operations.md", "sh")
+    faults = faults.replace("--every 5s --for 1m", "--every 1s --for 2s")
+
+    output, failed = paste([*blocks("README.md", "sh"), use, manage, backup, wipe, faults], clone)
+
+    assert failed == ["zcluster status"] * 2, output  # its exit code reports the injected fault
+    assert "b'hello'\n1024\n" in output
+    assert "2432902008176640000\n" in output
+
+
+def test_systemd_unit_starts_reloads_and_stops_the_cluster(clone: Path) -> None:
+    """Run the unit's commands in the order in which systemd runs them."""
+    assert blocks("docs/operations.md", "ini") == [UNIT.read_text()]
+    unit = configparser.ConfigParser(interpolation=None)
+    unit.read_string(UNIT.read_text().replace("%h/env", sys.prefix))
+    start, ready, reload = (shlex.split(unit["Service"][key]) for key in ("ExecStart", "ExecStartPost", "ExecReload"))
+    (clone / "zcluster.toml").write_text("nodes = 1\nworkers = 0\n")
+
+    with subprocess.Popen(start, cwd=clone, stdout=subprocess.DEVNULL) as main:
+        try:
+            for command in (ready, [*ZCLUSTER, "put", "key", "value"], reload, [*ZCLUSTER, "get", "key"]):
+                subprocess.run(command, cwd=clone, check=True, timeout=120)
+            assert main.poll() is None
+        finally:
+            main.terminate()  # KillMode=mixed signals only this process
+    assert main.returncode == 0
+    assert subprocess.run([*ZCLUSTER, "status"], check=False).returncode == 3
+
+
+def test_every_example_is_listed() -> None:
+    listed = re.findall(r"^\| `(.*?\.py)`", (ROOT / "examples" / "README.md").read_text(), re.MULTILINE)
+    assert sorted(listed) == [example.name for example in EXAMPLES]
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: str(example.stem))

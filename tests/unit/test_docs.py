@@ -1,4 +1,4 @@
-"""What the documents point to is there: pages, headings, and modules of the package."""
+"""Everything that the manual refers to exists: pages, headings, files, modules, classes and functions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PAGES = [
 
 
 def anchors(page: Path) -> set[str]:
-    """Its headings, as links name them."""
+    """Return the anchors of a page's headings."""
     titles = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
@@ -44,10 +44,10 @@ def exists(name: str) -> bool:
     """Whether a dotted name below the package is a module, or something in one."""
     parent, _, last = f"zcluster.{name}".rpartition(".")
     try:
-        found = importlib.util.find_spec(f"{parent}.{last}")
+        spec = importlib.util.find_spec(f"{parent}.{last}")
     except ModuleNotFoundError:  # the parent is no package: it may be a module, or a class in one
         return exists(name.rpartition(".")[0])
-    return found is not None or hasattr(importlib.import_module(parent), last)
+    return spec is not None or hasattr(importlib.import_module(parent), last)
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if page.name != "reference.md"], ids=str)  # has fields instead
@@ -56,17 +56,46 @@ def test_modules_exist(page: Path) -> None:
     assert [name for name in named if not name.endswith(".py") and not exists(name)] == []
 
 
-def test_functions_of_the_tour_exist() -> None:
-    """Those that docs/ARCHITECTURE.md names to people who have an hour."""
-    tour = (ROOT / "docs" / "ARCHITECTURE.md").read_text().split("\n## ")[1]
-    files = set(re.findall(r"\b[a-z_]+/[a-z_]+\.py", tour))
-    assert [name for name in files if not (PACKAGE / name).exists()] == []
-    defined: set[str] = set()
-    for name in files | {"machines/kv/store.py", "consensus/core.py"}:
-        for node in ast.parse((PACKAGE / name).read_text()).body:
-            if isinstance(node, ast.ClassDef | ast.FunctionDef):
-                members = [each for each in ast.walk(node) if isinstance(each, ast.FunctionDef)]
-                defined |= {node.name, *(f"{node.name}.{member.name}" for member in members)}
-    named = re.findall(r"\b[A-Z]\w+\.\w+", tour)
-    assert len(named) > 20
-    assert [name for name in named if name not in defined] == []
+SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
+WORDS = set(re.findall(r"\w+", "".join(SOURCES.values())))
+FOREIGN = {"SystemExit", "RuntimeWarning", "PicklingError", "RemoveIPC", "PrivateTmp"}
+"""Names of Python and systemd."""
+FOREIGN_MODULES = ("importlib.", "joblib.", "loop.", "prometheus_client.", "traceback.", "tqdm", "histogram_quantile")
+PATH = re.compile(r"`((?:bin|tests|examples|benchmarks|zcluster)/[\w/.*-]+|[\w/]+/\w+\.py)`")
+
+
+def prose(page: Path) -> str:
+    return re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_files_exist(page: Path) -> None:
+    named = [path.rstrip("/") for path in PATH.findall(prose(page)) if not path.startswith("zcluster/lock")]
+    assert [path for path in named if not any(any(base.glob(path)) for base in (ROOT, PACKAGE, page.parent))] == []
+
+
+@pytest.mark.parametrize("page", sorted(ROOT.glob("docs/*.md")), ids=lambda page: page.name)
+def test_classes_and_functions_exist(page: Path) -> None:
+    """Every class name, `Class.member` and `function(` in backticks occurs in the source."""
+    patterns = [r"`([A-Z][a-z]+[A-Z]\w+)[`(]", r"`([A-Z][a-z]\w+\.\w+)[`(]", r"`((?:\w+\.)*\w+)\("]
+    named = {name for pattern in patterns for name in re.findall(pattern, prose(page))}
+    ours = [name for name in named - FOREIGN if not name.startswith(FOREIGN_MODULES)]
+    assert [name for name in ours if not WORDS.issuperset(name.split("."))] == []
+
+
+def definitions(path: Path) -> set[str]:
+    """Return the classes, functions and `Class.method` names of a module."""
+    names = set()
+    for node in ast.parse(SOURCES[path]).body:
+        if isinstance(node, ast.ClassDef | ast.FunctionDef):
+            methods = [member.name for member in node.body if isinstance(member, ast.FunctionDef)]
+            names |= {node.name, *(f"{node.name}.{method}" for method in methods)}
+    return names
+
+
+def test_each_step_of_the_tour_is_in_the_file_that_it_names() -> None:
+    page = (ROOT / "docs" / "ARCHITECTURE.md").read_text()
+    steps = re.findall(r"^\| `([\w/]+\.py)` \| ((?:`[\w.]+`(?:, )?)+)", page, re.MULTILINE)
+    assert len(steps) > 30
+    named = [(file, name) for file, names in steps for name in re.findall(r"[\w.]+", names)]
+    assert [(file, name) for file, name in named if name not in definitions(PACKAGE / file)] == []

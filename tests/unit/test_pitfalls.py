@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parent.parent
-PAGE, _, WAITING = (TESTS.parent / "docs" / "pitfalls.md").read_text().partition("## Not yet")
+PAGE = (TESTS.parent / "docs" / "pitfalls.md").read_text()
 MISTAKES = re.findall(r"^\* (.+)$", PAGE, flags=re.MULTILINE)
 
 
@@ -44,7 +44,6 @@ SHOWN = {mistake for path in TESTS.rglob("test_*.py") for mistake in marked(path
 
 def test_the_page_is_read_as_it_is_meant() -> None:
     assert len(MISTAKES) == len(set(MISTAKES)) > 90
-    assert "waits for" in WAITING and "Paxos" not in WAITING
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)

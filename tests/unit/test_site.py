@@ -1,17 +1,16 @@
-"""The documentation's site has every page and every public name. Building it is left to `bin/docs`."""
+"""The manual is complete and in order, and its generated tables are current. `bin/docs` builds the site itself."""
 
 from __future__ import annotations
 
-import json
 import re
 import sys
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
-from typing import Any
 
 import pytest
 
 import zcluster
+from benchmarks import report
 from tests.integration.test_gates import load_script
 
 ROOT = Path(__file__).parents[2]
@@ -19,31 +18,54 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def docs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """`bin/docs`, which writes elsewhere."""
-    found = load_script("docs")
-    monkeypatch.setattr(found, "BUILD", tmp_path)
-    monkeypatch.setattr(found, "SOURCE", tmp_path / "source")
-    return found
+    """`bin/docs` as a module that writes to a temporary directory."""
+    script = load_script("docs")
+    monkeypatch.setattr(script, "BUILD", tmp_path)
+    monkeypatch.setattr(script, "SOURCE", tmp_path / "source")
+    return script
 
 
-def pages_of(nav: Any) -> list[str]:
-    if isinstance(nav, str):
-        return [nav]
-    return [page for part in (nav.values() if isinstance(nav, dict) else nav) for page in pages_of(part)]
+NAV = re.findall(r"^ +- (?:\w+: )?(\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
+
+
+def linked(page: str, heading: str) -> list[str]:
+    """Return the pages that the tables below `heading` link to, relative to the repository."""
+    rows = re.findall(r"^\|.*", (ROOT / page).read_text().split(heading)[1], re.MULTILINE)
+    targets = re.findall(r"\]\((.*?)\)", "".join(rows))
+    return [str(((ROOT / page).parent / target).resolve().relative_to(ROOT.resolve())) for target in targets]
 
 
 def test_site_has_every_page_once(docs: ModuleType) -> None:
-    pages = pages_of(json.loads(docs.write_configuration().read_text())["nav"])
-    assert len(pages) == len(set(pages))
-    assert [page for page in pages if not (docs.SOURCE / page).exists()] == []
-    assert {f"docs/{path.name}" for path in ROOT.glob("docs/*.md")} <= set(pages)
+    docs.write_configuration()
+    assert len(NAV) == len(set(NAV))
+    assert [page for page in NAV if not (docs.SOURCE / page).exists()] == []
+    pages = [*docs.SOURCE.glob("docs/*.md"), *docs.SOURCE.glob("reference/*.md")]
+    assert {str(page.relative_to(docs.SOURCE)) for page in pages} <= set(NAV)
+
+
+def test_site_readme_and_contents_have_the_same_order() -> None:
+    book = [page for page in NAV[2:] if not page.startswith("reference/")]
+    assert linked("README.md", "## Manual") == linked("docs/README.md", "# Contents") == book
+
+
+def test_layer_table_is_current(docs: ModuleType) -> None:
+    page = docs.ARCHITECTURE.read_text()
+    assert "| 1 | `types` |" in page
+    assert docs.with_layer_table(page) == page, "run: bin/docs tables"
+
+
+@pytest.mark.parametrize("page", [report.PAGE, report.README], ids=lambda page: page.name)
+def test_figures_are_those_of_the_stored_results(page: Path) -> None:
+    text = page.read_text()
+    assert report.BLOCK.search(text)
+    assert report.page(text) == text, "run: python benchmarks/report.py"
 
 
 def test_reference_has_every_public_name(docs: ModuleType) -> None:
     docs.write_configuration()
     text = "".join(page.read_text() for page in (docs.SOURCE / "reference").iterdir())
-    told = {name.rpartition(".")[2] for name in re.findall(r"^::: (\S+)$", text, re.MULTILINE)}
-    assert {name for name in zcluster.__all__ if name != "__version__"} <= told
+    documented = {name.rpartition(".")[2] for name in re.findall(r"^::: (\S+)$", text, re.MULTILINE)}
+    assert {name for name in zcluster.__all__ if name != "__version__"} <= documented
 
 
 def test_examples_in_docstrings_are_code(monkeypatch: pytest.MonkeyPatch) -> None:
