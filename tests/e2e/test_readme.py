@@ -63,7 +63,9 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 def paste(commands: list[str], directory: Path) -> tuple[str, list[str]]:
     """Run commands in one shell. Return all its output, and the commands that failed."""
     script = "\n".join(["exec 2>&1", """trap 'echo "failed: $BASH_COMMAND"' ERR""", *commands])
-    done = subprocess.run(["bash"], input=script, capture_output=True, text=True, timeout=300, cwd=directory, check=False)
+    done = subprocess.run(
+        ["bash"], input=script, capture_output=True, text=True, timeout=300, cwd=directory, check=False
+    )
     return done.stdout, re.findall(r"failed: (.*)", done.stdout)
 
 
