@@ -1,4 +1,4 @@
-"""For `bin/docs`: examples in docstrings (`>>> ...`) are code, though Markdown takes them for quotations."""
+"""For `bin/docs`: render docstring examples (`>>> ...`) as code, which Markdown would take for quotations."""
 
 from __future__ import annotations
 
@@ -18,4 +18,4 @@ class Doctests(griffe.Extension):
 
 
 def fence(text: str) -> str:
-    return EXAMPLE.sub(lambda found: f"{found[1]}```pycon\n{FLAGS.sub('', found[0])}\n{found[1]}```", text)
+    return EXAMPLE.sub(lambda match: f"{match[1]}```pycon\n{FLAGS.sub('', match[0])}\n{match[1]}```", text)

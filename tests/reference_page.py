@@ -1,4 +1,4 @@
-"""docs/reference.md as data: its tables, and what they say of the fields that `--json` prints."""
+"""docs/reference.md as data: its tables, and the JSON fields that they document."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ Row = list[str]
 
 
 def section(title: str) -> str:
-    """The text below a heading of the second order."""
+    """Return the text below a second-level heading."""
     return PAGE.split(f"\n## {title}\n")[1].split("\n## ")[0]
 
 
 def rows(text: str) -> list[Row]:
-    """The rows of all its tables, without their heads."""
+    """Return the rows of all tables in `text`, without their headers."""
     lines = [line for line in text.splitlines() if line.startswith("|")]
     cells = [[cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]] for line in lines]
     return [
@@ -28,12 +28,12 @@ def rows(text: str) -> list[Row]:
 
 
 def code(text: str) -> list[str]:
-    """What stands in backticks."""
+    """Return the parts of `text` that are in backticks."""
     return re.findall(r"`([^`]+)`", text)
 
 
 class Fields:
-    """What the page says of each command's object, and of the objects in it that have a table of their own.
+    """The documented fields of each command's object, and of the nested objects that have their own table.
 
     A field whose meaning names an object in **bold** holds one, or a list or map of them. A table below a sentence that
     names one adds to its fields.
@@ -50,23 +50,23 @@ class Fields:
         more: dict[str, str] = {}
         for part in others:
             title, _, text = part.partition("\n")
-            found = {field: meaning for fields, meaning in rows(text) for field in code(fields)}
+            table = {field: meaning for fields, meaning in rows(text) for field in code(fields)}
             for owner in code(title) or BOLD.findall(title):
-                self.known[owner] = found
+                self.known[owner] = table
                 if also := BOLD.search(text.split("\n|")[0]):
                     more[owner] = also[1]
         for owner, other in more.items():
             self.known[owner] = self.known[other] | self.known[owner]
 
-    def missing(self, owner: str, found: Any, prefix: str = "") -> set[str]:
-        """Fields of `found` that the page does not tell of. It looks as deep as the page goes."""
-        if isinstance(found, list):
-            return {name for each in found for name in self.missing(owner, each, prefix)}
-        if not isinstance(found, dict):
+    def missing(self, owner: str, printed: Any, prefix: str = "") -> set[str]:
+        """Return the fields of `printed` that the page lacks, descending as deep as the page does."""
+        if isinstance(printed, list):
+            return {name for each in printed for name in self.missing(owner, each, prefix)}
+        if not isinstance(printed, dict):
             return set()
         known = self.known[owner]
         lacking: set[str] = set()
-        for key, value in found.items():
+        for key, value in printed.items():
             name = prefix + key
             if name == "version":  # every object has it
                 continue
@@ -82,10 +82,10 @@ class Fields:
         return lacking
 
     def unseen(self) -> set[str]:
-        """Fields that the page tells of and no object had so far."""
+        """Return the documented fields that no object has had so far."""
         return {name for known in self.known.values() for name in known} - self.seen
 
     def _objects(self, kind: str, value: Any) -> set[str]:
-        """One of that kind, or a list or map of them."""
+        """Check one object of that kind, or a list or map of them."""
         is_map = isinstance(value, dict) and all(isinstance(each, dict) for each in value.values())
         return self.missing(kind, list(value.values()) if is_map else value)

@@ -1,6 +1,6 @@
-"""Makes board.json, a Grafana board of a cluster's metrics: python make_board.py
+"""Generate board.json, a Grafana dashboard of a cluster's metrics: python make_board.py
 
-Change the panels here, not the file: queries are checked against the metrics that there are.
+Edit the panels here rather than in the JSON file, so that their queries are checked against the existing metrics.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ CHOSEN = 'cluster=~"$cluster"'
 
 
 class Panel(NamedTuple):
-    """`queries`: (PromQL, legend); `{}` in a query stands for the cluster that is chosen."""
+    """`queries`: (PromQL, legend); `{}` in a query stands for the selected cluster."""
 
     title: str
     unit: str
@@ -133,7 +133,7 @@ def make_board() -> dict[str, Any]:
 
 
 def unknown_metrics(board: dict[str, Any]) -> set[str]:
-    """Names in its queries that no metric has."""
+    """Return the names in the dashboard's queries that are not metrics."""
     queries = [target["expr"] for panel in board["panels"] for target in panel["targets"]]
     queries += [variable["query"] for variable in board["templating"]["list"]]
     there_are = {name for metric in METRICS for name in sample_names(metric)}

@@ -21,6 +21,8 @@ PAGES = [
     *sorted(ROOT.glob("docs/*.md")),
     *sorted(ROOT.glob("[!.]*/README.md")),
 ]
+CLIENT_ATTRIBUTES = ("client.aio", "client.services")
+"""These belong to a `Client` object, not to the package `client`."""
 
 
 def anchors(page: Path) -> set[str]:
@@ -53,7 +55,8 @@ def exists(name: str) -> bool:
 @pytest.mark.parametrize("page", [page for page in PAGES if page.name != "reference.md"], ids=str)  # has fields instead
 def test_modules_exist(page: Path) -> None:
     named = re.findall(rf"`((?:{'|'.join(PACKAGES)})\.[a-z_.]+)`", page.read_text())
-    assert [name for name in named if not name.endswith(".py") and not exists(name)] == []
+    modules = [name for name in named if not name.endswith(".py") and not name.startswith(CLIENT_ATTRIBUTES)]
+    assert [name for name in modules if not exists(name)] == []
 
 
 SOURCES = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
@@ -70,7 +73,7 @@ def prose(page: Path) -> str:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_files_exist(page: Path) -> None:
-    named = [path.rstrip("/") for path in PATH.findall(prose(page)) if not path.startswith("zcluster/lock")]
+    named = [path.rstrip("/") for path in PATH.findall(prose(page)) if path != "zcluster/config.toml"]
     assert [path for path in named if not any(any(base.glob(path)) for base in (ROOT, PACKAGE, page.parent))] == []
 
 

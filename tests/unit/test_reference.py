@@ -1,4 +1,4 @@
-"""docs/reference.md tells of every setting, command, option, exit code and environment variable that there is."""
+"""docs/reference.md lists every setting, command, option, exit code and environment variable."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SETTINGS = msgspec.structs.asdict(config.Settings())
 
 
 def verbs(group: click.Group, path: str = "") -> Iterator[tuple[str, set[str]]]:
-    """(command, its options by their long names) of all commands."""
+    """Yield each command with the long names of its options."""
     context = click.Context(group)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
@@ -37,7 +37,7 @@ def verbs(group: click.Group, path: str = "") -> Iterator[tuple[str, set[str]]]:
 
 
 def plain(number: str) -> str:
-    """As a setting's default is written in Python."""
+    """Convert a default from the page to its spelling in Python."""
     return number.replace(",", "").strip("`")
 
 
@@ -59,31 +59,31 @@ def test_settings_with_their_defaults_and_bounds() -> None:
 
 
 def test_commands_with_their_options() -> None:
-    found: dict[str, set[str]] = {}
+    documented: dict[str, set[str]] = {}
     for commands, options in rows(section("Commands")):
         for command in code(commands):
             words = [word for word in command.split() if re.fullmatch("[a-z]+", word)]
-            found[" ".join(words)] = {option for option in code(options) if option.startswith("--")}
-    there_are = dict(verbs(main.root))
-    there_are["up"] -= {f"--{name.replace('_', '-')}" for name in SETTINGS}
-    assert found == there_are
+            documented[" ".join(words)] = {option for option in code(options) if option.startswith("--")}
+    actual = dict(verbs(main.root))
+    actual["up"] -= {f"--{name.replace('_', '-')}" for name in SETTINGS}
+    assert documented == actual
 
 
 def test_exit_codes_with_their_errors() -> None:
     classes = [*vars(errors).values(), *vars(task_errors).values()]
-    there_are = {kind for kind in classes if isinstance(kind, type) and issubclass(kind, errors.Error)}
+    actual = {kind for kind in classes if isinstance(kind, type) and issubclass(kind, errors.Error)}
     table = {int(row[0]): set(code(row[2])) for row in rows(section("Exit codes"))}
-    for kind in there_are:
+    for kind in actual:
         assert kind.__name__ in table[kind.exit_code], kind
-    assert sum(map(len, table.values())) == len(there_are)
+    assert sum(map(len, table.values())) == len(actual)
     assert {app.NOT_FOUND, app.NOT_SWAPPED, app.TASK_RAISED, app.INTERRUPTED} <= set(table)
 
 
 def test_environment_variables() -> None:
     source = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
-    there_are = set(re.findall(r"\bZCLUSTER_[A-Z_]*[A-Z]\b", source)) | set(
+    actual = set(re.findall(r"\bZCLUSTER_[A-Z_]*[A-Z]\b", source)) | set(
         re.findall(r"environ(?:ment)?\.get\(\"(\w+)\"", source)
     )
     named = {name.split("=")[0] for name in code(section("Environment variables"))}
-    usual = {"TMPDIR", "PYTHONPATH", "XDG_RUNTIME_DIR", "DISPLAY", "WAYLAND_DISPLAY", "RAY_JOB_ID"}  # as always
-    assert there_are - named - usual == set()
+    usual = {"TMPDIR", "PYTHONPATH", "XDG_RUNTIME_DIR", "DISPLAY", "WAYLAND_DISPLAY", "RAY_JOB_ID"}  # standard meanings
+    assert actual - named - usual == set()
