@@ -38,7 +38,9 @@ FROM_CLIENTS = [
         p.SUBMIT, ([PROGRAM, FUNCTION], [CONTEXT], [b"g"], [(1, b"f", b"c", b"args", 0, 0), (2, b"g", b"", b"", 2, 1)])
     ),
     p.pack(p.CANCEL, ([1, 2, 3], True)),
-    p.pack(p.BYE, []),
+    p.pack(p.BYE),
+    p.pack(p.PING),
+    p.pack(p.OUTPUT_READ),
     wire.pack_head(wire.STATUS, 3),
     b"",
 ]
@@ -46,7 +48,7 @@ FROM_WORKERS = [
     p.pack(p.REPORT, (p.PROTOCOL, "c1", "n1-w1", p.PYTHON, PID, TICKS, (7, 1), [(7, 1), (7, 2)], [b"p"])),
     p.pack(
         p.DONE,
-        (1, [(7, 1, 0, b"result", 1000, 0), (7, 2, 1, b"", 5, 1)], [(7, 2, True)], [(7, ("w", 1, b"line\n"))]),
+        (1, [((7, 1), 0, b"result", 1000, 0), ((7, 2), 1, b"", 5, 1)], [((7, 2), True)], [(7, ("w", 1, b"line\n"))]),
     ),
     p.pack(p.PONG, []),
     p.pack(p.LEAVE, []),
@@ -79,12 +81,10 @@ formed_by_workers = st.one_of(
     st.tuples(
         small,
         st.lists(
-            st.tuples(task_ids, st.integers(-1, 9), st.binary(max_size=3), numbers, st.integers(0, 2)).map(
-                lambda result: (*result[0], *result[1:])
-            ),
+            st.tuples(task_ids, st.integers(-1, 9), st.binary(max_size=3), numbers, st.integers(0, 2)),
             max_size=3,
         ),
-        st.lists(st.tuples(task_ids, st.booleans()).map(lambda recalled: (*recalled[0], recalled[1])), max_size=3),
+        st.lists(st.tuples(task_ids, st.booleans()), max_size=3),
         st.lists(st.tuples(small, st.tuples(st.text(max_size=3), small, st.binary(max_size=3))), max_size=3),
     ).map(lambda body: p.pack(p.DONE, body)),
 )

@@ -2,7 +2,7 @@
 
     client --SUBMIT--> router --WORK--> worker --> home --ANSWER--> client       at once
                          ^ <----DONE------' <-------'
-                         '-----------NEWS-------------------------> client       the same again, milliseconds later
+                         '----------UPDATE------------------------> client       the same again, milliseconds later
 
 It is only ever a copy that comes early. The router decides and remembers as if there were no short cut, and tells the
 client again, many results in one message; whatever becomes of the copy, no guarantee hangs on it. A client asks for it
@@ -67,7 +67,7 @@ class Answers:
         """False: not sent. It is large, or the client is gone, or has no room for it."""
         if len(payload) > ANSWER_BYTES_MAX:
             return False
-        return self._sender.send(f"{self._names}{client:x}", p.pack(p.ANSWER, (number, status, payload, 0)))
+        return self._sender.send(f"{self._names}{client:x}", p.pack(p.ANSWER, p.Result(number, status, payload)))
 
     def tell(self, client: int, message: bytes) -> bool:
         """Something else than an answer. False: not sent."""

@@ -1,59 +1,46 @@
-"""What clients, router and workers say to each other about tasks.
+"""The task protocol: the messages that clients, the router and workers exchange. Records and codecs only.
 
-Every message is one frame, a kind (u8) and a MessagePack array, followed by the large segments of its tasks or results
-as frames of their own: what is larger than `INLINE_BYTES_MAX` is never copied into a batch. STATUS alone has the form
-that replicas understand, [head][body]; with a body (`STATUS_QUESTION`) it asks for single tasks too.
+A message is one frame: a kind (u8) and a MessagePack array. The buffers of its tasks or results follow as frames of
+their own, so that data larger than `INLINE_BYTES_MAX` is never copied into a batch. Status requests and queries have
+the replicas' framing instead; see `queries`.
 
-    client -> router   HELLO  [protocol, cluster id, client id, python, pid, start ticks]
-                       SUBMIT [[definition, ...], [context, ...], [forgotten key, ...], [task, ...], lender]
-                       CANCEL [[number, ...], running]              running: also those that have been started
-                       RETIRE [program, join threads]               end its homes in order; see `retirement`
-                       BYE []
-    router -> client   WHO [incarnation]         REFUSED [text, protocol]
-                       NEWS [granted, workers, [result, ...], [[number, cancelled], ...], [started number, ...],
-                             [output, ...], understands RETIRE]
-    worker -> client   ANSWER result                     (see `direct`)
-                       LOAN [worker, function, context]     CLAIM [number]       (see `loan`)
-    worker -> router   REPORT [protocol, cluster id, name, python, pid, start ticks, running or None, [held id, ...],
-                               [known key, ...], understands `shared_files`, understands RETIRE]
-                       DONE [sequence, [worker result, ...], [[client, number, returned], ...], [[client, output], ...],
-                             [failures.Failure, ...]]
-                       PONG []      LEAVE [] or [client, number] of the task that still runs
-    router -> worker   WHO, REFUSED
-                       WORK [acknowledged sequence, [definition, ...], [context, ...], [forgotten key, ...],
-                             [worker task, ...], loan or None]
-                       RECALL [[client, number], ...]      give back what has not been started
-                       END [[client, number], ...]         give it back, or end its run
-                       RETIRE_FOR [client, program, join threads]
-                       PING []
+    direction          kind         body             meaning
+    client -> router   HELLO        Hello            register with the router
+                       SUBMIT       Submit           tasks, and the definitions and contexts that they refer to
+                       CANCEL       Cancel           take tasks back, or end their runs
+                       OUTPUT_READ                   the output received so far has been read; send more
+                       RETIRE       Retire           end a program's runners in order (`client.retirement`)
+                       PING, BYE
+    router -> client   UPDATE       Update           credit, results, cancel replies, started tasks, output
+                       WHO          Who              the router does not know this connection
+                       REFUSED      Refused          wrong cluster, protocol or Python version
+                       PONG
+    worker -> client   ANSWER       Result           an early copy of a small result (`direct`)
+                       LOAN         LoanOffer        the client may send tasks straight to a runner (`client.loan`)
+                       REGISTER     Register         submit this loaned task to the router too
+    worker -> router   REPORT       Report           register, with the tasks that the worker holds
+                       DONE         Done             results, recall replies, output, failures
+                       LEAVE        Leave            the worker is shutting down
+                       PONG
+    router -> worker   WORK         Work             tasks, definitions, a loan, and an acknowledgement of DONE
+                       RECALL       [TaskId, ...]    return these tasks unless they have started
+                       END          [TaskId, ...]    return these tasks, or end their runs
+                       RETIRE_FOR   RetireFor        a client's RETIRE, passed on
+                       WHO, REFUSED, PING
 
-    definition     [key, blob, name]                            bytes that only programs and their homes understand
-    context        [key, program, [key of a definition, ...], blob, options]
-    options        [timeout ns, retries, backoff ns, priority, name, output]
-    task           [number, function, context, arguments, flags, segments]
-    worker task    [client, number, function, context, arguments, flags, segments]
-    result         [number, status, payload, segments]
-    worker result  [client, number, status, payload, nanoseconds, segments]
-    output         [worker, stream, bytes]                      whole lines; stream 1 or 2
-    loan          [client, function, context]                  a client may submit such tasks to the worker itself
+A task refers by key to two things that are sent only once: its function (a `Definition`) and its `Context`. Every
+definition that a context names is sent before the context or with it. A program's definition may also travel alone,
+ahead of its first task, so that workers can start a runner early.
 
-A task names two things that are sent once and then known by their keys: its function (a definition), and the context in
-which it runs: the program that it belongs to (a definition too), the definitions that must be there, and what was asked
-for with `options`. Who is sent a context has been sent all that it names, in the same message or before.
+`buffer_count` says how many of the extra frames belong to a task or result; its inline payload is then empty. A payload
+may instead name a file that holds the data (`shared_files`). A task's output arrives before its result or with it.
 
-A program's definition may come alone, from the client and to a worker: a first task is near, so a home is made for it.
+The router answers every unknown connection with WHO. A client then sends HELLO and resubmits its unfinished tasks; a
+worker sends REPORT and repeats its unacknowledged results. Sockets announce each new connection with an empty message
+(PROBE_ROUTER), so peers find a restarted router without a heartbeat.
 
-`segments` counts the extra frames that belong to an item, in order; then its payload in the array is empty. Instead a
-payload may name a file with such data, see `shared_files`. Output that
-a task wrote comes before or with its result.
-
-WHO is the answer to anybody the router does not know: a client introduces itself and submits again all it waits for, a
-worker reports what it runs and holds, and repeats the results that were not acknowledged. Sockets announce every new
-connection with an empty message (PROBE_ROUTER), so a restarted router is found without a heartbeat.
-
-Of HELLO, REPORT and REFUSED the beginning stays as it is for ever: processes of different versions meet while a cluster
-is upgraded. REFUSED from a router of protocol 3 has no number. A last item that only one side knows is left out, or
-ignored.
+Versions: peers with different `PROTOCOL` numbers meet during an upgrade, and the router refuses them. For that refusal
+to work, `Hello`, `Report`, `Who` and `Refused` must keep their kinds and their present fields for ever.
 """
 
 from __future__ import annotations
@@ -65,24 +52,27 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.tasks.failures import Failure
+from zcluster.types import MS, Nanoseconds
 
-PROTOCOL: Final = 4
+PROTOCOL: Final = 5
 INLINE_BYTES_MAX: Final = 64 << 10
 MESSAGE_BYTES_MAX: Final = 8 << 30
-"""Arguments and results may be as large as memory allows; the directory of the sockets is private."""
+"""Arguments and results may be as large as memory allows; the socket directory is private to the user."""
 PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 
+# -- message kinds ----------------------------------------------------------------------------------------------------
 HELLO: Final = 64
 SUBMIT: Final = 65
 CANCEL: Final = 66
 BYE: Final = 67
 RETIRE: Final = 68
+OUTPUT_READ: Final = 69
 WHO: Final = 72
 REFUSED: Final = 73
-NEWS: Final = 74
+UPDATE: Final = 74
 ANSWER: Final = 76
 LOAN: Final = 77
-CLAIM: Final = 78
+REGISTER: Final = 78
 REPORT: Final = 80
 DONE: Final = 81
 PONG: Final = 82
@@ -93,102 +83,95 @@ PING: Final = 90
 END: Final = 91
 RETIRE_FOR: Final = 92
 
-# -- flags of a task --------------------------------------------------------------------------------------------------
-NO_RERUN: Final = 1  # start it at most once; a loss is an error
-RESUBMITTED: Final = 2  # the client has submitted it before, to an earlier router or over an earlier connection
+# -- task flags -------------------------------------------------------------------------------------------------------
+NO_RERUN: Final = 1  # start the task at most once; a loss is an error
+RESUBMITTED: Final = 2  # already submitted to an earlier router, or over an earlier connection
 CHUNK: Final = 4  # the arguments are a list of argument tuples, the result is [nanoseconds, results, failure]
-KEYWORDS: Final = 8  # the arguments are (args, kwargs), else args alone
+KEYWORDS: Final = 8  # the arguments are (args, kwargs), not args alone
 DIRECT: Final = 16  # the worker may send the client a copy of the result; see `direct`
-LOANABLE: Final = 32  # the client has nothing else on the way, and could use a loan for tasks like this; see `loan`
-LOANED: Final = 64  # the task was submitted to its worker directly, which may have it; with RESUBMITTED
-SHARED_FILES: Final = 128  # the result may be in a file; see `shared_files`
+LOANABLE: Final = 32  # the client has no other task in flight and could use a loan; see `client.loan`
+LOANED: Final = 64  # the task was sent straight to a runner, which may still have it; comes with RESUBMITTED
+SHARED_FILES: Final = 128  # the client accepts the result in a file; see `shared_files`
 
-# -- status of a result -----------------------------------------------------------------------------------------------
-RETURNED: Final = 0
-RAISED: Final = 1  # payload: see payload.dump_exception
-LOST: Final = 2  # payload: UTF-8 text; becomes WorkerDied
-DIED: Final = 3  # from workers only: the process that ran it has died; the text says how. Run again, or LOST
-TIMED_OUT: Final = 4  # its run took longer than its timeout, and was ended; text
-ENDED: Final = 5  # its run was ended because somebody cancelled it; text
-OVER_MEMORY: Final = 6  # its run was ended because it needed more memory than a worker may; text
-UNPREPARED: Final = 7  # the pool's initializer failed in the process that was to run it; text
-ANSWERED: Final = 8  # added to one of them in DONE: the client has been sent a copy already
+# -- result statuses. The payload is UTF-8 text unless stated otherwise ------------------------------------------------
+RETURNED: Final = 0  # payload: the pickled value
+RAISED: Final = 1  # payload: the pickled exception
+LOST: Final = 2  # the client raises WorkerDied
+DIED: Final = 3  # the runner died. Only workers send this; the router reruns the task or reports it as LOST
+TIMED_OUT: Final = 4  # the run exceeded its timeout and was ended
+ENDED: Final = 5  # the task was cancelled while it ran
+OVER_MEMORY: Final = 6  # the run exceeded the worker's memory limit and was ended
+UNPREPARED: Final = 7  # the pool's initializer failed in the runner
+ANSWERED: Final = 8  # a bit added to a status in DONE: the client has already been sent a copy
 
 REFERENCE: Final = b"\x01"
-"""How a payload begins that names a file, see `shared_files`; a pickle begins with another byte."""
+"""First byte of a payload that names a shared file. No pickle starts with it."""
 
-# -- where the output of tasks goes, beside the log of their worker ---------------------------------------------------
+# -- where task output goes, besides the worker's log -----------------------------------------------------------------
 OUTPUT_LOG: Final = 0  # nowhere else
-OUTPUT_LINES: Final = 1  # to the program, as it is
-OUTPUT_PREFIX: Final = 2  # to the program, each line behind the worker's name
+OUTPUT_LINES: Final = 1  # to the client, unchanged
+OUTPUT_PREFIX: Final = 2  # to the client, each line prefixed with the worker's name
 OUTPUT_READ_BYTES: Final = 64 << 10
-"""After so much of it a client says that it reads, with an empty CANCEL; else the router keeps the rest back."""
+"""A client sends OUTPUT_READ each time it has read this much output. Without it the router holds further output."""
 
-# -- answers to RETIRE. They travel as output with these stream numbers, so they arrive behind what the homes wrote ----
-RETIRING: Final = 3  # from the router; the bytes are the names of the workers that it has asked, with spaces between
-RETIRED: Final = 4  # from a worker: its homes of the program have exited
+# -- replies to RETIRE. They travel as `Output` with these stream numbers, so they arrive after the runners' output ----
+RETIRING: Final = 3  # from the router; `lines` holds the names of the workers that it asked, separated by spaces
+RETIRED: Final = 4  # from a worker: its runners of the program have exited
 
 STATUS_QUESTION: Final = Struct("<HQ")
-"""What may be asked for with a status: how many tasks of the queue (that alone will do), and the id of a task to be
-cancelled, or 0. The answer has beside the counts:
-
-    {"tasks": {worker: task, ...}, "queue": [task, ...], "cancelled": task, or null if there was none with that id}
-    task    {"id": for cancelling it, "function": "module:name", or the name that its program gave it, "client_pid",
-             "attempt": 1 .., "seconds": since it was begun}
-
-Unlike the counts of every status this is made only on request, and never longer than asked for, or LISTED_MAX."""
 LISTED_MAX: Final = 1000
 ACCOUNTS_QUESTION: Final = b"a"
-"""Behind a STATUS_QUESTION: asks for `functions` (those that take the time) and `metrics`, see `accounts`. An older
-router answers as without."""
-
 TIMELINE_QUESTION: Final = Struct("<HQQ")
-"""The same, and the number of the first bar of the timeline that is not known yet (0: none is known). The answer has
-beside the rest, unless the router is older than this question:
-
-    {"timeline": {"now", "since": monotonic ns, since when it is recorded, "next": number of the next bar,
-                  "bars": [timeline.Bar, ...], "causes": [timeline.Cause or null, for each bar],
-                  "failures": [failures.FailureGroup, ...], "ended": {function: [returned, otherwise, ns in all]},
-                  "unfinished": {function: count}, "loaned": {worker: [function, ended, of these failed]}}}"""
-
-TaskId = tuple[int, int]
-"""(client id, number)"""
-
 
 SHARED: Final = "shared"
-"""Name of a program's definition if other processes have the same program, as each `zcluster submit` has: its homes are
-kept for a while when the last of them has gone."""
+"""Definition name of a program that several processes have in common, as all `zcluster submit` commands do. Workers
+keep its runners for a while after its last client has gone."""
+NAME_MAX: Final = 200
+"""Maximum length of a display name, in characters."""
+BACKOFF_NS_MAX: Final = 3_600_000 * MS
+
+Buffers = list[bytes] | None
+"""The extra frames of one task or result, if it has any."""
+OptionValue = bool | int | float | str
 
 
+# -- what tasks refer to ----------------------------------------------------------------------------------------------
 class Definition(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Something that homes are to know, by its key: a function, a global, a program, data that was sent ahead."""
+    """A function, global, program or scattered value that runners know by its key. Only runners decode `blob`."""
 
     key: bytes
     blob: bytes
-    name: str = ""  # for people; of a function: module:name
+    name: str = ""  # for display; module:name for a function
 
-    def __repr__(self) -> str:  # what a program tells its homes is nobody else's business
+    def __repr__(self) -> str:  # the blob may hold secrets, so it stays out of logs
         return f"<Definition {self.name} {self.key.hex()}, {len(self.blob)} bytes>"
 
 
 class Options(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What a program has asked for its tasks. 0: no limit, none."""
+    """The task options of a context. Zero means no limit, or none."""
 
     timeout_ns: int = 0  # for each run, from its start
-    retries: int = 0  # runs more, after one that raised, timed out or died
-    backoff_ns: int = 0  # before the first of them; doubled for each further one
-    priority: int = 0  # higher ones are started first
-    name: str = ""  # for people, instead of the function's
+    retries: int = 0  # maximum number of reruns after a run that raised, timed out or died
+    backoff_ns: int = 0  # before the first retry; doubled for each further one
+    priority: int = 0  # higher priorities start first
+    name: str = ""  # displayed instead of the function's name
     output: int = OUTPUT_LINES
+    extra: tuple[tuple[str, OptionValue], ...] = ()  # (name, value) of options without a field, sorted by name
+
+    def get(self, name: str) -> OptionValue | None:
+        """Return the value of an option in `extra`, or None if it is not set."""
+        return next((value for key, value in self.extra if key == name), None)
+
+    def backoff_after(self, retried: int) -> Nanoseconds:
+        """Return the pause before the next run of a task that has been retried `retried` times."""
+        return min(self.backoff_ns << min(retried, 40), max(self.backoff_ns, BACKOFF_NS_MAX))
 
 
 DEFAULT: Final = Options()
-NAME_MAX: Final = 200
-"""Characters of a name for people."""
 
 
 class Context(msgspec.Struct, array_like=True, frozen=True):
-    """What must be there when a task runs. `blob` tells its home what the definitions are for."""
+    """The setting of a task: its program, the definitions it needs and its options. `blob` is for the runner."""
 
     key: bytes
     program: bytes
@@ -197,16 +180,91 @@ class Context(msgspec.Struct, array_like=True, frozen=True):
     options: Options = Options()
 
 
-Output = tuple[str, int, bytes]
-"""(worker, stream, whole lines)"""
+# -- tasks, results and output ----------------------------------------------------------------------------------------
+class TaskId(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Identifies a task in the cluster. Each client numbers its tasks from 1."""
+
+    client: int
+    number: int
 
 
-_encode = msgspec.msgpack.Encoder().encode
-_KINDS = [bytes([kind]) for kind in range(256)]
+class Submission(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A task on its way from a client to the router. `function` and `context` are keys."""
+
+    number: int
+    function: bytes
+    context: bytes
+    arguments: bytes
+    flags: int = 0
+    buffer_count: int = 0
 
 
-def pack(kind: int, body: Any) -> bytes:
-    return _KINDS[kind] + _encode(body)
+class Assignment(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A task on its way from the router to a worker, and on to a runner."""
+
+    id: TaskId
+    function: bytes
+    context: bytes
+    arguments: bytes
+    flags: int = 0
+    buffer_count: int = 0
+
+
+class RunResult(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The outcome of one run, on its way from a runner to the router. `duration_ns` is 0 if it is unknown."""
+
+    id: TaskId
+    status: int
+    payload: bytes
+    duration_ns: Nanoseconds = 0
+    buffer_count: int = 0
+
+
+class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The final outcome of a task, on its way to the client."""
+
+    number: int
+    status: int
+    payload: bytes
+    buffer_count: int = 0
+
+
+class CancelReply(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The router's reply to CANCEL for one task. A task that was not `cancelled` gets a result as usual."""
+
+    number: int
+    cancelled: bool
+
+
+class RecallReply(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A worker's reply to RECALL or END for one task. `returned`: the worker has not started it and never will."""
+
+    id: TaskId
+    returned: bool
+
+
+class Output(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Whole lines that tasks wrote to stream 1 (stdout) or 2 (stderr)."""
+
+    worker: str
+    stream: int
+    lines: bytes
+
+
+class ClientOutput(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Output, with the client that is to receive it."""
+
+    client: int
+    output: Output
+
+
+# -- message bodies: joining ------------------------------------------------------------------------------------------
+class Empty(msgspec.Struct, array_like=True, frozen=True):
+    """The body of PING, PONG, OUTPUT_READ and BYE."""
+
+
+class Who(msgspec.Struct, array_like=True, frozen=True):
+    incarnation: int  # distinguishes one router process from the next
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True):
@@ -215,30 +273,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True):
     client: int
     python: str
     pid: int
-    ticks: int
-
-
-class Submit(msgspec.Struct, array_like=True, frozen=True):
-    definitions: list[Definition]
-    contexts: list[Context]
-    forgotten: list[bytes]
-    tasks: list[tuple[int, bytes, bytes, bytes, int, int]]
-    lender: str = ""  # the worker that may have those that are LOANED
-
-
-class News(msgspec.Struct, array_like=True, frozen=True):
-    granted: int
-    workers: int
-    results: list[tuple[int, int, bytes, int]]
-    cancelled: list[tuple[int, bool]]
-    started: list[int]
-    output: list[Output]
-    retires: bool = False
-
-
-class Refused(msgspec.Struct, array_like=True, frozen=True):
-    text: str
-    protocol: int = 3
+    ticks: int  # start time of the process, which guards against a reused pid
 
 
 class Report(msgspec.Struct, array_like=True, frozen=True):
@@ -249,61 +284,126 @@ class Report(msgspec.Struct, array_like=True, frozen=True):
     pid: int
     ticks: int
     running: TaskId | None
-    held: list[TaskId]
-    known: list[bytes] = []  # of definitions and contexts
-    shared_files: bool = False
-    retires: bool = False
+    held: list[TaskId]  # finished but unacknowledged, running and waiting tasks, in this order
+    known: list[bytes] = []  # keys of definitions and contexts
 
 
+class Refused(msgspec.Struct, array_like=True, frozen=True):
+    text: str
+    protocol: int = 3  # the router's own; routers of protocol 3 leave it out
+
+
+# -- message bodies: clients ------------------------------------------------------------------------------------------
+class Submit(msgspec.Struct, array_like=True, frozen=True):
+    definitions: list[Definition] = []
+    contexts: list[Context] = []
+    forgotten: list[bytes] = []  # keys that no further task of this client refers to
+    tasks: list[Submission] = []
+    lender: str = ""  # the worker that may have the tasks flagged LOANED
+
+
+class Cancel(msgspec.Struct, array_like=True, frozen=True):
+    numbers: list[int]
+    running: bool  # also end tasks that have started
+
+
+class Retire(msgspec.Struct, array_like=True, frozen=True):
+    program: bytes
+    join_threads: bool  # runners wait for the threads and processes that tasks have started
+
+
+class Update(msgspec.Struct, array_like=True, frozen=True):
+    granted: int  # total number of tasks that the client may submit, counted from its HELLO
+    workers: int
+    results: list[Result] = []
+    cancelled: list[CancelReply] = []
+    started: list[int] = []
+    output: list[Output] = []
+
+
+class LoanOffer(msgspec.Struct, array_like=True, frozen=True):
+    worker: str
+    function: bytes
+    context: bytes
+
+
+class Register(msgspec.Struct, array_like=True, frozen=True):
+    number: int
+
+
+# -- message bodies: workers ------------------------------------------------------------------------------------------
 class Loan(msgspec.Struct, array_like=True, frozen=True):
+    """Tells a worker to accept tasks of one function and context directly from a client."""
+
     client: int
     function: bytes
     context: bytes
 
 
-class Done(msgspec.Struct, array_like=True, frozen=True):
-    sequence: int
-    results: list[tuple[int, int, int, bytes, int, int]]
-    recalled: list[tuple[int, int, bool]]
-    output: list[tuple[int, Output]]
-    failures: list[Failure] = []
-
-
 class Work(msgspec.Struct, array_like=True, frozen=True):
-    acknowledged: int
-    definitions: list[Definition]
-    contexts: list[Context]
-    forgotten: list[bytes]
-    tasks: list[tuple[int, int, bytes, bytes, bytes, int, int]]
+    acknowledged: int  # sequence number of the last DONE received
+    definitions: list[Definition] = []
+    contexts: list[Context] = []
+    forgotten: list[bytes] = []
+    tasks: list[Assignment] = []
     loan: Loan | None = None
 
 
-DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
-    HELLO: msgspec.msgpack.Decoder(Hello),
-    SUBMIT: msgspec.msgpack.Decoder(Submit),
-    CANCEL: msgspec.msgpack.Decoder(tuple[list[int], bool]),
-    BYE: msgspec.msgpack.Decoder(list[int]),
-    RETIRE: msgspec.msgpack.Decoder(tuple[bytes, bool]),
-    RETIRE_FOR: msgspec.msgpack.Decoder(tuple[int, bytes, bool]),
-    WHO: msgspec.msgpack.Decoder(tuple[int]),
-    REFUSED: msgspec.msgpack.Decoder(Refused),
-    NEWS: msgspec.msgpack.Decoder(News),
-    ANSWER: msgspec.msgpack.Decoder(tuple[int, int, bytes, int]),
-    LOAN: msgspec.msgpack.Decoder(tuple[str, bytes, bytes]),
-    CLAIM: msgspec.msgpack.Decoder(tuple[int]),
-    REPORT: msgspec.msgpack.Decoder(Report),
-    DONE: msgspec.msgpack.Decoder(Done),
-    PONG: msgspec.msgpack.Decoder(list[int]),
-    LEAVE: msgspec.msgpack.Decoder(list[int]),
-    WORK: msgspec.msgpack.Decoder(Work),
-    RECALL: msgspec.msgpack.Decoder(list[TaskId]),
-    PING: msgspec.msgpack.Decoder(list[int]),
-    END: msgspec.msgpack.Decoder(list[TaskId]),
+class Done(msgspec.Struct, array_like=True, frozen=True):
+    sequence: int
+    results: list[RunResult] = []
+    recalled: list[RecallReply] = []
+    output: list[ClientOutput] = []
+    failures: list[Failure] = []
+
+
+class Leave(msgspec.Struct, array_like=True, frozen=True):
+    running: TaskId | None = None  # the task that the worker finishes first
+
+
+class RetireFor(msgspec.Struct, array_like=True, frozen=True):
+    client: int
+    program: bytes
+    join_threads: bool
+
+
+# -- encoding ---------------------------------------------------------------------------------------------------------
+_BODIES: Final[dict[int, Any]] = {
+    HELLO: Hello,
+    SUBMIT: Submit,
+    CANCEL: Cancel,
+    BYE: Empty,
+    RETIRE: Retire,
+    OUTPUT_READ: Empty,
+    WHO: Who,
+    REFUSED: Refused,
+    UPDATE: Update,
+    ANSWER: Result,
+    LOAN: LoanOffer,
+    REGISTER: Register,
+    REPORT: Report,
+    DONE: Done,
+    PONG: Empty,
+    LEAVE: Leave,
+    WORK: Work,
+    RECALL: list[TaskId],
+    PING: Empty,
+    END: list[TaskId],
+    RETIRE_FOR: RetireFor,
 }
+DECODERS: Final = {kind: msgspec.msgpack.Decoder(body) for kind, body in _BODIES.items()}
+_EMPTY: Final = Empty()
+_KINDS: Final = [bytes([kind]) for kind in range(256)]
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def pack(kind: int, body: object = _EMPTY) -> bytes:
+    """Encode the first frame of a message."""
+    return _KINDS[kind] + _encode(body)
 
 
 def unpack(frame: bytes) -> tuple[int, Any]:
-    """(kind, body). Raises: ValueError for anything that is not one of ours."""
+    """Decode the first frame of a message into (kind, body). Raises: ValueError if it is malformed."""
     kind = frame[0] if frame else 0
     decoder = DECODERS.get(kind)
     if decoder is None:
@@ -314,19 +414,15 @@ def unpack(frame: bytes) -> tuple[int, Any]:
         raise ValueError(str(error)) from None
 
 
-def split_segments(counts: list[int], parts: list[bytes]) -> list[list[bytes] | None]:
-    """The segments of each item of a batch, `parts` being all frames after the first. Raises: ValueError."""
-    if not parts:
-        if any(counts):
-            raise ValueError("segments are missing")
-        return [None] * len(counts)
-    found: list[list[bytes] | None] = []
-    at = 0
+def split_buffers(counts: list[int], frames: list[bytes]) -> list[Buffers]:
+    """Divide the extra frames of a message among its items. Raises: ValueError if `counts` does not match them."""
+    buffers: list[Buffers] = []
+    offset = 0
     for count in counts:
         if count < 0:
-            raise ValueError("negative count of segments")
-        found.append(parts[at : at + count] if count else None)
-        at += count
-    if at != len(parts):
-        raise ValueError(f"{len(parts)} segments came, {at} were announced")
-    return found
+            raise ValueError("negative buffer count")
+        buffers.append(frames[offset : offset + count] if count else None)
+        offset += count
+    if offset != len(frames):
+        raise ValueError(f"{len(frames)} buffers arrived, {offset} were announced")
+    return buffers

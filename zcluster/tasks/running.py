@@ -86,9 +86,19 @@ class RunningTask:
     def clear(self) -> None:
         self._pack(self._map, _TASK_AT, 0, 0, 0, 0)
 
-    def get(self) -> tuple[int, int, int, Nanoseconds]:
-        """(client, number, flags, began)."""
-        return _TASK.unpack_from(self._map, _TASK_AT)
+    def running(self) -> TaskId | None:
+        """Return the task that the record names."""
+        client, number, _, _ = _TASK.unpack_from(self._map, _TASK_AT)
+        return TaskId(client, number) if client else None
+
+    def running_since(self) -> tuple[TaskId | None, Nanoseconds]:
+        """Return the running task and when it began, in one read."""
+        client, number, _, began = _TASK.unpack_from(self._map, _TASK_AT)
+        return TaskId(client, number) if client else None, began
+
+    def set_began(self, began: Nanoseconds) -> None:
+        client, number, flags, _ = _TASK.unpack_from(self._map, _TASK_AT)
+        self.set(client, number, flags, began)
 
     def set_runner(self, pid: int) -> None:
         _RUNNER.pack_into(self._map, _RUNNER_AT, pid)
@@ -97,8 +107,7 @@ class RunningTask:
         """Add to all three."""
         before = _LOANED.unpack_from(self._map, _LOANED_AT)
         _LOANED.pack_into(self._map, _LOANED_AT, before[0] + ended, before[1] + failed)
-        if len(self._map) >= SIZE_BYTES:  # else it is an older worker's
-            _TOOK.pack_into(self._map, _TOOK_AT, _TOOK.unpack_from(self._map, _TOOK_AT)[0] + took)
+        _TOOK.pack_into(self._map, _TOOK_AT, _TOOK.unpack_from(self._map, _TOOK_AT)[0] + took)
 
 
 class RunningTaskReader:
@@ -115,7 +124,7 @@ class RunningTaskReader:
 
     def running(self) -> TaskId | None:
         client, number, *_ = _TASK.unpack_from(self._map, _TASK_AT)
-        return (client, number) if client else None
+        return TaskId(client, number) if client else None
 
     def flags(self) -> int | None:
         """Those of the task that is running."""

@@ -59,7 +59,7 @@ def put(link: Link, *calls: HandCall) -> None:
 def finish(worker: HandWorker, status: int = p.RETURNED) -> None:
     """All that it holds."""
     tasks, worker.tasks = worker.tasks, []
-    worker.done(*((task[0], task[1], status, b"r") for task in tasks))
+    worker.done(*((task.id, status, b"r") for task in tasks))
 
 
 def test_worker_that_is_asked_twice_who_it_is_gets_no_task_twice(link: Link, worker: HandWorker) -> None:
@@ -72,7 +72,7 @@ def test_worker_that_is_asked_twice_who_it_is_gets_no_task_twice(link: Link, wor
     wait(link, first.done)
     put(link, second)
     worker.receive_until(lambda: bool(worker.tasks))
-    assert [task[1] for task in worker.tasks] == [second.number]
+    assert [task.id.number for task in worker.tasks] == [second.number]
     finish(worker)
     wait(link, second.done)
 
@@ -134,7 +134,7 @@ def test_a_client_hears_which_of_its_tasks_run(processes: Processes, link: Link)
         first, second = HandCall(), HandCall()
         put(link, first, second)
         worker.receive_until(lambda: len(worker.tasks) == 1)
-        record.set(*worker.tasks[0][:2], 0, time.monotonic_ns())
+        record.set(link.id, first.number, 0, time.monotonic_ns())
         wait(link, lambda: first.starts == 1)
         finish(worker)
         wait(link, first.done)
@@ -149,7 +149,7 @@ def test_only_started_tasks_are_ended_and_only_when_asked_for(link: Link, worker
     with ThreadPoolExecutor(1) as other:
         taken = other.submit(link.cancel, calls, TIMEOUT_S, running=True)  # type: ignore[arg-type]
         worker.receive_until(lambda: bool(worker.ended))
-        assert worker.ended == [worker.tasks[0][:2]]
+        assert worker.ended == [worker.tasks[0].id]
         assert worker.recalled == []
         finish(worker, p.ENDED)
         assert taken.result() == [calls[2]]
@@ -163,7 +163,7 @@ def test_a_run_that_was_to_end_is_not_begun_again_when_the_answer_comes_late(lin
     worker.receive_until(lambda: len(worker.tasks) == 1)
     assert link.cancel([call], 0.01, running=True) == []  # type: ignore[list-item]
     worker.receive_until(lambda: bool(worker.ended))
-    worker.done(recalled=[(*worker.ended[0], True)])
+    worker.done(recalled=[p.RecallReply(worker.ended[0], True)])
     wait(link, call.done)
     assert call.results == ["cancelled"]
 
@@ -202,7 +202,7 @@ def test_cancelling_does_not_block_an_event_loop(link: Link, worker: HandWorker)
 
     asyncio.run(main())
     worker.receive_until(lambda: bool(worker.recalled))
-    worker.done(recalled=[(*worker.recalled[0], True)])
+    worker.done(recalled=[p.RecallReply(worker.recalled[0], True)])
     wait(link, call.done)
     assert call.results == ["cancelled"]
 
@@ -218,9 +218,9 @@ def test_output_is_there_before_the_result(link: Link, worker: HandWorker) -> No
     link.on_output = show
     put(link, call)
     worker.receive_until(lambda: len(worker.tasks) == 1)
-    client, number = worker.tasks[0][:2]
-    worker.done(output=[(client, ("w", 1, b"one\n"))])
-    worker.done((client, number, p.RETURNED, b"r"), output=[(client, ("w", 2, b"two\n"))])
+    task_id = worker.tasks[0].id
+    worker.done(output=[p.ClientOutput(link.id, p.Output("w", 1, b"one\n"))])
+    worker.done((task_id, p.RETURNED, b"r"), output=[p.ClientOutput(link.id, p.Output("w", 2, b"two\n"))])
     wait(link, call.done)
     assert seen == [("w", 1, b"one\n", False), ("w", 2, b"two\n", False)]
 
@@ -238,11 +238,11 @@ def test_a_client_that_does_not_read_loses_the_oldest_output_but_no_result(link:
     put(link, *calls)
     for _ in calls:
         worker.receive_until(lambda: len(worker.tasks) == 1)
-        client, number = worker.tasks.pop()[:2]
+        task_id = worker.tasks.pop().id
         for count in range(100):
-            line = b"%d %3d %s\n" % (number, count, b"x" * 50_000)
-            worker.done(output=[(client, ("w", 1, line))])
-        worker.done((client, number, p.RETURNED, b"r"))
+            line = b"%d %3d %s\n" % (task_id.number, count, b"x" * 50_000)
+            worker.done(output=[p.ClientOutput(link.id, p.Output("w", 1, line))])
+        worker.done((task_id, p.RETURNED, b"r"))
     worker.receive_until(lambda: worker.acknowledged > 0)
     going_on.set()
     wait(link, lambda: all(call.done() for call in calls))

@@ -18,7 +18,7 @@ from zcluster.tasks.direct import ANSWER_BYTES_MAX, Answers, answers_endpoint, r
 from zcluster.transport.datagrams import DatagramReceiver
 
 CLIENT = 77
-ANSWER = p.pack(p.ANSWER, (1, p.RETURNED, b"answer", 0))
+ANSWER = p.pack(p.ANSWER, p.Result(1, p.RETURNED, b"answer"))
 
 
 @pytest.fixture

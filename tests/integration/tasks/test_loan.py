@@ -104,7 +104,7 @@ def test_short_tasks_need_neither_router_nor_worker_and_are_counted(
     processes: Processes, pool: TaskPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     borrow(pool)
-    monkeypatch.setattr(link, "CLAIM_NS", 10**12)  # they are short, even if this machine has no time for them
+    monkeypatch.setattr(link, "REGISTER_NS", 10**12)  # they are short, even if this machine has no time for them
     before = processes.wait_status(lambda status: status["running"] == 0)
     with stopped(processes):
         pids = {pool.submit(act, "quick").result(TIMEOUT_S) for _ in range(50)}

@@ -479,7 +479,7 @@ def test_garbage_is_dropped_and_counted(shared: Processes) -> None:
     hello = protocol.pack(protocol.HELLO, [1, "c1", 5, protocol.PYTHON, os.getpid(), 1])
     frames = [[b"x"], [b"\x04"], [b"x", b"y", b"z"], [hello[:-3]], [protocol.pack(protocol.WORK, [0, [], [], []])]]
     frames += [[bytes([rng.randrange(1, 256)]) + rng.randbytes(rng.randrange(40))] for _ in range(200)]
-    frames += [[protocol.pack(protocol.NEWS, [])], [protocol.pack(protocol.DONE, [[], [], []])], [b"\xff" * 100_000]]
+    frames += [[protocol.pack(protocol.UPDATE, [])], [protocol.pack(protocol.DONE, [[], [], []])], [b"\xff" * 100_000]]
     for socket in sockets:
         for frame in frames:
             socket.send_multipart(frame)
@@ -513,7 +513,7 @@ def test_a_worker_that_reports_twice_is_not_thought_busy(tmp_path: Path, short_d
         report = [protocol.PROTOCOL, "c1", "fake", protocol.PYTHON, os.getpid(), ticks, None, [[7, 1], [7, 2]]]
         for number in (1, 1, 2):
             socket.send(protocol.pack(protocol.REPORT, report))
-            socket.send(protocol.pack(protocol.DONE, [number, [[7, number, protocol.RETURNED, b"", 1, 0]], [], []]))
+            socket.send(protocol.pack(protocol.DONE, [number, [[[7, number], protocol.RETURNED, b"", 1, 0]], [], []]))
         status = processes.wait_status(lambda s: bool(s["workers"]) and s["workers"][0]["done"] == 2)
         assert status["running"] == 0
         socket.close()

@@ -25,12 +25,12 @@ CONTEXT = p.Context(b"context", b"program")
 DEFINITIONS = {key: p.Definition(key, b"code") for key in (b"program", b"f")}
 
 
-def task(number: int) -> Task:
-    return (CLIENT, number, b"f", CONTEXT.key, b"", 0, 0), None
+def task(number: int, flags: int = 0) -> Task:
+    return Task(p.Assignment(p.TaskId(CLIENT, number), b"f", CONTEXT.key, b"", flags))
 
 
-def result(number: int) -> runner.ResultFields:
-    return CLIENT, number, p.RETURNED, b"", 1, 0
+def result(number: int) -> p.RunResult:
+    return p.RunResult(p.TaskId(CLIENT, number), p.RETURNED, b"", 1)
 
 
 class PlayedRunner:
@@ -40,7 +40,7 @@ class PlayedRunner:
         self.worker = RunnerProcess(DEFINITIONS[b"program"])
         self.worker._record = record
         self.record = record
-        self.board = runner.Board(self.worker._board_file)
+        self.progress = runner.BatchProgress(self.worker._progress_file)
         self.link = self.worker._theirs
 
     def give(self, *numbers: int) -> None:
@@ -59,18 +59,18 @@ def played(tmp_path: Path) -> Iterator[PlayedRunner]:
     record = RunningTask.create(tmp_path, "n1.w1")
     found = PlayedRunner(record)
     yield found
-    found.board.close()
+    found.progress.close()
     found.worker.close()
     os.close(record.fd)
 
 
 def test_runner_is_at_work_until_it_has_ended_its_batch(played: PlayedRunner) -> None:
-    """Until then it may write into the record, although all results are on the board."""
+    """Until then it may write into the record, although all results are in the batch progress."""
     played.give(1, 2)
     batch = played.read()
-    played.board.begin(batch.number)
+    played.progress.begin(batch.number)
     for number in (1, 2):
-        played.board.add(runner.encode(result(number)))
+        played.progress.add(runner.encode(result(number)))
     assert len(played.worker.look()) == 2
     assert not played.worker.held
     assert played.worker.at_work
@@ -81,7 +81,7 @@ def test_runner_is_at_work_until_it_has_ended_its_batch(played: PlayedRunner) ->
 
 def test_runner_is_not_at_work_on_what_it_has_not_read(played: PlayedRunner) -> None:
     played.give(1, 2)
-    assert [task_id for task_id, _ in played.worker.take_back()] == [(CLIENT, 1), (CLIENT, 2)]
+    assert played.worker.take_back() == [task(1), task(2)]
     assert not played.worker.at_work
 
 
@@ -91,7 +91,6 @@ class Witness:
     def __init__(self, batch: runner.Batch) -> None:
         self.seen: list[str] = []
         self._messages = [runner.PLAIN + runner.encode(batch), b""]
-        self._running = (0, 0, 0, 0)
 
     def recvmsg(self, *_: int) -> tuple[bytes, list[Any], int, None]:
         return self._messages.pop(0), [], 0, None
@@ -101,11 +100,7 @@ class Witness:
             self.seen.append("ended" if runner.decode_results(message[1:]).ended else "results")
 
     def set(self, *running: int) -> None:
-        self._running = (*running, 0)[:4]  # type: ignore[assignment]
         self.seen.append("record")
-
-    def get(self) -> tuple[int, int, int, int]:
-        return self._running
 
     def clear(self) -> None:
         self.seen.append("record")
@@ -114,38 +109,38 @@ class Witness:
 @pytest.mark.parametrize("numbers", [(1,), (1, 2)])
 def test_runner_leaves_the_record_alone_once_it_has_ended_its_batch(numbers: tuple[int, ...]) -> None:
     """Another home of the worker may be writing into it by then."""
-    witness: Any = Witness(runner.Batch(1, 0, 0, [task(number)[0] for number in numbers]))
+    witness: Any = Witness(runner.Batch(1, 0, 0, [task(number).assignment for number in numbers]))
     file = syscalls.memfd_create("board")
-    os.ftruncate(file, runner.BOARD_BYTES)
-    board = runner.Board(file)
+    os.ftruncate(file, runner.PROGRESS_BYTES)
+    progress = runner.BatchProgress(file)
     os.close(file)
     namespace: Any = SimpleNamespace(chunk_failures=[], finished=False, run=lambda *_: (p.RETURNED, b"", None))
-    runner.Runner(witness, -1, board, witness, namespace, None, NO_FILES).run()
+    runner.Runner(witness, -1, progress, witness, namespace, None, NO_FILES).run()
     assert witness.seen == ["record"] * len(numbers) + ["ended"]
-    board.close()
+    progress.close()
 
 
 def test_results_that_are_just_being_counted_are_found_at_the_next_look() -> None:
     file = syscalls.memfd_create("board")
-    os.ftruncate(file, runner.BOARD_BYTES)
-    board = runner.Board(file)
+    os.ftruncate(file, runner.PROGRESS_BYTES)
+    progress = runner.BatchProgress(file)
     os.close(file)
-    result = runner.encode((1, 2, p.RETURNED, b"value", 3, 0))
-    board.begin(7)
-    board.add(result)
+    result = runner.encode(p.RunResult(p.TaskId(1, 2), p.RETURNED, b"value", 3))
+    progress.begin(7)
+    progress.add(result)
     runner._WRITTEN.pack_into(
-        board._map, runner._WRITTEN_AT, 7, 2, len(result)
+        progress._map, runner._WRITTEN_AT, 7, 2, len(result)
     )  # two, and their bytes are still to come
-    assert board.read(7) == []
-    board.add(result)
-    assert len(board.read(7)) == 2
-    board.close()
+    assert progress.read(7) == []
+    progress.add(result)
+    assert len(progress.read(7)) == 2
+    progress.close()
 
 
-def test_library_is_not_emptied_under_a_runner_that_reads_it(
+def test_definition_cache_is_not_emptied_under_a_runner_that_reads_it(
     played: PlayedRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "LIBRARY_KEPT", 0)
+    monkeypatch.setattr(worker, "CACHE_BYTES_KEPT", 0)
     played.give(1, 2)
     played.read()
     played.worker.take_back()  # withdrawn: the home may be reading the library for it now
@@ -155,10 +150,10 @@ def test_library_is_not_emptied_under_a_runner_that_reads_it(
     assert played.read().generation == 0
 
 
-def test_library_is_kept_for_a_runner_that_has_not_read_it(
+def test_definition_cache_is_kept_for_a_runner_that_has_not_read_it(
     played: PlayedRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "LIBRARY_KEPT", 0)
+    monkeypatch.setattr(worker, "CACHE_BYTES_KEPT", 0)
     played.give(1)
     played.worker.take_back()
     played.worker.forget([b"f"])
@@ -190,11 +185,11 @@ def test_result_does_not_overtake_output_that_is_being_read(
     answered: list[int] = []
     answers: Any = SimpleNamespace(send=lambda client, number, *_: answered.append(number))
     namespace: Any = SimpleNamespace(chunk_failures=[], finished=False, run=lambda *_: (p.RETURNED, b"", None))
-    direct = (*task(1)[0][:5], p.DIRECT, 0)
+    direct = task(1, p.DIRECT).assignment
 
     def run_runner(*_: int) -> bytes:
         witness: Any = Witness(runner.Batch(1, 0, 0, [direct]))
-        runner.Runner(witness, -1, played.board, witness, namespace, answers, NO_FILES).run()
+        runner.Runner(witness, -1, played.progress, witness, namespace, answers, NO_FILES).run()
         return b"x\n"
 
     monkeypatch.setattr(runner, "_unread", lambda stream: 0)

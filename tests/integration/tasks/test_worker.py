@@ -29,6 +29,10 @@ from zcluster.transport.liveness import start_ticks
 CLIENT = 7
 
 
+def task_id(number: int) -> p.TaskId:
+    return p.TaskId(CLIENT, number)
+
+
 def wait_until(holds: Callable[[], Any]) -> None:
     until = time.monotonic() + TIMEOUT_S
     while not holds():
@@ -55,11 +59,11 @@ class FakeRouter:
         self._worker = b""
         self._known: set[bytes] = set()
         self._results: list[Any] = []
-        self.segments: list[bytes] = []
+        self.buffers: list[bytes] = []
 
     def hear(self, kind: int) -> Any:
         """The body of the next message, which must be of that kind; the announcement of a connection has none."""
-        self._worker, frame, *self.segments = self._socket.recv_multipart()
+        self._worker, frame, *self.buffers = self._socket.recv_multipart()
         if not frame:
             return self.hear(kind)
         found, body = p.unpack(frame)
@@ -69,7 +73,7 @@ class FakeRouter:
     def wait_for(self, kind: int) -> Any:
         """The body of the next message of that kind, whatever comes before it."""
         while True:
-            self._worker, frame, *self.segments = self._socket.recv_multipart()
+            self._worker, frame, *self.buffers = self._socket.recv_multipart()
             if frame and frame[0] == kind:
                 return p.unpack(frame)[1]
 
@@ -77,11 +81,11 @@ class FakeRouter:
         """Returns: the worker's report."""
         self._worker, frame = self._socket.recv_multipart()
         assert not frame
-        self.say(p.WHO, [1])
+        self.say(p.WHO, p.Who(1))
         return self.hear(p.REPORT)
 
-    def say(self, kind: int, body: Any, *segments: bytes) -> None:
-        self._socket.send_multipart([self._worker, p.pack(kind, body), *segments])
+    def say(self, kind: int, body: Any, *buffers: bytes) -> None:
+        self._socket.send_multipart([self._worker, p.pack(kind, body), *buffers])
 
     def give(
         self,
@@ -92,24 +96,27 @@ class FakeRouter:
         flags: int = 0,
         **options: Any,
     ) -> None:
-        ready, data, segments = (program or Program.current()).prepare_call(function, args, {}, p.Options(**options))
+        ready, data, buffers = (program or Program.current()).prepare_call(function, args, {}, p.Options(**options))
         definitions = [d for d in (*ready.context.definitions, ready.function) if d.key not in self._known]
         contexts = [ready.context.wire] if ready.context.wire.key not in self._known else []
         self._known.update(one.key for one in (*definitions, *contexts))
-        task = (CLIENT, number, ready.function.key, ready.context.wire.key, data, flags, len(segments or ()))
-        self.say(p.WORK, (0, definitions, contexts, [], [task]), *(bytes(segment) for segment in segments or ()))
+        task = p.Assignment(
+            task_id(number), ready.function.key, ready.context.wire.key, data, flags, len(buffers or ())
+        )
+        self.say(p.WORK, p.Work(0, definitions, contexts, [], [task]), *(bytes(segment) for segment in buffers or ()))
 
     def forget(self, key: bytes) -> None:
         self._known.discard(key)
-        self.say(p.WORK, (1, [], [], [key], []))
+        self.say(p.WORK, p.Work(1, [], [], [key], []))
 
     def result(self) -> tuple[int, int, Any]:
         """(number, status, value or text) of the next result."""
         while not self._results:
             self._results += self.wait_for(p.DONE).results
-        client, number, status, payload, _, _ = self._results.pop(0)
-        assert client == CLIENT
-        return number, status, pickle.loads(payload) if status == p.RETURNED else payload.decode(errors="replace")
+        result = self._results.pop(0)
+        assert result.id.client == CLIENT
+        value = pickle.loads(result.payload) if result.status == p.RETURNED else result.payload.decode(errors="replace")
+        return result.id.number, result.status, value
 
     def close(self) -> None:
         self._socket.close()
@@ -174,7 +181,7 @@ def test_a_cancelled_run_is_ended_with_what_it_has_started(router: FakeRouter, t
     router.give(1, start_child_and_sleep, str(note))
     router.give(2, pow, 2, 5)
     wait_until(lambda: note.exists() and note.read_text())
-    router.say(p.END, [(CLIENT, 1)])
+    router.say(p.END, [task_id(1)])
     found = [router.result()[:2] for _ in range(2)]
     assert found == [(1, p.ENDED), (2, p.RETURNED)]
     child = int(note.read_text())
@@ -186,10 +193,10 @@ def test_a_cancel_at_any_moment_ends_the_task(router: FakeRouter) -> None:
     for number in range(1, 13):
         router.give(number, time.sleep, 600)
         time.sleep(number % 8 / 2_000)
-        router.say(p.END, [(CLIENT, number)])
+        router.say(p.END, [task_id(number)])
         done = router.wait_for(p.DONE)
-        assert [one[:3] for one in done.results] == [(CLIENT, number, p.ENDED)] or done.recalled == [
-            (CLIENT, number, True)
+        assert [(one.id, one.status) for one in done.results] == [(task_id(number), p.ENDED)] or done.recalled == [
+            p.RecallReply(task_id(number), True)
         ]
 
 
@@ -210,8 +217,8 @@ def test_a_timeout_ends_the_run_that_takes_longer(router: FakeRouter) -> None:
 def test_large_arguments_arrive_writable_and_large_results_come_back(router: FakeRouter) -> None:
     router.give(1, grow, bytearray(300_000))
     done = router.wait_for(p.DONE)
-    assert done.results[0][2] == p.RETURNED
-    value = pickle.loads(router.segments[0], buffers=router.segments[1:])
+    assert done.results[0].status == p.RETURNED
+    value = pickle.loads(router.buffers[0], buffers=router.buffers[1:])
     assert len(value) == 300_002
     assert value[-2:] == b"xy"
 
@@ -226,8 +233,8 @@ def test_output_comes_before_the_result_and_stands_in_the_log(router: FakeRouter
     lines = b""
     while True:
         done = router.wait_for(p.DONE)
-        lines += b"".join(text for client, (worker, stream, text) in done.output)
-        assert all((client, *output[:2]) == (CLIENT, "n1.w1", 1) for client, output in done.output)
+        lines += b"".join(piece.output.lines for piece in done.output)
+        assert all((one.client, one.output.worker, one.output.stream) == (CLIENT, "n1.w1", 1) for one in done.output)
         if done.results:
             break
     assert lines == b"hello\nworld\n", done.results
@@ -238,7 +245,7 @@ def test_output_names_its_worker_if_asked(router: FakeRouter) -> None:
     router.give(1, print, "one\ntwo", output=p.OUTPUT_PREFIX)
     lines = b""
     while not lines.endswith(b"two\n"):
-        lines += b"".join(text for _, (_, _, text) in router.wait_for(p.DONE).output)
+        lines += b"".join(piece.output.lines for piece in router.wait_for(p.DONE).output)
     assert lines == b"n1.w1 | one\nn1.w1 | two\n"
 
 
@@ -301,23 +308,23 @@ def test_a_worker_that_is_to_finish_returns_what_is_not_begun_and_ends_after_its
     assert flags_of_running(processes.spec.path / "run", "n1.w1", worker.pid) == flags
 
     worker.send_signal(FINISH)
-    assert router.hear(p.DONE).recalled == [(CLIENT, 2, True)]
-    assert router.hear(p.LEAVE) == [CLIENT, 1]
+    assert router.hear(p.DONE).recalled == [p.RecallReply(task_id(2), True)]
+    assert router.hear(p.LEAVE) == p.Leave(task_id(1))
     router.give(3, touch_and_wait, str(started), str(release), flags=flags)  # it was on its way
-    assert router.hear(p.DONE).recalled == [(CLIENT, 3, True)]
-    router.say(p.WHO, [2])  # another router is told the same
-    assert router.hear(p.REPORT).running == (CLIENT, 1)
+    assert router.hear(p.DONE).recalled == [p.RecallReply(task_id(3), True)]
+    router.say(p.WHO, p.Who(2))  # another router is told the same
+    assert router.hear(p.REPORT).running == task_id(1)
     for _ in range(2):
         router.hear(p.DONE)
-    assert router.hear(p.LEAVE) == [CLIENT, 1]
+    assert router.hear(p.LEAVE) == p.Leave(task_id(1))
     if flags & p.NO_RERUN:  # it has less time now, until SIGKILL; any other would be given up
         worker.send_signal(signal.SIGTERM)
-        assert router.hear(p.LEAVE) == [CLIENT, 1]
+        assert router.hear(p.LEAVE) == p.Leave(task_id(1))
 
     release.touch()
     done = router.hear(p.DONE)
-    assert [result[1] for result in done.results] == [1]
-    router.say(p.WORK, (done.sequence, [], [], [], []))
+    assert [result.id.number for result in done.results] == [1]
+    router.say(p.WORK, p.Work(done.sequence))
     assert worker.wait(TIMEOUT_S) == 0
 
 
@@ -328,7 +335,7 @@ def test_a_task_that_may_run_again_does_not_hold_up_a_worker_that_is_to_stop(
     wait_until((tmp_path / "started").exists)
     worker = processes.workers["n1.w1"]
     worker.send_signal(signal.SIGTERM)
-    assert router.hear(p.LEAVE) == [CLIENT, 1]
+    assert router.hear(p.LEAVE) == p.Leave(task_id(1))
     assert worker.wait(TIMEOUT_S) == 0
     assert flags_of_running(processes.spec.path / "run", "n1.w1", worker.pid) is None  # nobody is charged
 
@@ -345,7 +352,7 @@ def test_what_a_worker_has_finished_waits_for_a_router_that_is_being_restarted(
     router.give(1, touch_and_wait, str(started), str(release), flags=p.NO_RERUN)
     wait_until(started.exists)
     worker.send_signal(FINISH)
-    assert router.hear(p.LEAVE) == [CLIENT, 1]
+    assert router.hear(p.LEAVE) == p.Leave(task_id(1))
     router.close()
     release.touch()
     while flags_of_running(processes.spec.path / "run", "n1.w1", worker.pid) is not None:
@@ -354,8 +361,8 @@ def test_what_a_worker_has_finished_waits_for_a_router_that_is_being_restarted(
     router = FakeRouter(endpoint)
     router.greet()
     done = router.wait_for(p.DONE)
-    assert [result[1] for result in done.results] == [1]
-    router.say(p.WORK, (done.sequence, [], [], [], []))
+    assert [result.id.number for result in done.results] == [1]
+    router.say(p.WORK, p.Work(done.sequence))
     assert worker.wait(TIMEOUT_S) == 0
     router.close()
 
@@ -368,8 +375,8 @@ def give_together(router: FakeRouter, calls: list[tuple[int, Callable[..., Any],
         ready, data, _ = Program.current().prepare_call(function, args, {})
         definitions += [*ready.context.definitions, ready.function]
         contexts.append(ready.context.wire)
-        tasks.append((CLIENT, number, ready.function.key, ready.context.wire.key, data, 0, 0))
-    router.say(p.WORK, (0, definitions, contexts, [], tasks))
+        tasks.append(p.Assignment(task_id(number), ready.function.key, ready.context.wire.key, data))
+    router.say(p.WORK, p.Work(0, definitions, contexts, [], tasks))
 
 
 def test_what_is_stuck_behind_a_long_task_of_its_batch_can_be_recalled(router: FakeRouter, tmp_path: Path) -> None:
@@ -378,8 +385,8 @@ def test_what_is_stuck_behind_a_long_task_of_its_batch_can_be_recalled(router: F
     give_together(router, [(1, pow, (2, 5)), (2, *long), (3, pow, (2, 6)), (4, pow, (2, 7))])
     wait_until(started.exists)
     assert router.result() == (1, p.RETURNED, 32)  # although its batch goes on
-    router.say(p.RECALL, [(CLIENT, 2), (CLIENT, 4)])
-    assert sorted(router.wait_for(p.DONE).recalled) == [(CLIENT, 2, False), (CLIENT, 4, True)]
+    router.say(p.RECALL, [task_id(2), task_id(4)])
+    assert router.wait_for(p.DONE).recalled == [p.RecallReply(task_id(2), False), p.RecallReply(task_id(4), True)]
     release.touch()
     assert [router.result()[:2] for _ in range(2)] == [(2, p.RETURNED), (3, p.RETURNED)]
 
@@ -433,7 +440,7 @@ def test_a_runner_that_is_killed_before_it_is_known_dies_when_it_is() -> None:
     with subprocess.Popen(["sleep", "600"], start_new_session=True) as child:
         found = RunnerProcess(p.Definition(b"program", b""))
         found.kill(p.TIMED_OUT, "")
-        found._theirs.send(runner.NOTICE + runner.encode(runner.Ready(child.pid, os.getpid())))
+        found._theirs.send(runner.NOTICE + runner.encode(runner.Started(child.pid, os.getpid())))
         assert found.receive() == []
         assert child.wait(TIMEOUT_S) == -signal.SIGKILL
         found.close()

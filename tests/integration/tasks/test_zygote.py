@@ -88,8 +88,8 @@ def worker(tmp_path: Path, short_directory: str, zygotes: Zygotes) -> Iterator[W
 
 
 def give(worker: Worker, *numbers: int) -> None:
-    tasks = [(7, number, FUNCTION.key, CONTEXT.key, b"", 0, 0) for number in numbers]
-    worker._on_message([p.pack(p.WORK, (0, [PROGRAM, FUNCTION], [CONTEXT], [], tasks))])
+    tasks = [p.Assignment(p.TaskId(7, number), FUNCTION.key, CONTEXT.key, b"") for number in numbers]
+    worker._on_message([p.pack(p.WORK, p.Work(0, [PROGRAM, FUNCTION], [CONTEXT], [], tasks))])
     worker._feed()
 
 
@@ -98,7 +98,7 @@ def test_runner_is_asked_for_again_if_the_zygote_has_just_died(worker: Worker, z
     zygotes.dead = 1
     give(worker, 1)
     assert zygotes.asked == 2
-    assert [list(found.held) for found in worker._all_runners()] == [[(7, 1)]]
+    assert [list(found.held) for found in worker._all_runners()] == [[p.TaskId(7, 1)]]
 
 
 def test_only_runners_that_no_executor_has_set_up_make_room(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,7 +106,7 @@ def test_only_runners_that_no_executor_has_set_up_make_room(worker: Worker, monk
     for key, keep in ((b"a", True), (b"b", False), (b"c", True), (b"d", True), (b"e", False)):
         worker._start_runner(p.Definition(key, b""))
         process = worker._runners[key]
-        process._theirs.send(runner.NOTICE + runner.encode(runner.Ready(os.getpid(), os.getpid(), keep=keep)))
+        process._theirs.send(runner.NOTICE + runner.encode(runner.Started(os.getpid(), os.getpid(), keep=keep)))
         process.receive()
     assert list(worker._runners) == [b"a", b"c", b"d", b"e"]
     for process in worker._all_runners():
@@ -125,10 +125,10 @@ def test_task_for_which_no_process_can_be_started_is_told_so(worker: Worker, zyg
         while zygotes.asked == count and not worker._unacknowledged:
             assert time.monotonic() < until
             worker._turn(time.monotonic_ns() + 10 * MS)
-    ((_, message),) = worker._unacknowledged
-    (result,) = p.unpack(bytes(message[0]))[1].results
-    assert result[:3] == (7, 1, p.DIED)
-    assert "no process could be started" in result[3].decode()
+    (sent,) = worker._unacknowledged
+    (result,) = p.unpack(bytes(sent.frames[0]))[1].results
+    assert (result.id, result.status) == (p.TaskId(7, 1), p.DIED)
+    assert "no process could be started" in result.payload.decode()
 
 
 def test_other_program_waits_until_a_runner_has_ended_its_batch(worker: Worker, zygotes: Zygotes) -> None:
@@ -136,17 +136,17 @@ def test_other_program_waits_until_a_runner_has_ended_its_batch(worker: Worker, 
     give(worker, 1, 2)
     (found,) = worker._all_runners()
     batch = runner.decode_batch(runner.receive(found._theirs)[1])
-    board = runner.Board(found._board_file)
+    board = runner.BatchProgress(found._progress_file)
     board.begin(batch.number)
     for number in (1, 2):
-        board.add(runner.encode((7, number, p.RETURNED, b"", 1, 0)))
+        board.add(runner.encode(p.RunResult(p.TaskId(7, number), p.RETURNED, b"", 1)))
     assert len(found.look()) == 2
     other = p.Definition(b"other program", b"")
     elsewhere = p.Context(b"elsewhere", other.key)
-    task = (7, 3, FUNCTION.key, elsewhere.key, b"", 0, 0)
-    worker._on_message([p.pack(p.WORK, (0, [other], [elsewhere], [], [task]))])
+    task = p.Assignment(p.TaskId(7, 3), FUNCTION.key, elsewhere.key, b"")
+    worker._on_message([p.pack(p.WORK, p.Work(0, [other], [elsewhere], [], [task]))])
     worker._feed()
-    assert list(worker._inbox) == [(7, 3)]
+    assert list(worker._inbox) == [p.TaskId(7, 3)]
     runner.send(found._theirs, runner.encode(runner.Results(batch.number, True, False, [])), None)
     worker._hear(found)
     worker._feed()
@@ -159,10 +159,10 @@ def test_worker_whose_python_is_gone_says_how_to_renew_it(worker: Worker, monkey
     monkeypatch.setattr(sys, "executable", "/moved/bin/python")
     monkeypatch.setattr(zygote, "connect", zygote._start)
     give(worker, 1)
-    ((client, number, status, text, *_),) = worker._results
-    assert (client, number, status) == (7, 1, p.DIED)
-    assert "its Python, /moved/bin/python, is gone" in text.decode()
-    assert f"{worker.spec.path} status" in text.decode()
+    (result,) = worker._results
+    assert (result.id, result.status) == (p.TaskId(7, 1), p.DIED)
+    assert "its Python, /moved/bin/python, is gone" in result.payload.decode()
+    assert f"{worker.spec.path} status" in result.payload.decode()
 
 
 def test_program_whose_template_fails_is_given_up(short_directory: str) -> None:

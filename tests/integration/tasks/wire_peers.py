@@ -79,7 +79,7 @@ class HandWorker:
         self.context = zmq.Context()
         self.socket = raw_dealer(self.context, spec.endpoint("router", WORKER))
         self.sequence = 0
-        self.tasks: list[tuple[Any, ...]] = []  # not answered yet
+        self.tasks: list[p.Assignment] = []  # not answered yet
         self.known: dict[bytes, Any] = {}  # definitions and contexts
         self.sent: list[bytes] = []  # keys, in their order
         self.recalled: list[p.TaskId] = []
@@ -93,7 +93,7 @@ class HandWorker:
     def report(self) -> None:
         """That it holds nothing."""
         pid = os.getpid()
-        report = (p.PROTOCOL, self.spec.cluster_id, self.name, p.PYTHON, pid, start_ticks(pid), None, [])
+        report = p.Report(p.PROTOCOL, self.spec.cluster_id, self.name, p.PYTHON, pid, start_ticks(pid) or 0, None, [])
         self.socket.send(p.pack(p.REPORT, report))
 
     def __exit__(self, *_: object) -> None:
@@ -108,7 +108,7 @@ class HandWorker:
                 self._receive()
 
     def _receive(self) -> None:
-        frame, *segments = self.socket.recv_multipart()
+        frame, *_ = self.socket.recv_multipart()
         kind, body = p.unpack(frame)
         if kind == p.WORK:
             self.acknowledged = body.acknowledged
@@ -118,25 +118,23 @@ class HandWorker:
                 assert thing.key not in self.known
                 self.known[thing.key] = thing
                 self.sent.append(thing.key)
-            for task in body.tasks:
-                self.tasks.append((*task[:6], segments[: task[6]]))
-                del segments[: task[6]]
+            self.tasks += body.tasks
         elif kind == p.RECALL:
             self.recalled += body
         elif kind == p.END:
             self.ended += body
         elif kind == p.PING:
-            self.socket.send(p.pack(p.PONG, []))
+            self.socket.send(p.pack(p.PONG))
 
     def done(
         self,
-        *results: tuple[int, int, int, bytes],
-        recalled: list[tuple[int, int, bool]] | None = None,
-        output: list[tuple[int, p.Output]] | None = None,
+        *results: tuple[p.TaskId, int, bytes],
+        recalled: list[p.RecallReply] | None = None,
+        output: list[p.ClientOutput] | None = None,
     ) -> None:
         self.sequence += 1
-        entries = [(*result, 1000, 0) for result in results]
-        self.socket.send(p.pack(p.DONE, (self.sequence, entries, recalled or [], output or [])))
+        entries = [p.RunResult(*result, 1000) for result in results]
+        self.socket.send(p.pack(p.DONE, p.Done(self.sequence, entries, recalled or [], output or [])))
 
     @contextmanager
     def echoing(self) -> Iterator[None]:
@@ -147,7 +145,7 @@ class HandWorker:
             while not stop.is_set():
                 tasks, self.tasks = self.tasks, []
                 if tasks:
-                    self.done(*((task[0], task[1], p.RETURNED, task[4]) for task in tasks))
+                    self.done(*((task.id, p.RETURNED, task.arguments) for task in tasks))
                 if self.socket.poll(10):
                     self._receive()
 

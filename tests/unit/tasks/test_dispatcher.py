@@ -22,10 +22,18 @@ from zcluster.tasks.protocol import (
     RETURNED,
     TIMED_OUT,
     UNPREPARED,
+    Assignment,
+    CancelReply,
+    ClientOutput,
     Context,
     Definition,
     Loan,
     Options,
+    Output,
+    RecallReply,
+    Result,
+    RunResult,
+    Submission,
     TaskId,
 )
 from zcluster.tasks.router.dispatcher import Actions, Dispatcher, Loans, Outgoing, Placement, Queue, ToClient, ToWorker
@@ -71,28 +79,26 @@ class Bench:
         return self.take()
 
     def submit(self, *numbers: int, client: int = A, flags: int = 0, context: Context = C) -> Actions:
-        tasks = [(n, F.key, context.key, b"args%d" % n, flags, 0) for n in numbers]
+        tasks = [Submission(n, F.key, context.key, b"args%d" % n, flags) for n in numbers]
         self.d.submit(client, tasks, [None] * len(tasks))
         return self.take()
 
     def done(self, key: int, *numbers: int, client: int = A, ns: int = LONG, status: int = RETURNED) -> Actions:
-        results = [(client, n, status, b"r%d" % n, ns, 0) for n in numbers]
+        results = [RunResult(TaskId(client, n), status, b"r%d" % n, ns) for n in numbers]
         self.d.done(key, results, [None] * len(results), [], self.now)
         return self.take()
 
     def recalled(self, key: int, *answers: tuple[int, bool], client: int = A) -> Actions:
-        self.d.done(key, [], [], [(client, n, returned) for n, returned in answers], self.now)
+        self.d.done(key, [], [], [RecallReply(TaskId(client, n), returned) for n, returned in answers], self.now)
         return self.take()
 
     def lost(self, key: int, running: int | None, *, charged: bool = True, client: int = A) -> Actions:
-        self.d.worker_lost(key, None if running is None else (client, running), charged, self.now)
+        self.d.worker_lost(key, None if running is None else TaskId(client, running), charged, self.now)
         return self.take()
 
 
-def task(
-    number: int, client: int = A, flags: int = 0, context: Context = C
-) -> tuple[int, int, bytes, bytes, bytes, int, int]:
-    return (client, number, F.key, context.key, b"args%d" % number, flags, 0)
+def task(number: int, client: int = A, flags: int = 0, context: Context = C) -> Assignment:
+    return Assignment(TaskId(client, number), F.key, context.key, b"args%d" % number, flags)
 
 
 def work(key: int, *numbers: int, first: bool = False, recall: list[TaskId] | None = None, flags: int = 0) -> ToWorker:
@@ -105,8 +111,8 @@ def work(key: int, *numbers: int, first: bool = False, recall: list[TaskId] | No
     )
 
 
-def result(number: int, status: int = RETURNED, payload: bytes | None = None) -> tuple[int, int, bytes, int]:
-    return (number, status, b"r%d" % number if payload is None else payload, 0)
+def result(number: int, status: int = RETURNED, payload: bytes | None = None) -> Result:
+    return Result(number, status, b"r%d" % number if payload is None else payload)
 
 
 @pytest.fixture
@@ -153,7 +159,7 @@ def test_short_tasks_are_prefetched_within_bounds(bench: Bench) -> None:
     bench.done(1, 1, ns=MS // 2)
     first, second = bench.submit(*range(2, 42)).workers
     assert [len(first.tasks), len(second.tasks)] == [4, 4]  # 2 ms worth of work each
-    assert [t[1] for t in [*first.tasks, *second.tasks]] == [2, 3, 4, 5, 6, 7, 8, 9]
+    assert [t.id.number for t in [*first.tasks, *second.tasks]] == [2, 3, 4, 5, 6, 7, 8, 9]
 
 
 def test_few_short_tasks_are_spread_one_by_one(bench: Bench) -> None:
@@ -174,13 +180,13 @@ def test_stuck_tasks_are_recalled_once_somebody_is_idle(bench: Bench) -> None:
     bench.submit(1)
     bench.done(1, 1, ns=MS // 100)
     first, second = bench.submit(*range(2, 10)).workers
-    held = [t[1] for t in first.tasks]
+    held = [t.id.number for t in first.tasks]
     assert (first.worker, held) == (1, [2, 3, 5, 7, 9])
-    assert [t[1] for t in second.tasks] == [4, 6, 8]
+    assert [t.id.number for t in second.tasks] == [4, 6, 8]
     assert bench.done(2, 4, 6, 8, ns=MS // 100).workers == []
     assert bench.d.next_deadline() == bench.now + STUCK_NS
     bench.now += STUCK_NS
-    assert bench.take() == Actions(workers=[ToWorker(1, recall=[(A, 7), (A, 9)])])
+    assert bench.take() == Actions(workers=[ToWorker(1, recall=[TaskId(A, 7), TaskId(A, 9)])])
     assert bench.take() == Actions()  # not asked twice
     assert bench.d.next_deadline() == NEVER
     assert bench.recalled(1, (7, True), (9, False)) == Actions(workers=[work(2, 7)])
@@ -211,7 +217,7 @@ def lend(bench: Bench) -> None:
 
 
 def claim(bench: Bench, number: int, lender: str) -> Actions:
-    bench.d.submit(A, [(number, F.key, C.key, b"args%d" % number, RESUBMITTED | LOANED, 0)], [None], lender)
+    bench.d.submit(A, [Submission(number, F.key, C.key, b"args%d" % number, RESUBMITTED | LOANED, 0)], [None], lender)
     return bench.take()
 
 
@@ -259,9 +265,9 @@ def test_task_that_is_claimed_after_its_worker_died_is_charged(charged: bool) ->
     bench.worker(2)
     found = claim(bench, 7, "w1")
     if charged:
-        ((_, status, text, _),) = found.clients[0].results
-        assert (status, found.workers) == (LOST, [])
-        assert b"w1" in text
+        (lost,) = found.clients[0].results
+        assert (lost.status, found.workers) == (LOST, [])
+        assert b"w1" in lost.payload
     else:
         assert found == Actions(workers=[work(2, 7, first=True)])
 
@@ -279,8 +285,8 @@ def test_nobody_waits_behind_a_long_task_that_is_not_claimed(bench: Bench) -> No
     lend(bench)
     assert [share.worker for share in bench.submit(1, 2).workers] == [2, 1]
     bench.done(2, 1)
-    bench.d.runs(1, (A, 99), bench.now - LONG, bench.now)
-    assert bench.take() == Actions(workers=[ToWorker(1, recall=[(A, 2)]), work(2, 2)])
+    bench.d.runs(1, TaskId(A, 99), bench.now - LONG, bench.now)
+    assert bench.take() == Actions(workers=[ToWorker(1, recall=[TaskId(A, 2)]), work(2, 2)])
 
 
 def test_loaned_tasks_are_counted(bench: Bench) -> None:
@@ -322,12 +328,12 @@ def test_only_the_running_task_is_charged(bench: Bench) -> None:
     bench.submit(1)
     bench.done(1, 1, ns=MS // 2)
     first, second = bench.submit(*range(2, 10)).workers
-    held = [t[1] for t in first.tasks]
+    held = [t.id.number for t in first.tasks]
     again = bench.lost(first.worker, held[0])
     assert again == Actions()  # the other one has all it may hold: they are at the front of the queue
     key = second.worker
-    finished = bench.done(key, *(t[1] for t in second.tasks), ns=MS // 2)
-    assert [t[1] for t in finished.workers[0].tasks] == held
+    finished = bench.done(key, *(t.id.number for t in second.tasks), ns=MS // 2)
+    assert [t.id.number for t in finished.workers[0].tasks] == held
     client = bench.d.clients[A]
     assert {n: t.deaths for n, t in client.tasks.items()} == {n: int(n == held[0]) for n in held}
 
@@ -369,12 +375,12 @@ def test_tasks_behind_the_running_one_were_not_started() -> None:
     bench.worker(1)
     bench.submit(1)
     bench.done(1, 1, ns=MS // 2)
-    assert [t[1] for t in bench.submit(2, 3, 4, 5, 6, 7, 8, 9, flags=NO_RERUN).workers[0].tasks] == [2, 3, 4, 5]
+    assert [t.id.number for t in bench.submit(2, 3, 4, 5, 6, 7, 8, 9, flags=NO_RERUN).workers[0].tasks] == [2, 3, 4, 5]
     lost = bench.lost(1, 3)
     may_have_run = b"worker w1 died; the task may have run"
     running = b"worker w1 died while it ran the task"
     assert lost == Actions(clients=[ToClient(A, 50, [result(2, LOST, may_have_run), result(3, LOST, running)])])
-    assert [t[1] for t in bench.worker(2).workers[0].tasks] == [4, 5, 6, 7]  # in their old order
+    assert [t.id.number for t in bench.worker(2).workers[0].tasks] == [4, 5, 6, 7]  # in their old order
 
 
 def test_a_lost_worker_gets_nothing_and_unknown_ones_are_ignored(bench: Bench) -> None:
@@ -388,15 +394,19 @@ def test_a_silent_worker_gets_nothing_new_and_gives_up_what_it_has_not_started(b
     bench.submit(1)
     bench.done(1, 1, ns=MS // 2)
     first, second = bench.submit(2, 3, 4, 5).workers
-    assert (first.worker, [t[1] for t in first.tasks], [t[1] for t in second.tasks]) == (1, [2, 4], [3, 5])
-    bench.d.worker_silent(1, (A, 2), bench.now)
-    assert bench.take() == Actions(workers=[ToWorker(1, recall=[(A, 4)]), work(2, 4)])
+    assert (first.worker, [t.id.number for t in first.tasks], [t.id.number for t in second.tasks]) == (
+        1,
+        [2, 4],
+        [3, 5],
+    )
+    bench.d.worker_silent(1, TaskId(A, 2), bench.now)
+    assert bench.take() == Actions(workers=[ToWorker(1, recall=[TaskId(A, 4)]), work(2, 4)])
     assert bench.submit(6, 7).workers == [work(2, 6)]
     bench.d.worker_heard(1, bench.now)
     assert bench.take().workers == [work(1, 7)]
     # It had started 4 after all: the first result counts, the second is dropped.
     assert bench.done(1, 2, 4, ns=MS // 2) == Actions(
-        workers=[ToWorker(2, recall=[(A, 4)])], clients=[ToClient(A, 50, [result(2), result(4)])]
+        workers=[ToWorker(2, recall=[TaskId(A, 4)])], clients=[ToClient(A, 50, [result(2), result(4)])]
     )
     assert bench.done(2, 4, ns=MS // 2) == Actions()
 
@@ -404,7 +414,7 @@ def test_a_silent_worker_gets_nothing_new_and_gives_up_what_it_has_not_started(b
 @pytest.mark.parametrize("says", ["I am here", "who I am", "take this back"])
 def test_a_leaving_worker_gets_nothing_new_whatever_it_says(bench: Bench, says: str) -> None:
     bench.submit(1, 2)
-    bench.d.worker_leaving(2, (A, 2), bench.now)
+    bench.d.worker_leaving(2, TaskId(A, 2), bench.now)
     assert bench.done(2, 2) == Actions(clients=[ToClient(A, 50, [result(2)])])
     if says == "I am here":
         bench.d.worker_heard(2, bench.now)
@@ -422,7 +432,10 @@ def test_a_dead_clients_queued_tasks_are_dropped(bench: Bench) -> None:
     bench.submit(1, 2, 3, 4)
     bench.d.client_gone(A)
     assert bench.take() == Actions(
-        workers=[ToWorker(1, recall=[(A, 1)]), ToWorker(2, recall=[(A, 2)])]  # B needs the program and the function
+        workers=[
+            ToWorker(1, recall=[TaskId(A, 1)]),
+            ToWorker(2, recall=[TaskId(A, 2)]),
+        ]  # B needs the program and the function
     )
     assert bench.d.queued == 0
     assert bench.done(1, 1) == Actions()  # the result of a running one: nobody wants it
@@ -434,11 +447,11 @@ def test_cancel_takes_back_what_is_queued_and_asks_for_what_is_not_started(bench
     bench.submit(1, 2, 3)
     bench.d.cancel(A, [3, 1, 2, 99])
     assert bench.take() == Actions(
-        workers=[ToWorker(1, recall=[(A, 1)]), ToWorker(2, recall=[(A, 2)])],
-        clients=[ToClient(A, 50, cancelled=[(3, True), (99, False)])],
+        workers=[ToWorker(1, recall=[TaskId(A, 1)]), ToWorker(2, recall=[TaskId(A, 2)])],
+        clients=[ToClient(A, 50, cancelled=[CancelReply(3, True), CancelReply(99, False)])],
     )
-    assert bench.recalled(1, (1, True)) == Actions(clients=[ToClient(A, 50, cancelled=[(1, True)])])
-    assert bench.recalled(2, (2, False)) == Actions(clients=[ToClient(A, 50, cancelled=[(2, False)])])
+    assert bench.recalled(1, (1, True)) == Actions(clients=[ToClient(A, 50, cancelled=[CancelReply(1, True)])])
+    assert bench.recalled(2, (2, False)) == Actions(clients=[ToClient(A, 50, cancelled=[CancelReply(2, False)])])
     assert bench.done(2, 2) == Actions(clients=[ToClient(A, 50, [result(2)])])
 
 
@@ -457,13 +470,13 @@ def test_a_cancelled_task_of_a_dead_worker_is_cancelled(bench: Bench) -> None:
     bench.submit(1)
     bench.d.cancel(A, [1])
     bench.take()
-    assert bench.lost(1, None) == Actions(clients=[ToClient(A, 50, cancelled=[(1, True)])])
+    assert bench.lost(1, None) == Actions(clients=[ToClient(A, 50, cancelled=[CancelReply(1, True)])])
     assert bench.submit(2) == Actions(workers=[work(2, 2, first=True)])
 
 
 @pytest.mark.parametrize(("function", "context"), [(b"?", C.key), (F.key, b"?"), (F.key, P.key), (C.key, C.key)])
 def test_a_task_that_refers_to_something_unknown_fails(bench: Bench, function: bytes, context: bytes) -> None:
-    bench.d.submit(A, [(1, function, context, b"", 0, 0)], [None])
+    bench.d.submit(A, [Submission(1, function, context, b"", 0, 0)], [None])
     assert bench.take() == Actions(clients=[ToClient(A, 50, [result(1, LOST, UNKNOWN)])])
 
 
@@ -482,16 +495,22 @@ def test_what_is_forgotten_is_forgotten_by_workers_unless_another_client_or_cont
     assert not bench.d.library.contexts
 
 
-def test_segments_travel_beside_their_tasks_and_results(bench: Bench) -> None:
+def test_buffers_travel_beside_their_tasks_and_results(bench: Bench) -> None:
     big = [b"x" * 10, b"y" * 20]
-    bench.d.submit(A, [(1, F.key, C.key, b"", 0, 2)], [big])
+    bench.d.submit(A, [Submission(1, F.key, C.key, b"", 0, 2)], [big])
     assert bench.take() == Actions(
         workers=[
-            ToWorker(1, definitions=[P, F], contexts=[C], tasks=[(A, 1, F.key, C.key, b"", 0, 2)], segments=list(big))
+            ToWorker(
+                1,
+                definitions=[P, F],
+                contexts=[C],
+                tasks=[Assignment(TaskId(A, 1), F.key, C.key, b"", 0, 2)],
+                buffers=list(big),
+            )
         ]
     )
-    bench.d.done(1, [(A, 1, RETURNED, b"", LONG, 1)], [[b"z"]], [], bench.now)
-    assert bench.take() == Actions(clients=[ToClient(A, 50, [(1, RETURNED, b"", 1)], [b"z"])])
+    bench.d.done(1, [RunResult(TaskId(A, 1), RETURNED, b"", LONG, 1)], [[b"z"]], [], bench.now)
+    assert bench.take() == Actions(clients=[ToClient(A, 50, [Result(1, RETURNED, b"", 1)], [b"z"])])
 
 
 # -- what was asked for a task ----------------------------------------------------------------------------------------
@@ -512,7 +531,7 @@ def test_higher_priorities_are_started_first_and_equal_ones_in_their_order(bench
     running = 1
     for _ in range(5):
         ((given,),) = (w.tasks for w in bench.done(1, running).workers)
-        order.append(running := given[1])
+        order.append(running := given.id.number)
     assert order == [5, 6, 4, 7, 3]
 
 
@@ -562,7 +581,7 @@ def test_a_resting_task_can_be_cancelled(bench: Bench) -> None:
     bench.done(1, 1, status=RAISED)
     assert bench.d.describe()["queued"] == 1
     bench.d.cancel(A, [1])
-    assert bench.take() == Actions(clients=[ToClient(A, 50, cancelled=[(1, True)])])
+    assert bench.take() == Actions(clients=[ToClient(A, 50, cancelled=[CancelReply(1, True)])])
     assert bench.d.next_deadline() == NEVER
 
 
@@ -570,22 +589,22 @@ def test_a_task_whose_process_dies_is_run_again_and_given_up_after_attempts_max(
     bench.submit(1)
     for _ in range(2):
         assert bench.done(1, 1, status=DIED) == Actions(workers=[work(1, 1)])
-    (news,) = bench.done(1, 1, status=DIED).clients
-    ((number, status, text, _),) = news.results
-    assert (number, status) == (1, LOST)
-    assert text.startswith(b"3 workers died while they ran this task")
-    assert text.endswith(b"r1")  # how, in the worker's words
+    (update,) = bench.done(1, 1, status=DIED).clients
+    (lost,) = update.results
+    assert (lost.number, lost.status) == (1, LOST)
+    assert lost.payload.startswith(b"3 workers died while they ran this task")
+    assert lost.payload.endswith(b"r1")  # how, in the worker's words
 
 
 def test_running_tasks_are_ended_only_when_that_is_asked_for(bench: Bench) -> None:
     bench.submit(1, 2, 3)
     bench.d.cancel(A, [1, 2], running=True)
     bench.d.cancel(A, [1])  # nothing new
-    assert bench.take() == Actions(workers=[ToWorker(1, end=[(A, 1)]), ToWorker(2, end=[(A, 2)])])
+    assert bench.take() == Actions(workers=[ToWorker(1, end=[TaskId(A, 1)]), ToWorker(2, end=[TaskId(A, 2)])])
     assert bench.done(1, 1, status=ENDED) == Actions(
-        workers=[work(1, 3)], clients=[ToClient(A, 50, [result(1, ENDED)], cancelled=[(1, False)])]
+        workers=[work(1, 3)], clients=[ToClient(A, 50, [result(1, ENDED)], cancelled=[CancelReply(1, False)])]
     )
-    assert bench.recalled(2, (2, True)) == Actions(clients=[ToClient(A, 50, cancelled=[(2, True)])])
+    assert bench.recalled(2, (2, True)) == Actions(clients=[ToClient(A, 50, cancelled=[CancelReply(2, True)])])
 
 
 def test_a_task_that_is_to_be_ended_is_not_tried_again(bench: Bench) -> None:
@@ -594,8 +613,8 @@ def test_a_task_that_is_to_be_ended_is_not_tried_again(bench: Bench) -> None:
     bench.submit(1, context=often)
     bench.d.cancel(A, [1], running=True)
     bench.take()
-    (news,) = bench.done(1, 1, status=RAISED).clients
-    assert news.results == [result(1, RAISED)]
+    (update,) = bench.done(1, 1, status=RAISED).clients
+    assert update.results == [result(1, RAISED)]
 
 
 # -- what clients are told --------------------------------------------------------------------------------------------
@@ -605,8 +624,8 @@ def test_a_client_is_told_once_of_a_task_that_runs_for_long(bench: Bench) -> Non
     assert bench.d.next_look() == began + Dispatcher.STARTED_NS
     bench.now += Dispatcher.STARTED_NS
     assert sorted(bench.d.unannounced()) == [1, 2]
-    bench.d.runs(1, (A, 1), began, bench.now)
-    bench.d.runs(2, (A, 2), began + 1, bench.now)  # not for so long yet
+    bench.d.runs(1, TaskId(A, 1), began, bench.now)
+    bench.d.runs(2, TaskId(A, 2), began + 1, bench.now)  # not for so long yet
     assert bench.take() == Actions()  # it waits for company
     assert bench.d.unannounced() == [2]
     bench.now += REPEAT_NS
@@ -619,10 +638,24 @@ def test_a_client_is_told_once_of_a_task_that_runs_for_long(bench: Bench) -> Non
 
 def test_output_comes_with_the_results_of_its_turn(bench: Bench) -> None:
     bench.submit(1)
-    bench.d.done(1, [], [], [], bench.now, [(A, ("w1", 1, b"x\n")), (B, ("w1", 1, b"nobody\n"))])
-    bench.d.done(1, [(A, 1, RETURNED, b"r1", LONG, 0)], [None], [], bench.now, [(A, ("w1", 2, b"y\n"))])
+    bench.d.done(
+        1,
+        [],
+        [],
+        [],
+        bench.now,
+        [ClientOutput(A, Output("w1", 1, b"x\n")), ClientOutput(B, Output("w1", 1, b"nobody\n"))],
+    )
+    bench.d.done(
+        1,
+        [RunResult(TaskId(A, 1), RETURNED, b"r1", LONG, 0)],
+        [None],
+        [],
+        bench.now,
+        [ClientOutput(A, Output("w1", 2, b"y\n"))],
+    )
     assert bench.take() == Actions(
-        clients=[ToClient(A, 50, [result(1)], output=[("w1", 1, b"x\n"), ("w1", 2, b"y\n")])]
+        clients=[ToClient(A, 50, [result(1)], output=[Output("w1", 1, b"x\n"), Output("w1", 2, b"y\n")])]
     )
 
 
@@ -658,11 +691,13 @@ def test_one_worker_of_each_node_gets_ready_for_a_program_without_tasks() -> Non
 
 def test_resubmitted_tasks_wait_for_the_reports_and_join_what_runs() -> None:
     bench = Bench()
-    bench.d.expect("w1", (A, 1), bench.now)
+    bench.d.expect("w1", TaskId(A, 1), bench.now)
     bench.d.expect("w2", None, bench.now)
     bench.client()
     assert bench.submit(1, 2, 3, flags=RESUBMITTED) == Actions()
-    assert bench.worker(1, held=[(A, 1), (A, 2)]) == Actions()  # 1 runs, 2 is held, 3 may be with the other one
+    assert (
+        bench.worker(1, held=[TaskId(A, 1), TaskId(A, 2)]) == Actions()
+    )  # 1 runs, 2 is held, 3 may be with the other one
     assert bench.submit(4) == Actions()  # new tasks need not wait, but the one worker is busy
     assert bench.worker(2) == Actions(workers=[work(2, 3, first=True)])  # the older one first
     assert bench.done(2, 3) == Actions(workers=[work(2, 4)], clients=[ToClient(A, 50, [result(3)])])
@@ -677,14 +712,15 @@ def test_a_task_is_cancelled_after_a_restart_only_when_no_worker_has_it() -> Non
     bench.d.cancel(A, [1, 2])
     bench.d.cancel(A, [3], running=True)
     assert bench.take() == Actions()
-    assert bench.worker(1, held=[(A, 1), (A, 3)]) == Actions(
-        workers=[ToWorker(1, recall=[(A, 1)], end=[(A, 3)])], clients=[ToClient(A, 50, cancelled=[(2, True)])]
+    assert bench.worker(1, held=[TaskId(A, 1), TaskId(A, 3)]) == Actions(
+        workers=[ToWorker(1, recall=[TaskId(A, 1)], end=[TaskId(A, 3)])],
+        clients=[ToClient(A, 50, cancelled=[CancelReply(2, True)])],
     )
 
 
 def test_results_that_come_before_their_client_are_kept_for_it() -> None:
     bench = Bench()
-    bench.worker(1, held=[(A, 1)])
+    bench.worker(1, held=[TaskId(A, 1)])
     assert bench.done(1, 1) == Actions()
     bench.client()
     assert bench.submit(1, flags=RESUBMITTED) == Actions(clients=[ToClient(A, 50, [result(1)])])
@@ -693,10 +729,10 @@ def test_results_that_come_before_their_client_are_kept_for_it() -> None:
 def test_output_that_comes_before_its_client_is_kept_for_it() -> None:
     """Its worker repeats to a new router what the earlier one had not acknowledged."""
     bench = Bench()
-    bench.d.worker_joined(1, "w1", [(A, 1)], bench.now, known=[F.key])
+    bench.d.worker_joined(1, "w1", [TaskId(A, 1)], bench.now, known=[F.key])
     for client, text in ((A, b"x\n"), (B, b"y\n")):
-        bench.d.done(1, [], [], [], bench.now, [(client, ("w1", 1, text))])
-    assert bench.client() == Actions(clients=[ToClient(A, 50, output=[("w1", 1, b"x\n")])])
+        bench.d.done(1, [], [], [], bench.now, [ClientOutput(client, Output("w1", 1, text))])
+    assert bench.client() == Actions(clients=[ToClient(A, 50, output=[Output("w1", 1, b"x\n")])])
     bench.now += Dispatcher.CLEAN_NS
     bench.take()
     assert bench.client(B) == Actions(clients=[ToClient(B, 25)])
@@ -704,7 +740,7 @@ def test_output_that_comes_before_its_client_is_kept_for_it() -> None:
 
 def test_a_worker_that_never_reports_does_not_hold_up_the_others() -> None:
     bench = Bench()
-    bench.d.expect("w1", (A, 1), bench.now)
+    bench.d.expect("w1", TaskId(A, 1), bench.now)
     bench.client()
     bench.worker(2)
     assert bench.submit(1, 2, flags=RESUBMITTED) == Actions()
@@ -718,8 +754,8 @@ def test_a_worker_that_never_reports_does_not_hold_up_the_others() -> None:
 
 def test_task_of_a_dead_worker_does_not_wait_for_the_report_of_another_one() -> None:
     bench = Bench()
-    bench.d.expect("w1", (A, 1), bench.now)
-    bench.d.expect("w2", (A, 2), bench.now)
+    bench.d.expect("w1", TaskId(A, 1), bench.now)
+    bench.d.expect("w2", TaskId(A, 2), bench.now)
     bench.client()
     bench.worker(3)
     bench.submit(1, 2, flags=RESUBMITTED)
@@ -731,18 +767,18 @@ def test_task_of_a_dead_worker_does_not_wait_for_the_report_of_another_one() -> 
 
 def test_resubmitted_task_that_a_stopped_worker_has_not_started_goes_to_others() -> None:
     bench = Bench()
-    bench.worker(1, held=[(A, 1), (A, 2)])
-    bench.d.worker_silent(1, (A, 1), bench.now)
+    bench.worker(1, held=[TaskId(A, 1), TaskId(A, 2)])
+    bench.d.worker_silent(1, TaskId(A, 1), bench.now)
     bench.worker(2)
     bench.client()
     assert bench.submit(1, 2, flags=RESUBMITTED) == Actions()
-    bench.d.worker_silent(1, (A, 1), bench.now)
-    assert bench.take() == Actions(workers=[ToWorker(1, recall=[(A, 2)]), work(2, 2, first=True)])
+    bench.d.worker_silent(1, TaskId(A, 1), bench.now)
+    assert bench.take() == Actions(workers=[ToWorker(1, recall=[TaskId(A, 2)]), work(2, 2, first=True)])
 
 
 def test_a_resubmitted_task_that_must_not_run_again_fails_unless_a_worker_has_it() -> None:
     bench = Bench()
-    bench.worker(1, held=[(A, 1)])
+    bench.worker(1, held=[TaskId(A, 1)])
     bench.client()
     text = b"the router was restarted; the task may have run, and must not run again"
     assert bench.submit(1, 2, flags=RESUBMITTED | NO_RERUN) == Actions(
@@ -754,12 +790,12 @@ def test_a_resubmitted_task_that_must_not_run_again_fails_unless_a_worker_has_it
 def test_what_a_reconnecting_worker_does_not_know_it_never_received(bench: Bench) -> None:
     bench.submit(1, 2)
     assert bench.worker(1, held=[]) == Actions(workers=[work(1, 1, first=True)])
-    assert bench.worker(1, held=[(A, 1)]) == Actions()
+    assert bench.worker(1, held=[TaskId(A, 1)]) == Actions()
 
 
 def test_a_reported_task_dies_with_its_worker_until_its_client_comes() -> None:
     bench = Bench()
-    bench.worker(1, held=[(A, 1)])
+    bench.worker(1, held=[TaskId(A, 1)])
     assert bench.lost(1, 1) == Actions()
     bench.client()
     bench.worker(2)
@@ -774,4 +810,4 @@ def test_a_queued_task_whose_function_was_forgotten_is_lost_and_stops_nobody() -
     assert bench.worker(1) == Actions(clients=[ToClient(A, 50, [result(1, LOST, UNKNOWN)])])
     assert bench.d.queued == 0
     bench.d.learn(A, [F], [])
-    assert [task[1] for task in bench.submit(2).workers[0].tasks] == [2]
+    assert [task.id.number for task in bench.submit(2).workers[0].tasks] == [2]

@@ -68,7 +68,7 @@ class SimulatedClient:
             context = next(context for context in CONTEXTS if context.key == loan.context)
             call |= {"function": loan.function, "context": context, "flags": 0}
             assert self.lender is not None
-            self.lender.loaned.append((self.number, self.last))
+            self.lender.loaned.append(p.TaskId(self.number, self.last))
             self.loaned = self.last
             return
         if not call["flags"] and not call["context"].options.retries:
@@ -91,7 +91,7 @@ class SimulatedClient:
         contexts = list({id(call["context"]): call["context"] for call in calls}.values())
         contexts = [context for context in contexts if context.key not in self.known]
         self.known.update(new, (context.key for context in contexts))
-        tasks = [(c["number"], c["function"], c["context"].key, b"args", c["flags"] | flag, 0) for c in calls]
+        tasks = [p.Submission(c["number"], c["function"], c["context"].key, b"args", c["flags"] | flag) for c in calls]
         self.to_router.append(("submit", [DEFINITIONS[key] for key in new], contexts, tasks, lender))
 
     def forget(self) -> None:
@@ -127,11 +127,11 @@ class SimulatedClient:
                 asked = [n for n, call in self.calls.items() if call["cancel"] == 1 + running]
                 self.to_router.append(("cancel", asked, running))
             return
-        for number, status, _, _ in message.results:
-            self.end(number, status)
-        for number, cancelled in message.cancelled:
-            if cancelled:
-                self.end(number, "cancelled")
+        for result in message.results:
+            self.end(result.number, result.status)
+        for reply in message.cancelled:
+            if reply.cancelled:
+                self.end(reply.number, "cancelled")
 
     def end(self, number: int, outcome: Any) -> None:
         if number in self.again and number in self.ended:
@@ -140,7 +140,7 @@ class SimulatedClient:
         self.ended[number] = outcome
         if number == self.loaned:
             self.loaned = 0
-        runs = self.world.runs[self.number, number]
+        runs = self.world.runs[p.TaskId(self.number, number)]
         once, retries = call["flags"] & p.NO_RERUN, call["context"].options.retries
         assert not (once and runs > 1)
         if outcome == "cancelled":
@@ -166,9 +166,9 @@ class SimulatedWorker:
         self.inbox: deque[tuple[Any, ...]] = deque()
         self.to_router: deque[tuple[Any, ...]] = deque()
         self.known: set[bytes] = set()
-        self.held: OrderedDict[p.TaskId, tuple[Any, ...]] = OrderedDict()
+        self.held: OrderedDict[p.TaskId, p.Assignment] = OrderedDict()
         self.running: p.TaskId | None = None
-        self.results: list[tuple[Any, ...]] = []
+        self.results: list[p.RunResult] = []
         self.unacknowledged: deque[tuple[Any, ...]] = deque()
         self.sequence = 0
         self.stopped = False
@@ -181,8 +181,8 @@ class SimulatedWorker:
         if kind in ("who", "who again"):
             if kind == "who":
                 self.to_router.clear()
-            finished = [result[:2] for done in self.unacknowledged for result in done[2]]
-            held = [*finished, *(result[:2] for result in self.results), *self.held]
+            finished = [result.id for done in self.unacknowledged for result in done[2]]
+            held = [*finished, *(result.id for result in self.results), *self.held]
             self.to_router.append(("report", held, sorted(self.known)))
             self.to_router.extend(self.unacknowledged)
         elif kind == "work":
@@ -195,26 +195,26 @@ class SimulatedWorker:
             if share.loan is not None:
                 self.lend(share.loan)
             for task in share.tasks:
-                status = self.unclaimed.pop(task[:2], None) if task[5] & p.LOANED else None
+                status = self.unclaimed.pop(task.id, None) if task.flags & p.LOANED else None
                 if status is not None:
-                    self.results.append((*task[:2], status, b"", MS, 0))
+                    self.results.append(p.RunResult(task.id, status, b"", MS))
                     continue
-                self.held[task[:2]] = task
-                if task[:2] in self.loaned:
-                    self.loaned.remove(task[:2])
-                context = next(context for context in CONTEXTS if context.key == task[3])
-                assert self.known >= {task[2], context.key, context.program, *context.needs}
+                self.held[task.id] = task
+                if task.id in self.loaned:
+                    self.loaned.remove(task.id)
+                context = next(context for context in CONTEXTS if context.key == task.context)
+                assert self.known >= {task.function, context.key, context.program, *context.needs}
             recalled = []
             for task_id in share.recall:
                 free = task_id != self.running and task_id in self.held
                 if free:
                     del self.held[task_id]
-                recalled.append((*task_id, free))
+                recalled.append(p.RecallReply(task_id, free))
             for task_id in share.end:
                 if task_id == self.running:
                     self.finish(p.ENDED)
                 elif self.held.pop(task_id, None) is not None:
-                    recalled.append((*task_id, True))
+                    recalled.append(p.RecallReply(task_id, True))
             if recalled:
                 self.flush(recalled)
 
@@ -236,16 +236,16 @@ class SimulatedWorker:
 
     def finish(self, status: int) -> None:
         assert self.running is not None
-        rng, client = self.world.rng, self.world.clients[self.running[0]]
+        rng, client = self.world.rng, self.world.clients[self.running.client]
         if self.running not in self.held:
             if status != p.DIED and not client.gone and rng.random() < 0.8:
-                client.end(self.running[1], status)
+                client.end(self.running.number, status)
             else:
                 self.unclaimed[self.running] = status
         else:
             del self.held[self.running]
             answered = p.ANSWERED if status == p.RETURNED and rng.random() < 0.3 else 0
-            self.results.append((*self.running, status | answered, b"", rng.choice([MS // 10, 9 * MS]), 0))
+            self.results.append(p.RunResult(self.running, status | answered, b"", rng.choice([MS // 10, 9 * MS])))
         self.running = None
 
     def flush(self, recalled: list[Any]) -> None:
@@ -337,9 +337,9 @@ class World:
         waiting = dispatcher.next_tasks(1)
         for share in actions.workers:
             for task in share.tasks:
-                if task[5] & p.LOANED:
+                if task.flags & p.LOANED:
                     continue  # it may have been begun
-                context = next(context for context in CONTEXTS if context.key == task[3])
+                context = next(context for context in CONTEXTS if context.key == task.context)
                 assert all(context.options.priority >= t.context.options.priority for t in waiting if t.context)
             worker = next((w for w in self.workers.values() if w.key == share.worker), None)
             if worker is not None:

@@ -6,7 +6,17 @@ from types import SimpleNamespace
 from typing import Any
 
 from tests.unit.tasks.test_dispatcher import A, Bench, context
-from zcluster.tasks.protocol import ACCOUNTS_QUESTION, ENDED, LOST, RAISED, STATUS_QUESTION, Definition
+from zcluster.tasks.protocol import (
+    ACCOUNTS_QUESTION,
+    ENDED,
+    LOST,
+    RAISED,
+    STATUS_QUESTION,
+    CancelReply,
+    Definition,
+    Result,
+    TaskId,
+)
 from zcluster.tasks.router.accounts import FUNCTIONS_MAX, OTHERS, Accounts
 from zcluster.tasks.router.dispatcher import CANCELLED_BY_OTHERS, Actions, ToClient, ToWorker
 from zcluster.tasks.router.loop import answer_question, describe_tasks
@@ -14,7 +24,9 @@ from zcluster.tasks.router.loop import answer_question, describe_tasks
 
 def ask(bench: Bench, running: int | None, count: int) -> dict[str, Any]:
     """Worker 1 notes that it has run that task for two seconds."""
-    record = SimpleNamespace(running=lambda: (A, running) if running else None, began=lambda: bench.now - 2_000_000_000)
+    record = SimpleNamespace(
+        running=lambda: TaskId(A, running) if running else None, began=lambda: bench.now - 2_000_000_000
+    )
     peers: Any = {1: SimpleNamespace(name="n1.w1", record=record)}
     return describe_tasks(bench.d, peers, {A: 300}, count, bench.now)
 
@@ -119,9 +131,9 @@ def test_a_listed_task_can_be_cancelled_by_its_id() -> None:
         found = answer_question(bench.d, {}, {A: 300}, STATUS_QUESTION.pack(0, number), bench.now)
         assert found == {"cancelled": {"id": number, "function": "m:f", "client_pid": 300, "attempt": 1}}
     assert bench.take() == Actions(
-        workers=[ToWorker(1, end=[(A, 1)])],
-        clients=[ToClient(A, 50, [(2, ENDED, CANCELLED_BY_OTHERS, 0)], cancelled=[(2, False)])],
+        workers=[ToWorker(1, end=[TaskId(A, 1)])],
+        clients=[ToClient(A, 50, [Result(2, ENDED, CANCELLED_BY_OTHERS)], cancelled=[CancelReply(2, False)])],
     )
-    assert bench.recalled(1, (1, True)).clients[0].results == [(1, ENDED, CANCELLED_BY_OTHERS, 0)]
+    assert bench.recalled(1, (1, True)).clients[0].results == [Result(1, ENDED, CANCELLED_BY_OTHERS)]
     for number in (running, queued, 0, 99):
         assert answer_question(bench.d, {}, {}, STATUS_QUESTION.pack(0, number), bench.now) == {"cancelled": None}

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.unit.tasks.test_dispatcher import LONG, A, Bench
-from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED
+from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, RunResult, TaskId
 from zcluster.tasks.router.timeline import Bar, Timeline
 from zcluster.types import MS
 
@@ -24,14 +24,14 @@ class Recorded(Bench):
 
     def ended(self, *results: tuple[int, int, int]) -> None:
         """Worker 1 tells of several runs at once: (task, status, nanoseconds)."""
-        told = [(A, number, status, b"", ns, 0) for number, status, ns in results]
+        told = [RunResult(TaskId(A, number), status, b"", ns) for number, status, ns in results]
         self.timeline.done(self.d, 1, told, self.now)
         self.d.done(1, told, [None] * len(told), (), self.now)
         self.take()
 
     def ask(self, after: int = 0, running: dict[int, int] | None = None) -> dict[str, Any]:
         """`running`: task -> since when."""
-        now = [((A, number), began) for number, began in (running or {}).items()]
+        now = [(TaskId(A, number), began) for number, began in (running or {}).items()]
         return self.timeline.answer(after, self.d, {}, now, self.now)
 
 
@@ -82,7 +82,7 @@ def test_run_without_a_length_began_when_it_was_last_seen(bench: Recorded) -> No
 @pytest.mark.parametrize("on_purpose", [False, True])
 def test_task_of_a_killed_worker_is_told_and_marked_when_it_runs_again(bench: Recorded, on_purpose: bool) -> None:
     bench.submit(1)
-    bench.timeline.worker_died(bench.d, 1, (A, 1), bench.now, bench.now + LONG)
+    bench.timeline.worker_died(bench.d, 1, TaskId(A, 1), bench.now, bench.now + LONG)
     bench.lost(1, 1, charged=not on_purpose)
     bench.worker(1)
     bench.now += 2 * LONG

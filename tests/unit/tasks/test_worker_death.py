@@ -14,11 +14,13 @@ MAYBE = "worker w died; the task may have run"
 
 
 def held(*flags: int) -> dict[TaskId, Task]:
-    return {(1, number): Task(CLIENT, number, b"f", None, b"", flag, None) for number, flag in enumerate(flags, 1)}
+    return {
+        TaskId(1, number): Task(CLIENT, number, b"f", None, b"", flag, None) for number, flag in enumerate(flags, 1)
+    }
 
 
 def judge(tasks: dict[TaskId, Task], running: int | None, charged: bool = True) -> dict[int, str | None]:
-    name = (1, running) if running is not None else None
+    name = TaskId(1, running) if running is not None else None
     judged = judge_worker_death(tasks, name, charged=charged, attempts_max=2, worker="w")
     return {task.number: why for task, why in judged}
 
@@ -52,10 +54,10 @@ def test_a_deliberate_kill_charges_nobody() -> None:
     tasks = held(0)
     for _ in range(5):
         assert judge(tasks, 1, charged=False) == {1: None}
-    assert tasks[1, 1].deaths == 0
+    assert tasks[TaskId(1, 1)].deaths == 0
 
 
 def test_tasks_that_nobody_waits_for_have_no_fate_but_count_in_the_order() -> None:
     tasks = held(0, NO_RERUN)
-    tasks[1, 1].client = None
+    tasks[TaskId(1, 1)].client = None
     assert judge(tasks, 1) == {2: None}

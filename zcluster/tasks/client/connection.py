@@ -35,7 +35,7 @@ from zcluster.client.lookup import find_successor, why_silent
 from zcluster.config import CLIENT, ClusterSpec, command
 from zcluster.errors import Closed, Conflict, Error, Timeout
 from zcluster.tasks import protocol as p
-from zcluster.tasks.client.loan import CLAIM_NS, TASK_BYTES_MAX, Loan, socket_path
+from zcluster.tasks.client.loan import REGISTER_NS, TASK_BYTES_MAX, Loan, socket_path
 from zcluster.tasks.direct import answers_endpoint
 from zcluster.tasks.shared_files import ClientFiles
 from zcluster.tasks.shipping.payload import HANDED_OVER, load_if_urgent
@@ -76,7 +76,7 @@ HELLO_NS: Final = 1_000 * MS
 ROUTER_S: Final = 30.0
 """A router restarts within a second or two; one that is away for so long is not waited for any more."""
 
-Segments = list[bytes] | None
+Buffers = p.Buffers
 
 
 class Call(Protocol):
@@ -85,7 +85,7 @@ class Call(Protocol):
     number: int
     ready: Ready
     payload: bytes
-    segments: Segments
+    segments: Buffers
     flags: int
     sent: bool  # the router has it, or had it
     claim: Callable[[Any], None] | None  # what to do once the router has given the task back; see `Link.claim`
@@ -93,7 +93,7 @@ class Call(Protocol):
     def started(self) -> None:
         """A worker runs it. With the lock held."""
 
-    def settle(self, status: int, data: bytes, segments: Segments) -> None:
+    def settle(self, status: int, data: bytes, buffers: Buffers) -> None:
         """The result. With the lock held."""
 
     def settle_error(self, error: BaseException) -> None:
@@ -299,16 +299,18 @@ class Link:
         self._ahead = 0  # tasks that were asked for with the last one that was cancelled
         self._ahead_until: Nanoseconds = 0
         self._cancelled_last = 0
-        self._late: deque[tuple[p.News, Iterable[Segments]]] = deque()  # behind output that is being handed on
+        self._late: deque[tuple[p.Update, Iterable[Buffers]]] = deque()  # behind output that is being handed on
         self._handing_on = False
         self._output_bytes = 0  # read since we have said so
         self._farewell = False
-        self._retires = False  # the router understands RETIRE, and it has not been used yet
+        self._may_retire = False  # a router has accepted this client, and RETIRE has not been sent to it yet
+        self._refused_by_router = False  # `refused` lasts only until another router accepts this client
+        self._incarnation = 0  # of the router that sent the last WHO
         self._direct = 0
         self._loans: dict[str, Loan] = {}  # by worker
         self._loaned: dict[int, Loan] = {}  # by the number of the task that is on its way there
-        self._claim_at: Nanoseconds = NEVER  # if a loaned task is old enough by then
-        self._claimed: dict[int, str] = {}  # numbers of loaned tasks that the router was told of -> their workers
+        self._register_at: Nanoseconds = NEVER  # if a loaned task is old enough by then
+        self._registered: dict[int, str] = {}  # numbers of loaned tasks that the router was told of -> their workers
         prepare_client(spec.path, ["router"])
         self.files = ClientFiles(self.id)
         self.channel = channels.Channel(
@@ -329,7 +331,7 @@ class Link:
 
     def _next_deadline(self) -> Nanoseconds:
         return min(
-            self._flush_at, self._give_up_at, self._hello_again_at, self._return_at, self._look_at, self._claim_at
+            self._flush_at, self._give_up_at, self._hello_again_at, self._return_at, self._look_at, self._register_at
         )
 
     def _few(self) -> bool:
@@ -365,7 +367,7 @@ class Link:
 
     def _ping(self) -> bool:
         """Return whether a router takes messages."""
-        return self.channel.send(ROUTER, [p.pack(p.CANCEL, ([], False))])
+        return self.channel.send(ROUTER, [p.pack(p.PING)])
 
     def is_loaded(self) -> bool:
         """So much data is on the way that further tasks should wait."""
@@ -384,7 +386,7 @@ class Link:
             self._known.add(program, definitions)
             self._known.program = program
             if definitions and self._connected:  # else it is told when there is a connection
-                self.channel.send(ROUTER, [p.pack(p.SUBMIT, (definitions, [], [], []))])
+                self.channel.send(ROUTER, [p.pack(p.SUBMIT, p.Submit(definitions))])
 
     def put(self, call: Call, gather: bool = False) -> None:
         """Take over an unfinished call. Needs no lock; never blocks (see `wait_for_room`).
@@ -465,7 +467,7 @@ class Link:
         definitions: list[p.Definition] = []
         contexts: list[p.Context] = []
         tasks = []
-        segments: list[bytes] = []
+        buffers: list[bytes] = []
         ready, function, context, extra = None, b"", b"", 0
         for call in batch:
             if call.ready is not ready:
@@ -476,13 +478,13 @@ class Link:
                 extra = flag & ~p.DIRECT if ready.context.wire.options.retries else flag
             parts = call.segments
             if parts is None:
-                tasks.append((call.number, function, context, call.payload, call.flags | extra, 0))
+                tasks.append(p.Submission(call.number, function, context, call.payload, call.flags | extra))
             else:
-                tasks.append((call.number, function, context, call.payload, call.flags | extra, len(parts)))
-                segments += parts
+                tasks.append(p.Submission(call.number, function, context, call.payload, call.flags | extra, len(parts)))
+                buffers += parts
         forgotten = self._known.forget(self.calls.values()) if self._known.too_many() else []
-        submit = (definitions, contexts, forgotten, tasks, lender)
-        if not self.channel.send(ROUTER, [p.pack(p.SUBMIT, submit), *segments]):
+        submit = p.Submit(definitions, contexts, forgotten, tasks, lender)
+        if not self.channel.send(ROUTER, [p.pack(p.SUBMIT, submit), *buffers]):
             self._lost_connection()
             return False
         if definitions:
@@ -519,14 +521,14 @@ class Link:
             return False
         call.sent = True
         self._loaned[call.number] = loan
-        if self._claim_at == NEVER:
-            self._claim_at = now + CLAIM_NS
+        if self._register_at == NEVER:
+            self._register_at = now + REGISTER_NS
             self.channel.kick()
         return True
 
-    def _check_claims(self, now: Nanoseconds) -> None:
-        self._claim_loaned([number for number, loan in self._loaned.items() if now >= loan.sent_at + CLAIM_NS])
-        self._claim_at = min((loan.sent_at + CLAIM_NS for loan in self._loaned.values()), default=NEVER)
+    def _register_overdue(self, now: Nanoseconds) -> None:
+        self._register_loaned([number for number, loan in self._loaned.items() if now >= loan.sent_at + REGISTER_NS])
+        self._register_at = min((loan.sent_at + REGISTER_NS for loan in self._loaned.values()), default=NEVER)
 
     def _take_loan(self, worker: str, function: bytes, context: bytes) -> None:
         earlier = self._loans.get(worker)
@@ -544,15 +546,15 @@ class Link:
         del self._loans[loan.worker]
         loan.close()
 
-    def _claim_loaned(self, numbers: list[int]) -> None:
+    def _register_loaned(self, numbers: list[int]) -> None:
         """Submit those of the tasks that are loaned to the router as well, which ends their loans."""
         for number in numbers:
             loan = self._loaned.pop(number, None)
             if loan is None or loan.task is None:
                 continue
             self._drop_loan(loan)
-            self._claimed = {number: worker for number, worker in self._claimed.items() if number in self.calls}
-            self._claimed[number] = loan.worker
+            self._registered = {number: worker for number, worker in self._registered.items() if number in self.calls}
+            self._registered[number] = loan.worker
             if self._connected:  # else it is told when there is a connection
                 self._send_calls([loan.task], p.RESUBMITTED | p.LOANED, loan.worker)
 
@@ -560,91 +562,109 @@ class Link:
     def _on_message(self, key: int, parts: list[bytes], now: Nanoseconds) -> None:
         try:
             kind, body = p.unpack(parts[0])
-            segments: Iterable[Segments] = repeat(None)
-            if kind == p.NEWS and len(parts) > 1:
-                segments = p.split_segments([result[3] for result in body.results], parts[1:])
+            buffers: Iterable[Buffers] = repeat(None)
+            if kind == p.UPDATE and len(parts) > 1:
+                buffers = p.split_buffers([result.buffer_count for result in body.results], parts[1:])
         except ValueError:
             return  # not from our router
-        if kind == p.NEWS:
-            self._news(body, segments)
+        if kind == p.UPDATE:
+            self._on_update(body, buffers)
         elif kind == p.ANSWER:
             self._result(body, None)
         elif kind == p.LOAN:
-            self._take_loan(*body)
-        elif kind == p.CLAIM:
-            self._claim_loaned([body[0]])
+            self._take_loan(body.worker, body.function, body.context)
+        elif kind == p.REGISTER:
+            self._register_loaned([body.number])
         elif kind == p.WHO:
-            if self.closed:
-                self._farewell = True
-            elif self._hello_again_at == NEVER:  # else it was asked before our HELLO had arrived
-                self._introduce()
+            self._on_who(body)
         elif kind == p.REFUSED:
-            self._hello_again_at = NEVER
-            if self._follow():
-                return
-            self.refused = Conflict(body.text)
-            self._fail_all(self.refused)
+            self._on_refused(body)
 
-    def _news(self, news: p.News, segments: Iterable[Segments]) -> None:
-        self._granted = max(self._granted, news.granted)
+    def _on_who(self, who: p.Who) -> None:
+        is_same_router, self._incarnation = who.incarnation == self._incarnation, who.incarnation
+        if self.closed:
+            self._farewell = True
+        elif self._refused_by_router and is_same_router:
+            pass  # it would only refuse again
+        elif self._hello_again_at == NEVER:  # otherwise the router asked before our HELLO had arrived
+            self._introduce()
+
+    def _on_refused(self, refused: p.Refused) -> None:
+        self._hello_again_at = NEVER
+        if self._follow():
+            return
+        text = refused.text
+        if refused.protocol < p.PROTOCOL:  # the text of an older router names a harsher remedy
+            text = (
+                "the cluster runs an older version of zcluster, which cannot run this program's tasks; "
+                f"upgrade it node by node: {command(self.spec.path)} restart"
+            )
+        if self.refused is None or self._refused_by_router:
+            self.refused, self._refused_by_router = Conflict(text), True
+        self._fail_all(self.refused)
+
+    def _on_update(self, update: p.Update, buffers: Iterable[Buffers]) -> None:
+        self._granted = max(self._granted, update.granted)
         if not self._welcome or self._hello_again_at != NEVER:
-            self._retires = news.retires
+            self._may_retire = True
+        if self._refused_by_router:
+            self.refused, self._refused_by_router = None, False
         self._welcome = True
         self._give_up_at = self._hello_again_at = NEVER
-        self.workers = max(1, news.workers)
-        if news.output or self._handing_on:
-            self._late.append((news, segments))
+        self.workers = max(1, update.workers)
+        if update.output or self._handing_on:
+            self._late.append((update, buffers))
             if not self._handing_on:
                 self._handing_on = True
                 self.channel.after(self._hand_on)
         else:
-            self._apply(news, segments)
+            self._apply(update, buffers)
         if self.outbox and (self._flush_at == NEVER or self._flush_count == GATHER):  # not during a burst
             self.flush()
         self._count_room()
 
-    def _apply(self, news: p.News, segments: Iterable[Segments]) -> None:
-        """What the news say about our calls."""
-        for number in news.started:
+    def _apply(self, update: p.Update, buffers: Iterable[Buffers]) -> None:
+        """Apply a router update: started tasks, results, cancel replies."""
+        for number in update.started:
             if (call := self.calls.get(number)) is not None:
                 call.started()
-        for result, parts in zip(news.results, segments, strict=False):
+        for result, parts in zip(update.results, buffers, strict=False):
             self._result(result, parts)
-        for number, cancelled in news.cancelled:
-            self._cancel_answered(number, cancelled)
+        for reply in update.cancelled:
+            self._cancel_answered(reply.number, reply.cancelled)
 
     def _hand_on(self) -> None:
-        """Output first, then the news that came with it, in their order. Without the lock; on one thread at a time."""
+        """Pass on output, then its update, in order. Without the lock; on one thread at a time."""
         while True:
             with self.channel.lock:
                 if not self._late:
                     self._handing_on = False
                     return
-                news, segments = self._late.popleft()
+                update, buffers = self._late.popleft()
             printed = False
             try:
-                self._print(news.output)
+                self._print(update.output)
                 printed = True
             finally:
                 with self.channel.lock:
-                    self._apply(news, segments)
+                    self._apply(update, buffers)
                     self._count_room()
-                    self._output_bytes += sum(len(lines) for _, _, lines in news.output)
+                    self._output_bytes += sum(len(output.lines) for output in update.output)
                     if self._output_bytes >= p.OUTPUT_READ_BYTES:
                         self._output_bytes = 0
-                        self.channel.send(ROUTER, [p.pack(p.CANCEL, ([], False))])
+                        self.channel.send(ROUTER, [p.pack(p.OUTPUT_READ)])
                     self.channel.kick(recheck=True)
                     if not printed:  # Ctrl-C: what is left comes later
                         self.channel.after(self._hand_on)
 
     def _print(self, output: Iterable[p.Output]) -> None:
-        for worker, stream, lines in output:
+        for piece in output:
             if self.on_output is not None:
                 with suppress(Exception):  # the result must not be lost with it
-                    self.on_output(worker, stream, lines)
+                    self.on_output(piece.worker, piece.stream, piece.lines)
 
-    def _result(self, result: tuple[int, int, bytes, int], segments: Segments) -> None:
-        number, status, data, _ = result
+    def _result(self, result: p.Result, buffers: Buffers) -> None:
+        number, status, data = result.number, result.status, result.payload
         call = self.calls.pop(number, None)
         if call is None:  # it came before, from the worker
             return
@@ -656,15 +676,15 @@ class Link:
             if data[:1] == p.REFERENCE:
                 self._settle_from_file(call, data)
                 return
-            if segments is not None or len(data) > len(HANDED_OVER):
-                segments = load_if_urgent(data, segments)
-        call.settle(status, data, segments)
+            if buffers is not None or len(data) > len(HANDED_OVER):
+                buffers = load_if_urgent(data, buffers)
+        call.settle(status, data, buffers)
         if status == p.UNPREPARED:
             self._break(data)
 
     def _settle_from_file(self, call: Call, reference: bytes) -> None:
         try:
-            segments = self.files.take(reference)
+            buffers = self.files.take(reference)
         except FileNotFoundError as error:  # the cluster was stopped meanwhile
             if call.flags & p.NO_RERUN:
                 call.settle(p.LOST, f"its result is gone: {error}".encode(), None)
@@ -675,12 +695,12 @@ class Link:
         except OSError as error:
             call.settle(p.LOST, f"its result cannot be read: {error}".encode(), None)
         else:
-            call.settle(p.RETURNED, b"", load_if_urgent(b"", segments))
+            call.settle(p.RETURNED, b"", load_if_urgent(b"", buffers))
 
     def _break(self, reason: bytes) -> None:
         """The initializer failed: none of the others can be run either, and no later ones."""
         if numbers := [number for number, call in self.calls.items() if call.sent]:
-            self.channel.send(ROUTER, [p.pack(p.CANCEL, (numbers, True))])
+            self.channel.send(ROUTER, [p.pack(p.CANCEL, p.Cancel(numbers, running=True))])
         self.refused = errors.InitializerFailed(reason.decode(errors="replace"))
         self._fail_all(self.refused)
 
@@ -718,7 +738,8 @@ class Link:
         self._connected = True
         self._hello_again_at = time.monotonic_ns() + HELLO_NS
         self._granted = self._submitted = 0
-        hello = (p.PROTOCOL, self.spec.cluster_id, self.id, p.PYTHON, os.getpid(), start_ticks(os.getpid()) or 0)
+        pid = os.getpid()
+        hello = p.Hello(p.PROTOCOL, self.spec.cluster_id, self.id, p.PYTHON, pid, start_ticks(pid) or 0)
         if not self.channel.send(ROUTER, [p.pack(p.HELLO, hello)]):
             self._hello_again_at = NEVER
             self._lost_connection()
@@ -728,28 +749,28 @@ class Link:
             definitions: list[p.Definition] = []
             self._known.program = before.program
             self._known.add(before.program, definitions)
-            self.channel.send(ROUTER, [p.pack(p.SUBMIT, (definitions, [], [], []))])
+            self.channel.send(ROUTER, [p.pack(p.SUBMIT, p.Submit(definitions))])
         for one in self.calls.values():
             if one.segments is not None:
                 one.payload, one.segments = self.files.renew(one.payload, one.segments)
         if self._welcome:
             self._log(logging.INFO, "the router was replaced; unfinished tasks, told again: %d", len(self.calls))
-        for number, worker in self._claimed.items():
+        for number, worker in self._registered.items():
             call = self.calls.get(number)
             if call is not None and call.sent and not self._send_calls([call], p.RESUBMITTED | p.LOANED, worker):
                 return
-        # A loaned task concerns no router until it is claimed.
-        again = [c for n, c in self.calls.items() if c.sent and n not in self._loaned and n not in self._claimed]
+        # A loaned task concerns no router until it is registered.
+        again = [c for n, c in self.calls.items() if c.sent and n not in self._loaned and n not in self._registered]
         for start in range(0, len(again), TASKS_PER_FRAME):
             if not self._send_calls(again[start : start + TASKS_PER_FRAME], p.RESUBMITTED):
                 return
         forgotten = [key for key in before if key not in self._known]
         if forgotten:  # should it be the same router
-            self.channel.send(ROUTER, [p.pack(p.SUBMIT, ([], [], forgotten, []))])
+            self.channel.send(ROUTER, [p.pack(p.SUBMIT, p.Submit(forgotten=forgotten))])
         for running in (False, True):
             numbers = [n for n, who in self._asked.items() if running == (who is not None and who.running)]
             if numbers:
-                self.channel.send(ROUTER, [p.pack(p.CANCEL, (numbers, running))])
+                self.channel.send(ROUTER, [p.pack(p.CANCEL, p.Cancel(numbers, running))])
         self._count_room()
 
     def _on_deadline(self, now: Nanoseconds) -> None:
@@ -765,8 +786,8 @@ class Link:
                 self._fail_all(Timeout(f"the task has no result: {reason}"))
         if now >= self._hello_again_at:
             self._introduce()
-        if now >= self._claim_at:
-            self._check_claims(now)
+        if now >= self._register_at:
+            self._register_overdue(now)
         if now >= self._return_at:
             self._return_at = NEVER
             self.outbox.extendleft(reversed(self._returned.values()))
@@ -832,13 +853,14 @@ class Link:
     def _ask(self, numbers: list[int], cancellation: _Cancellation | None) -> None:
         if not numbers:
             return
-        self._claim_loaned(numbers)
+        self._register_loaned(numbers)
         for number in numbers:
             self._answered(number)  # who asked before need not wait any more: this answer is for us
             self._asked[number] = cancellation
         if cancellation is not None:
             cancellation.left += len(numbers)
-        self.channel.send(ROUTER, [p.pack(p.CANCEL, (numbers, cancellation is not None and cancellation.running))])
+        running = cancellation is not None and cancellation.running
+        self.channel.send(ROUTER, [p.pack(p.CANCEL, p.Cancel(numbers, running))])
 
     def _ask_ahead(self, number: int) -> None:
         """One task is cancelled. If others were just before, ask for those that are probably next."""
@@ -909,7 +931,7 @@ class Link:
         if self.closed or self.forks != liveness.forks:
             return None
         with self.channel.lock:
-            retires, self._retires = self._retires, False
+            retires, self._may_retire = self._may_retire, False
             program = self._known.program
             return program.key if retires and program is not None and not self.calls else None
 
@@ -929,7 +951,7 @@ class Link:
                 self._apply(*self._late.popleft())
             dropped = self.count_awaited()
             self._fail_all(Closed("the pool was closed before the task had finished"))
-            said = self._connected and self.channel.send(ROUTER, [p.pack(p.BYE, [])])
+            said = self._connected and self.channel.send(ROUTER, [p.pack(p.BYE)])
         if said:
             try:
                 self.channel.wait(lambda: self._farewell, FAREWELL_S)
@@ -968,7 +990,7 @@ def _report_dropped(count: int, reason: str) -> None:
 def is_loanable(call: Call) -> bool:
     """May it be run without the router's knowledge, if it is short?"""
     options = call.ready.context.wire.options
-    watched = call.flags & (p.NO_RERUN | p.CHUNK) or options.timeout_ns or options.retries
+    watched = call.flags & (p.NO_RERUN | p.CHUNK) or options.timeout_ns or options.retries or options.extra
     return not watched and call.segments is None and len(call.payload) <= TASK_BYTES_MAX
 
 

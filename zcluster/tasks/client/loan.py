@@ -10,21 +10,21 @@ that kind (`dispatcher.Loans`). The worker opens a socket for it, hands that to 
 
 A loan hides nothing and takes nothing from others. To the router a worker that is lent is idle: it gets tasks when no
 other one is, and its home takes those first. And a loaned task that is anything but short becomes one like every other:
-its client *claims* it, that is, submits it to the router with the name of the worker that may have it. The router
+its client *registers* it, that is, submits it to the router with the name of the worker that may have it. The router
 assigns it to that worker, which looks where it is:
 
-    what has become of the task      it is claimed          the worker, when it hears of the claim
-    it runs, or waits                after CLAIM_NS         has it from then on, like any that it gave the home
-    it has ended, but its result     at once: CLAIM says    passes on the result, which the home has given it
+    what has become of the task      it is registered       the worker, when it hears of that
+    it runs, or waits                after REGISTER_NS      has it from then on, like any that it gave the home
+    it has ended, but its result     at once: REGISTER says passes on the result, which the home has given it
       is large, or behind output       so
-    its process died under it        after CLAIM_NS         says so: the task is charged, and may run again
-    nobody has it                    after CLAIM_NS         runs it
-    its worker has died              after CLAIM_NS         (the router judges, as for all tasks of the dead)
+    its process died under it        after REGISTER_NS      says so: the task is charged, and may run again
+    nobody has it                    after REGISTER_NS      runs it
+    its worker has died              after REGISTER_NS      (the router judges, as for all tasks of the dead)
 
     who ends a loan                  when
-    worker: `HomeProcess.end_loan`   a task was claimed; another program's home needs the place; the worker stops
+    worker: `HomeProcess.end_loan`   a task was registered; another program's home needs the place; the worker stops
     home, by its own end             the program's modules have changed, it has run all tasks that it may, it was killed
-    client                           it has claimed a task, is closed, or has let the router forget what they refer to
+    client                           it has registered a task, is closed, or let the router forget what they refer to
 
 The death of the router ends no loan. What must not run twice, has a time limit or may be retried is never loaned, nor
 is anything where there are no short cuts (`direct`).
@@ -41,6 +41,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from zcluster.tasks.protocol import TaskId
 from zcluster.types import MS
 
 if TYPE_CHECKING:
@@ -49,12 +50,20 @@ if TYPE_CHECKING:
 TASK_BYTES_MAX: Final = 16 << 10
 """Arguments of a loaned task, at most."""
 MESSAGE_BYTES_MAX: Final = TASK_BYTES_MAX + 64
-CLAIM_NS: Final = 5 * MS
-"""A loaned task that has no answer after so long is claimed."""
+REGISTER_NS: Final = 5 * MS
+"""A loaned task that has no answer after so long is registered."""
+
+
+class LoanedTask(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The datagram from a borrower to a runner. The loan supplies the function and the context."""
+
+    id: TaskId
+    flags: int
+    arguments: bytes
+
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-decode_task: Final = msgspec.msgpack.Decoder(tuple[int, int, int, bytes]).decode
-"""(client, number, flags, arguments)"""
+decode_task: Final = msgspec.msgpack.Decoder(LoanedTask).decode
 
 
 def socket_path(sockets: str, worker: str) -> str:
@@ -91,7 +100,7 @@ class Loan:
     def send(self, call: Call, flags: int, now: int) -> bool:
         """False: not sent, the loan has ended."""
         try:
-            self._socket.send(_encode((self._client, call.number, flags, call.payload)))
+            self._socket.send(_encode(LoanedTask(TaskId(self._client, call.number), flags, call.payload)))
         except OSError:
             return False
         self.task, self.sent_at = call, now

@@ -62,10 +62,11 @@ def retire(link: Link, *, unlimited: bool) -> None:
     answers = _Answers(link)
     link.on_output = answers.on_output
     notice_at = time.monotonic() + NOTICE_S
+    request = p.pack(p.RETIRE, p.Retire(program, unlimited))
     with suppress(Closed):
         while answers.unanswered < UNANSWERED_MAX:
             answers.unanswered += 1
-            if not link.send(p.pack(p.RETIRE, (program, unlimited))) or link.channel.wait(answers.complete, REPEAT_S):
+            if not link.send(request) or link.channel.wait(answers.complete, REPEAT_S):
                 return
             if time.monotonic() >= notice_at:
                 notice_at = float("inf")

@@ -63,11 +63,18 @@ from zcluster.tasks.protocol import (
     RESUBMITTED,
     RETURNED,
     UNPREPARED,
+    Assignment,
+    Buffers,
+    CancelReply,
+    ClientOutput,
     Context,
     Definition,
     Loan,
-    Options,
     Output,
+    RecallReply,
+    Result,
+    RunResult,
+    Submission,
     TaskId,
 )
 from zcluster.tasks.router.accounts import Accounts
@@ -76,27 +83,19 @@ from zcluster.tasks.router.recovery import RouterRecovery
 from zcluster.tasks.router.worker_death import judge_process_death, judge_worker_death
 from zcluster.types import MS, NEVER, Nanoseconds
 
-Segments = list[bytes] | None
-
-BACKOFF_NS_MAX: Final = 3_600_000 * MS
 CANCELLED_BY_OTHERS: Final = b"somebody has cancelled the task"
-
-
-def backoff_ns(options: Options, retried: int) -> Nanoseconds:
-    """Return the pause before the next run of a task that has been retried so often."""
-    return min(options.backoff_ns << min(retried, 40), max(options.backoff_ns, BACKOFF_NS_MAX))
 
 
 # -- records ----------------------------------------------------------------------------------------------------------
 class ToWorker(msgspec.Struct):
-    """One worker's share of a turn. `tasks` as in protocol.Work; `segments`: their extra frames in order."""
+    """One worker's share of a turn. `tasks` as in protocol.Work; `buffers`: their extra frames in order."""
 
     worker: int
     definitions: list[Definition] = []
     contexts: list[Context] = []
     forgotten: list[bytes] = []
-    tasks: list[tuple[int, int, bytes, bytes, bytes, int, int]] = []
-    segments: list[bytes] = []
+    tasks: list[Assignment] = []
+    buffers: list[bytes] = []
     recall: list[TaskId] = []
     end: list[TaskId] = []
     loan: Loan | None = None
@@ -107,9 +106,9 @@ class ToClient(msgspec.Struct):
 
     client: int
     granted: int
-    results: list[tuple[int, int, bytes, int]] = []
-    segments: list[bytes] = []
-    cancelled: list[tuple[int, bool]] = []
+    results: list[Result] = []
+    buffers: list[bytes] = []
+    cancelled: list[CancelReply] = []
     started: list[int] = []
     output: list[Output] = []
 
@@ -144,6 +143,7 @@ class Task:
 
     __slots__ = (
         "attempt",
+        "buffers",
         "cancel",
         "client",
         "context",
@@ -158,7 +158,6 @@ class Task:
         "payload",
         "rest_ns",
         "retried",
-        "segments",
         "started",
         "worker",
     )
@@ -171,7 +170,7 @@ class Task:
         context: Context | None,
         payload: bytes,
         flags: int,
-        segments: Segments,
+        buffers: Buffers,
     ) -> None:
         self.client = client
         self.number = number
@@ -179,7 +178,7 @@ class Task:
         self.context = context
         self.payload = payload
         self.flags = flags
-        self.segments = segments
+        self.buffers = buffers
         self.worker: Worker | None = None
         self.expected = 0
         self.attempt = 1
@@ -199,7 +198,7 @@ class Task:
         options = self.context.options
         if self.retried >= options.retries:
             return False
-        self.rest_ns = backoff_ns(options, self.retried)
+        self.rest_ns = options.backoff_after(self.retried)
         self.retried += 1
         self.attempt = max(self.attempt, self.retried + 1)
         return True
@@ -432,7 +431,7 @@ class Outgoing:
         self._clients: list[Client] = []
         self._patient: dict[int, Client] = {}  # those for whom there is only what may wait
 
-    def finish(self, task: Task, status: int, payload: bytes, parts: Segments, known: bool = False) -> None:
+    def finish(self, task: Task, status: int, payload: bytes, parts: Buffers, known: bool = False) -> None:
         """A task ends, and its client gets this answer. No worker holds it any more.
 
         known: the client has probably got the result already, so that telling it may wait for company.
@@ -441,14 +440,14 @@ class Outgoing:
         assert client is not None and task.worker is None
         del client.tasks[task.number]
         task.client = None
-        task.payload, task.segments = b"", None
+        task.payload, task.buffers = b"", None
         if task.cancel:
-            client.out.cancelled.append((task.number, False))
+            client.out.cancelled.append(CancelReply(task.number, False))
         if parts is None:
-            client.out.results.append((task.number, status, payload, 0))
+            client.out.results.append(Result(task.number, status, payload, 0))
         else:
-            client.out.results.append((task.number, status, payload, len(parts)))
-            client.out.segments += parts
+            client.out.results.append(Result(task.number, status, payload, len(parts)))
+            client.out.buffers += parts
         self.done_total += 1
         self.failed_total += status != RETURNED
         if not known:
@@ -461,7 +460,7 @@ class Outgoing:
         self.finish(task, LOST, b"its function or context was never sent to the router", None)
 
     def answer_cancel(self, client: Client, number: int, cancelled: bool) -> None:
-        client.out.cancelled.append((number, cancelled))
+        client.out.cancelled.append(CancelReply(number, cancelled))
         self.mark_client(client)
 
     def tell_started(self, task: Task) -> None:
@@ -787,17 +786,18 @@ class Queue:
         self._place.settle(worker)
 
     def _hand(self, worker: Worker, task: Task, nanoseconds: int, flag: int = 0) -> None:
-        client, context, parts = task.client, task.context, task.segments
+        client, context, parts = task.client, task.context, task.buffers
         assert client is not None and context is not None
         task.worker = worker
         task.expected = nanoseconds
         worker.work += nanoseconds
-        worker.assigned[client.id, task.number] = task
+        task_id = TaskId(client.id, task.number)
+        worker.assigned[task_id] = task
         count = len(parts) if parts else 0
         flags = task.flags | flag
-        worker.out.tasks.append((client.id, task.number, task.function, context.key, task.payload, flags, count))
+        worker.out.tasks.append(Assignment(task_id, task.function, context.key, task.payload, flags, count))
         if parts:
-            worker.out.segments += parts
+            worker.out.buffers += parts
 
     def claim(self, worker: Worker, task: Task) -> None:
         """A loaned task, for the worker that may have it."""
@@ -964,8 +964,8 @@ class Dispatcher:
     def submit(
         self,
         number: int,
-        tasks: Iterable[tuple[int, bytes, bytes, bytes, int, int]],
-        segments: Iterable[Segments],
+        tasks: Iterable[Submission],
+        buffers: Iterable[Buffers],
         lender: str = "",
     ) -> None:
         """Tasks of a client, as in protocol.Submit. One that refers to something unknown is refused as LOST."""
@@ -973,7 +973,8 @@ class Dispatcher:
         known, queue = client.tasks, self._queue
         definitions, contexts = self.library.definitions, self.library.contexts
         new = 0
-        for (task_number, function, key, payload, flags, _), parts in zip(tasks, segments, strict=False):
+        for one, parts in zip(tasks, buffers, strict=False):
+            task_number, function, key, payload, flags = one.number, one.function, one.context, one.arguments, one.flags
             new += not flags & RESUBMITTED
             if task_number in known:
                 continue
@@ -992,7 +993,7 @@ class Dispatcher:
 
     def _resubmit(self, client: Client, task: Task) -> None:
         """Join what is known about the task; only when nothing can be known any more it is queued."""
-        key = (client.id, task.number)
+        key = TaskId(client.id, task.number)
         worker = self._recovery.unclaimed.pop(key, None)
         orphan = self._recovery.claim_orphan(key)
         if worker is not None:
@@ -1018,7 +1019,7 @@ class Dispatcher:
         """No worker has reported this task, that an earlier router had, or nobody but its client."""
         lender, task.lender = self._lender(task), ""
         assert task.client is not None
-        dead = self._recovery.claim_death((task.client.id, task.number))
+        dead = self._recovery.claim_death(TaskId(task.client.id, task.number))
         if lender is not None and dead is None:
             self._queue.claim(lender, task)
         elif dead is not None and (why := judge_process_death(task, self._attempts_max, dead, "it was killed")):
@@ -1042,17 +1043,17 @@ class Dispatcher:
             task = client.tasks.get(one)
             if task is None:
                 self._out.answer_cancel(client, one, False)
-            elif (number, one) in self._recovery.awaiting_reports:
+            elif TaskId(number, one) in self._recovery.awaiting_reports:
                 task.cancel = max(task.cancel, 1 + running)  # it may be running: asked for once that is known
             elif task.worker is None:
                 self._drop(task)
                 self._out.answer_cancel(client, one, True)
             elif running and task.cancel < 2:
                 task.cancel = 2
-                self._out.end(task.worker, (number, one))
+                self._out.end(task.worker, TaskId(number, one))
             elif not task.cancel:
                 task.cancel = 1
-                self._out.recall(task.worker, [(number, one)])
+                self._out.recall(task.worker, [TaskId(number, one)])
 
     def cancel_task(self, task: Task) -> None:
         """Somebody else than its client wants the end of a task, also if it runs: its client gets ENDED."""
@@ -1060,7 +1061,7 @@ class Dispatcher:
         if task.worker is not None:
             task_id = next(task_id for task_id, found in task.worker.assigned.items() if found is task)
             self._out.end(task.worker, task_id)
-        elif task.client is not None and (task.client.id, task.number) not in self._recovery.awaiting_reports:
+        elif task.client is not None and TaskId(task.client.id, task.number) not in self._recovery.awaiting_reports:
             self._queue.drop(task)
             self._out.finish(task, ENDED, CANCELLED_BY_OTHERS, None)
 
@@ -1076,8 +1077,8 @@ class Dispatcher:
                 self._drop(task)
             else:
                 task.client = None
-                task.payload, task.segments = b"", None
-                self._out.recall(task.worker, [(number, task.number)])
+                task.payload, task.buffers = b"", None
+                self._out.recall(task.worker, [TaskId(number, task.number)])
         client.tasks.clear()
         self._forgotten(self.library.release(client, list(client.known)))
         self._recovery.client_gone(number)
@@ -1086,10 +1087,10 @@ class Dispatcher:
         """Forget a task that no worker holds."""
         assert task.worker is None and task.client is not None
         del task.client.tasks[task.number]
-        if self._recovery.awaiting_reports.pop((task.client.id, task.number), None) is None:
+        if self._recovery.awaiting_reports.pop(TaskId(task.client.id, task.number), None) is None:
             self._queue.drop(task)
         task.client = None  # the queue skips it
-        task.payload, task.segments = b"", None
+        task.payload, task.buffers = b"", None
 
     # -- workers ------------------------------------------------------------------------------------------------------
     def expect(self, name: str, running: TaskId | None, now: Nanoseconds) -> None:
@@ -1126,7 +1127,7 @@ class Dispatcher:
             # One that is queued again meanwhile stays there: its first result counts.
             task = before.pop(task_id, None) or self._recovery.awaiting_reports.pop(task_id, None)
             if task is None:
-                task = Task(None, task_id[1], b"", None, b"", 0, None)
+                task = Task(None, task_id.number, b"", None, b"", 0, None)
                 if is_new and self._find(task_id) is None:
                     self._recovery.unclaimed[task_id] = worker
             task.worker = worker
@@ -1144,31 +1145,33 @@ class Dispatcher:
         self.expected_gone(name)
 
     def _find(self, task_id: TaskId) -> Task | None:
-        client = self.clients.get(task_id[0])
-        return client.tasks.get(task_id[1]) if client is not None else None
+        client = self.clients.get(task_id.client)
+        return client.tasks.get(task_id.number) if client is not None else None
 
     def done(
         self,
         key: int,
-        results: Iterable[tuple[int, int, int, bytes, int, int]],
-        segments: Iterable[Segments],
-        recalled: Iterable[tuple[int, int, bool]],
+        results: Iterable[RunResult],
+        buffers: Iterable[Buffers],
+        recalled: Iterable[RecallReply],
         now: Nanoseconds,
-        output: Iterable[tuple[int, Output]] = (),
+        output: Iterable[ClientOutput] = (),
     ) -> None:
         """Results of a worker (as in protocol.Done), its answers to recalls, and what its tasks have written."""
         worker = self.workers[key]
         worker.heard = now
-        for client_id, lines in output:
+        for piece in output:
+            client_id, lines = piece.client, piece.output
             client = self.clients.get(client_id)
             if client is not None:
                 client.out.output.append(lines)
                 self._out.mark_client(client)
             elif self._clean_at < NEVER:
                 self._recovery.keep_output(client_id, lines)
-        for (client_id, number, status, payload, nanoseconds, _), parts in zip(results, segments, strict=False):
+        for result, parts in zip(results, buffers, strict=False):
+            status, payload, nanoseconds = result.status, result.payload, result.duration_ns
             known, status = bool(status & ANSWERED), status & ~ANSWERED
-            task = worker.assigned.pop((client_id, number), None)
+            task = worker.assigned.pop(result.id, None)
             if task is not None:
                 worker.done += 1
                 worker.work -= task.expected
@@ -1177,15 +1180,15 @@ class Dispatcher:
                     self._durations.measure(task, nanoseconds)
                     self.accounts.add(task.function, nanoseconds)
             if task is None or task.client is None:
-                self._late_result((client_id, number), status, payload, parts, now)
+                self._late_result(result.id, status, payload, parts, now)
             elif status == RETURNED or known:
                 if known:
                     self._loans.answered(task.client, task, worker, nanoseconds)
                 self._out.finish(task, status, payload, parts, known)
             else:
                 self._failed(task, status, payload, parts, worker.name, now)
-        for client_id, number, returned in recalled:
-            self._recalled(worker, (client_id, number), returned, now)
+        for reply in recalled:
+            self._recalled(worker, reply.id, reply.returned, now)
         worker.silent = worker.leaving
         self._place.settle(worker)
 
@@ -1195,7 +1198,7 @@ class Dispatcher:
         self._out.done_total += ended
         self._out.failed_total += failed
 
-    def _failed(self, task: Task, status: int, payload: bytes, parts: Segments, worker: str, now: Nanoseconds) -> None:
+    def _failed(self, task: Task, status: int, payload: bytes, parts: Buffers, worker: str, now: Nanoseconds) -> None:
         """A run has not given a result: there may be another one."""
         if status == DIED:
             why = judge_process_death(task, self._attempts_max, worker, payload.decode(errors="replace"))
@@ -1207,7 +1210,7 @@ class Dispatcher:
             return
         self._take_back([task], now)
 
-    def _late_result(self, task_id: TaskId, status: int, payload: bytes, parts: Segments, now: Nanoseconds) -> None:
+    def _late_result(self, task_id: TaskId, status: int, payload: bytes, parts: Buffers, now: Nanoseconds) -> None:
         """The result of a task that this worker does not have by our books."""
         task = self._find(task_id)
         if task is None:

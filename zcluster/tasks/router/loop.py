@@ -41,7 +41,7 @@ from zcluster.tasks import protocol as p
 from zcluster.tasks import shared_files
 from zcluster.tasks.direct import remove_endpoint
 from zcluster.tasks.failures import RecentFailures
-from zcluster.tasks.router.dispatcher import Dispatcher, Segments, Task, ToClient, ToWorker
+from zcluster.tasks.router.dispatcher import Dispatcher, Task, ToClient, ToWorker
 from zcluster.tasks.router.policy import make_policy
 from zcluster.tasks.router.timeline import Timeline
 from zcluster.tasks.running import SUFFIX, RunningTaskReader, read_record
@@ -62,7 +62,8 @@ from zcluster.types import MS, NEVER, Nanoseconds
 TICK_NS: Final = 1_000 * MS
 SWITCH_INTERVAL_S: Final = 0.0005
 MESSAGES_PER_TURN: Final = 256
-NO_SEGMENTS: Final = repeat(None)
+REFUSED_MAX: Final = 1024
+NO_BUFFERS: Final = repeat(None)
 
 Message = list[bytes]
 
@@ -143,7 +144,8 @@ class PeerSocket(ABC):
         self.unread = True
         self.sent = False
         self.dropped_garbage = 0
-        self._who = [p.pack(p.WHO, [common.incarnation])]
+        self._who = [p.pack(p.WHO, p.Who(common.incarnation))]
+        self._refused: dict[bytes, None] = {}  # identities, the oldest first
         self._socket = make_socket(
             common.context,
             zmq.ROUTER,
@@ -197,17 +199,18 @@ class PeerSocket(ABC):
         self.sent = False
 
     def ask_who(self, identity: bytes) -> None:
-        self.send(identity, self._who)
+        if identity not in self._refused:  # it would introduce itself and be refused again, without end
+            self.send(identity, self._who)
 
     def refusal(self, protocol: int, cluster_id: str, python: str) -> str | None:
         """Why somebody may not join; None: welcome."""
         if cluster_id != self.spec.cluster_id:
             return f"this is cluster {self.spec.name!r} with another id; it was created anew: connect again"
         if protocol < p.PROTOCOL:
-            return "this process runs an older version of zcluster than the cluster: start it again"
+            return "this process runs an older version of zcluster than the cluster: upgrade it and start it again"
         if protocol > p.PROTOCOL:
             zcluster = command(self.spec.path)
-            return f"the cluster runs another version of zcluster; restart it: {zcluster} down && {zcluster} up"
+            return f"the cluster runs an older version of zcluster; upgrade it node by node: {zcluster} restart"
         if python != p.PYTHON:
             return (
                 f"this is Python {python}, the cluster runs Python {p.PYTHON}, and functions do not travel between "
@@ -216,6 +219,9 @@ class PeerSocket(ABC):
         return None
 
     def refuse(self, identity: bytes, protocol: int, text: str) -> None:
+        self._refused[identity] = None
+        if len(self._refused) > REFUSED_MAX:
+            del self._refused[next(iter(self._refused))]
         # Who speaks protocol 3 understands the text alone.
         self.send(identity, [p.pack(p.REFUSED, [text, p.PROTOCOL] if protocol > 3 else [text])])
 
@@ -262,9 +268,9 @@ class ClientPeer:
         """Output that is to be sent later, if it does not become too much."""
         for lines in output:
             self.output.append(lines)
-            self.output_bytes += len(lines[2])
+            self.output_bytes += len(lines.lines)
         while self.output_bytes > self.OUTPUT_BYTES_MAX:
-            lost = len(self.output.popleft()[2])
+            lost = len(self.output.popleft().lines)
             self.output_bytes -= lost
             self.lost_bytes += lost
 
@@ -273,7 +279,7 @@ class ClientPeer:
         if not self.lost_bytes:
             return list(self.output)
         text = f"[{self.lost_bytes:,} bytes that tasks wrote were dropped: this program did not take them in time]\n"
-        return [("zcluster", 2, text.encode()), *self.output]
+        return [p.Output("zcluster", 2, text.encode()), *self.output]
 
     def output_sent(self) -> None:
         self.unread_bytes += self.output_bytes
@@ -307,7 +313,7 @@ class Frontend(PeerSocket):
     def handle(self, identity: bytes, message: Message) -> None:
         frame = message[0]
         if not frame:
-            self.ask_who(identity)
+            self.send(identity, self._who)
             return
         if len(frame) == wire.HEAD_BYTES and frame[0] == wire.STATUS:
             self._answer_status(identity, wire.HEAD.unpack(frame)[1], message[1] if len(message) > 1 else b"")
@@ -317,22 +323,24 @@ class Frontend(PeerSocket):
         if peer is None:
             if kind == p.HELLO:
                 self._hello(identity, body)
-            elif kind in (p.SUBMIT, p.CANCEL, p.RETIRE, p.BYE):
+            elif kind in (p.SUBMIT, p.CANCEL, p.RETIRE, p.BYE, p.PING, p.OUTPUT_READ):
                 self.ask_who(identity)
             else:
                 raise ValueError("not a client's message")
         elif kind == p.SUBMIT:
             self._submit(peer, body, message)
         elif kind == p.CANCEL:
-            self.dispatcher.cancel(peer.number, *body)
-            if peer.unread_bytes:
-                peer.unread_bytes = 0
-                self._send_waiting(peer)
+            self.dispatcher.cancel(peer.number, body.numbers, body.running)
+        elif kind == p.OUTPUT_READ:
+            peer.unread_bytes = 0
+            self._send_waiting(peer)
+        elif kind == p.PING:
+            self.send(identity, [p.pack(p.PONG)])
         elif kind == p.HELLO:
             self._hello(identity, body)
         elif kind == p.RETIRE:
-            asked = " ".join(self._workers.retire(peer.number, *body))
-            peer.keep([("", p.RETIRING, asked.encode())])
+            asked = " ".join(self._workers.retire(peer.number, body.program, body.join_threads))
+            peer.keep([p.Output("", p.RETIRING, asked.encode())])
             self._send_waiting(peer)
         elif kind == p.BYE:
             self._gone(peer)
@@ -341,12 +349,12 @@ class Frontend(PeerSocket):
             raise ValueError("not a client's message")
 
     def _submit(self, peer: ClientPeer, body: p.Submit, message: Message) -> None:
-        segments: Iterable[Segments] = NO_SEGMENTS
+        buffers: Iterable[p.Buffers] = NO_BUFFERS
         if len(message) > 1:
-            segments = p.split_segments([task[5] for task in body.tasks], message[1:])
+            buffers = p.split_buffers([task.buffer_count for task in body.tasks], message[1:])
         if body.definitions or body.contexts:
             self.dispatcher.learn(peer.number, body.definitions, body.contexts)
-        self.dispatcher.submit(peer.number, body.tasks, segments, body.lender)
+        self.dispatcher.submit(peer.number, body.tasks, buffers, body.lender)
         if body.lender:  # a worker that is stopped is to be found out now
             self._workers.check_doubtful(time.monotonic_ns())
         if body.forgotten:
@@ -388,19 +396,19 @@ class Frontend(PeerSocket):
         if share.output:
             peer.keep(share.output)
             self._send_waiting(peer)
-        if not peer.unsent and not peer.output and self.send(peer.identity, self._news(share, [])):
+        if not peer.unsent and not peer.output and self.send(peer.identity, self._update(share, [])):
             return
-        peer.unsent.append(self._news(share, []))
+        peer.unsent.append(self._update(share, []))
         self._send_waiting(peer)
 
-    def _news(self, share: ToClient, output: list[p.Output]) -> Message:
+    def _update(self, share: ToClient, output: list[p.Output]) -> Message:
         workers = len(self._workers.peers)
-        news = (share.granted, workers, share.results, share.cancelled, share.started, output, True)
-        return [p.pack(p.NEWS, news), *share.segments]
+        update = p.Update(share.granted, workers, share.results, share.cancelled, share.started, output)
+        return [p.pack(p.UPDATE, update), *share.buffers]
 
     def _send_waiting(self, peer: ClientPeer) -> None:
         if peer.output:
-            if not peer.reads() or not self.send(peer.identity, self._news(ToClient(peer.number, 0), peer.kept())):
+            if not peer.reads() or not self.send(peer.identity, self._update(ToClient(peer.number, 0), peer.kept())):
                 return
             peer.output_sent()
         while peer.unsent and self.send(peer.identity, peer.unsent[0]):
@@ -459,7 +467,7 @@ class Frontend(PeerSocket):
 
     def _reachable(self, client: ClientPeer) -> bool:
         """A client that is connected may be slow; one that is not has closed its pool unheard."""
-        return self.reachable(client.identity, self._news(ToClient(client.number, 0), []))
+        return self.reachable(client.identity, self._update(ToClient(client.number, 0), []))
 
     def close(self) -> None:
         super().close()
@@ -544,9 +552,7 @@ class WorkerPeer:
         "name",
         "pid",
         "record",
-        "retires",
         "sequence",
-        "shared_files",
         "stat",
         "unacknowledged",
         "watch",
@@ -558,8 +564,6 @@ class WorkerPeer:
         self.pid = pid
         self.watch = watch
         self.record = record
-        self.shared_files = False  # it understands them
-        self.retires = False  # it understands RETIRE_FOR
         self.identity = b""
         self.sequence = 0
         self.acknowledged = 0
@@ -619,7 +623,7 @@ class Backend(PeerSocket):
         self._verdicts: deque[tuple[Nanoseconds, WorkerPeer]] = deque()
         self._expected: dict[str, ProcessWatch] = {}  # name -> workers that should report
         self._expect_all()
-        self._share_files()
+        shared_files.make_directory(self.spec.directory, self.spec.socket_directory)
 
     def _expect_all(self) -> None:
         """Workers that run already (ours is not the first router) are to report before anything is started twice."""
@@ -639,22 +643,16 @@ class Backend(PeerSocket):
                 self.deaths.watch(watch, lambda name=name: self._expected_dead(name))  # type: ignore[misc]
             record.close()
 
-    def _share_files(self) -> None:
-        """Let clients use shared files, once no worker may be here that does not understand them."""
-        if not self._expected and all(peer.shared_files for peer in self.peers.values()):
-            shared_files.make_directory(self.spec.directory, self.spec.socket_directory)
-
     def _expected_dead(self, name: str) -> None:
         watch = self._expected.pop(name, None)
         if watch is not None:
             self.deaths.unwatch(watch)
             watch.close()
             self.dispatcher.expected_gone(name)
-            self._share_files()
 
     def handle(self, identity: bytes, message: Message) -> None:
         if not message[0]:
-            self.ask_who(identity)
+            self.send(identity, self._who)
             return
         kind, body = p.unpack(message[0])
         peer = self._of.get(identity)
@@ -668,15 +666,14 @@ class Backend(PeerSocket):
             self._done(peer, body, message)
         elif kind == p.LEAVE:
             self._acknowledge(peer)
-            running = (body[0], body[1]) if len(body) == 2 else None
-            self.dispatcher.worker_leaving(peer.key, running, time.monotonic_ns())
+            self.dispatcher.worker_leaving(peer.key, body.running, time.monotonic_ns())
         else:
             self.dispatcher.worker_heard(peer.key, time.monotonic_ns())
 
     def _done(self, peer: WorkerPeer, body: p.Done, message: Message) -> None:
-        segments: Iterable[Segments] = NO_SEGMENTS
+        buffers: Iterable[p.Buffers] = NO_BUFFERS
         if len(message) > 1:
-            segments = p.split_segments([result[5] for result in body.results], message[1:])
+            buffers = p.split_buffers([result.buffer_count for result in body.results], message[1:])
         if body.sequence <= peer.sequence:
             return  # it was repeated, and had arrived
         peer.sequence = body.sequence
@@ -685,7 +682,7 @@ class Backend(PeerSocket):
         if self.timeline is not None:
             self.timeline.failed(self.dispatcher, peer.key, failures, now)
             self.timeline.done(self.dispatcher, peer.key, body.results, now)
-        self.dispatcher.done(peer.key, body.results, segments, body.recalled, now, body.output)
+        self.dispatcher.done(peer.key, body.results, buffers, body.recalled, now, body.output)
         peer.unacknowledged += sum(map(len, message))
         if peer.unacknowledged > self.UNACKNOWLEDGED_BYTES_MAX:
             self._acknowledge(peer)
@@ -704,7 +701,6 @@ class Backend(PeerSocket):
             record = read_record(self._run_directory, report.name, report.pid)
             self._last_key += 1
             peer = WorkerPeer(self._last_key, report.name, report.pid, watch, record)
-            peer.shared_files, peer.retires = report.shared_files, report.retires
             self.peers[peer.key] = peer
             self.deaths.watch(watch, lambda: self._dead(peer))
         if peer.identity == identity:
@@ -718,7 +714,6 @@ class Backend(PeerSocket):
         if expected is not None:
             self.deaths.unwatch(expected)
             expected.close()
-        self._share_files()
 
     def _dead(self, peer: WorkerPeer) -> None:
         """Its process is gone. What it sent before may still arrive, and whoever killed it may want to say so."""
@@ -786,9 +781,9 @@ class Backend(PeerSocket):
             self._count_loaned(peer)  # for the function before
             peer.lent_for = self.dispatcher.function_name(share.loan.function)
         if share.tasks or share.forgotten or share.definitions or share.loan is not None:
-            work = (peer.sequence, share.definitions, share.contexts, share.forgotten, share.tasks, share.loan)
+            work = p.Work(peer.sequence, share.definitions, share.contexts, share.forgotten, share.tasks, share.loan)
             peer.acknowledged, peer.unacknowledged = peer.sequence, 0
-            self.send(peer.identity, [p.pack(p.WORK, work), *share.segments])
+            self.send(peer.identity, [p.pack(p.WORK, work), *share.buffers])
         if share.recall:
             self.send(peer.identity, [p.pack(p.RECALL, share.recall)])
         if share.end:
@@ -797,13 +792,13 @@ class Backend(PeerSocket):
 
     def retire(self, client: int, program: bytes, join_threads: bool) -> list[str]:
         """Ask workers to end the homes of a client's program. Returns: the names of those that were asked."""
-        message = [p.pack(p.RETIRE_FOR, (client, program, join_threads))]
+        message = [p.pack(p.RETIRE_FOR, p.RetireFor(client, program, join_threads))]
         peers = (self.peers.get(worker.key) for worker in self.dispatcher.workers_to_retire(client, program))
-        return [peer.name for peer in peers if peer is not None and peer.retires and self.send(peer.identity, message)]
+        return [peer.name for peer in peers if peer is not None and self.send(peer.identity, message)]
 
     def _acknowledge(self, peer: WorkerPeer) -> None:
         peer.acknowledged, peer.unacknowledged = peer.sequence, 0
-        self.send(peer.identity, [p.pack(p.WORK, (peer.sequence, [], [], [], []))])
+        self.send(peer.identity, [p.pack(p.WORK, p.Work(peer.sequence))])
 
     def check_doubtful(self, now: Nanoseconds) -> None:
         """There is work to hand out: those that have not been heard for a while may be stopped."""
@@ -829,7 +824,7 @@ class Backend(PeerSocket):
             if peer.acknowledged != peer.sequence:
                 self._acknowledge(peer)
             if not peer.stopped() and now - worker.heard > self.PING_NS:
-                self.send(peer.identity, [p.pack(p.PING, [])])
+                self.send(peer.identity, [p.pack(p.PING)])
 
     def close(self) -> None:
         super().close()

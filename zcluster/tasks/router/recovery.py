@@ -17,13 +17,13 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from zcluster.tasks.protocol import DIED, Output, TaskId
+from zcluster.tasks.protocol import DIED, Buffers, Output, TaskId
 from zcluster.types import MS, NEVER, Nanoseconds
 
 if TYPE_CHECKING:
-    from zcluster.tasks.router.dispatcher import Segments, Task, Worker
+    from zcluster.tasks.router.dispatcher import Task, Worker
 
-    Orphan = tuple[int, bytes, Segments]
+    Orphan = tuple[int, bytes, Buffers]
 
 REPORT_WAIT_NS: Final = 3_000 * MS
 ORPHANS_MAX: Final = 10_000
@@ -35,7 +35,7 @@ ORPHAN_NS: Final = 60_000 * MS
 
 
 class RouterRecovery:
-    """See the head of this module. Orphans are results: (status, payload, segments)."""
+    """See the head of this module. Orphans are results: (status, payload, buffers)."""
 
     def __init__(self) -> None:
         self.unclaimed: dict[TaskId, Worker] = {}  # reported by a worker, not yet submitted again
@@ -88,7 +88,7 @@ class RouterRecovery:
         self.awaiting_reports = {task_id: waiting[task_id] for task_id in keep if task_id in waiting}
         return [task for task_id, task in waiting.items() if task_id not in self.awaiting_reports]
 
-    def keep_orphan(self, task_id: TaskId, status: int, payload: bytes, parts: Segments, now: Nanoseconds) -> None:
+    def keep_orphan(self, task_id: TaskId, status: int, payload: bytes, parts: Buffers, now: Nanoseconds) -> None:
         """The result of a task whose client may come back for it."""
         if status == DIED:
             return  # as good as never started; what must not run twice is lost either way
@@ -119,7 +119,7 @@ class RouterRecovery:
 
     def keep_output(self, client: int, output: Output) -> None:
         """What tasks have written for a client that may come back."""
-        self._output_bytes += len(output[2])
+        self._output_bytes += len(output.lines)
         if self._output_bytes <= OUTPUT_BYTES_MAX:
             self._output.setdefault(client, []).append(output)
 
@@ -132,11 +132,11 @@ class RouterRecovery:
         self._output_bytes = 0
 
     def client_gone(self, number: int) -> None:
-        for task_id in [task_id for task_id in self._orphans if task_id[0] == number]:
+        for task_id in [task_id for task_id in self._orphans if task_id.client == number]:
             self._forget_orphan(task_id)
-        for task_id in [task_id for task_id in self._deaths if task_id[0] == number]:
+        for task_id in [task_id for task_id in self._deaths if task_id.client == number]:
             del self._deaths[task_id]
 
 
-def _size_bytes(payload: bytes, parts: Segments) -> int:
+def _size_bytes(payload: bytes, parts: Buffers) -> int:
     return len(payload) + sum(map(len, parts or ()))

@@ -20,7 +20,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.tasks.failures import FailedRun, FailureGroup
-from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, TaskId
+from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, RunResult, TaskId
 from zcluster.tasks.router.dispatcher import Dispatcher, Task
 from zcluster.types import MS, Nanoseconds
 
@@ -89,8 +89,8 @@ class Timeline:
         worker = dispatcher.workers[key]
         for run, group in failures:
             cause = Cause(group.id, run.exception)
-            if (run.client, run.number) in worker.assigned:
-                self._pending_causes[run.client, run.number] = cause
+            if TaskId(run.client, run.number) in worker.assigned:
+                self._pending_causes[TaskId(run.client, run.number)] = cause
                 if len(self._pending_causes) > self.PENDING_CAUSES_MAX:
                     del self._pending_causes[next(iter(self._pending_causes))]
             else:
@@ -101,18 +101,19 @@ class Timeline:
         self,
         dispatcher: Dispatcher,
         key: int,
-        results: Sequence[tuple[int, int, int, bytes, int, int]],
+        results: Sequence[RunResult],
         now: Nanoseconds,
     ) -> None:
         """Results of a worker that the dispatcher is about to hear of. It ran them one after the other."""
         worker = dispatcher.workers[key]
         ended, bars = now, []
-        for client, number, status, _, nanoseconds, _ in reversed(results):
-            task = worker.assigned.get((client, number))
+        for result in reversed(results):
+            client, status, nanoseconds = result.id.client, result.status, result.duration_ns
+            task = worker.assigned.get(result.id)
             if task is not None:
-                began = ended - nanoseconds if nanoseconds else self._began.get((client, number), ended)
+                began = ended - nanoseconds if nanoseconds else self._began.get(result.id, ended)
                 bar = self._bar(dispatcher, worker.name, client, task, status & ~ANSWERED, began, ended)
-                cause = self._pending_causes.pop((client, number), None)
+                cause = self._pending_causes.pop(result.id, None)
                 if cause is not None and bar.status == RETURNED:  # a chunk, of which a call has failed
                     bar.status = RAISED
                 bars.append((bar, cause))
@@ -127,7 +128,7 @@ class Timeline:
         worker = dispatcher.workers.get(key)
         task = worker.assigned.get(running) if worker is not None and running is not None else None
         if worker is not None and running is not None and task is not None:
-            self._add(self._bar(dispatcher, worker.name, running[0], task, DIED, min(began, ended), ended))
+            self._add(self._bar(dispatcher, worker.name, running.client, task, DIED, min(began, ended), ended))
 
     def _bar(
         self,

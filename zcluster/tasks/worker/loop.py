@@ -75,18 +75,15 @@ PATIENT_FAREWELL_NS: Final = 10_000 * MS
 """After FINISH: a result that was waited for must not be lost because the router is being restarted."""
 TIMEOUT_LOOK_NS: Final = 10 * MS
 MEMORY_LOOK_NS: Final = 100 * MS
-BOARD_LOOK_NS: Final = 2 * MS
+PROGRESS_POLL_NS: Final = 2 * MS
 """While a home runs a batch, whose results come together: has one of its tasks turned out to be long?"""
 BATCH_MAX: Final = 64
 BATCH_BYTES: Final = 48 << 10
 TASK_BYTES: Final = 100
 """ "About": what a task takes in a message beside its arguments."""
 
-Task = tuple[runner.TaskFields, "list[bytes] | None"]
-"""(as in protocol.Work, its segments)"""
-Outcome = tuple[runner.ResultFields, runner.Segments]
-UNCLAIMED_MAX: Final = 16
-LIBRARY_KEPT: Final = 1 << 20
+UNREGISTERED_MAX: Final = 16
+CACHE_BYTES_KEPT: Final = 1 << 20
 """A library of this size is emptied when its home has nothing to do."""
 NOTHING_READ: Final = (-1, 0)
 OUTPUT_BYTES: Final = 64 << 10
@@ -94,11 +91,47 @@ STDOUT: Final = 1
 STDERR: Final = 2
 
 
+class Task(msgspec.Struct, frozen=True, gc=False):
+    """A task that this worker holds: the router's assignment, and its buffers."""
+
+    assignment: p.Assignment
+    buffers: p.Buffers = None
+
+
+class Outcome(msgspec.Struct, frozen=True, gc=False):
+    """A result with its buffers."""
+
+    result: p.RunResult
+    buffers: runner.Buffers = None
+
+
+class Finished(msgspec.Struct, frozen=True, gc=False):
+    """A held task, and the result that its runner has sent."""
+
+    task: Task
+    result: p.RunResult
+    buffers: runner.Buffers
+
+
+class Ending(msgspec.Struct, frozen=True, gc=False):
+    """Why a run ended without a result: a status of `protocol`, and the text for the client."""
+
+    status: int
+    text: str
+
+
+class Sent(msgspec.Struct, frozen=True, gc=False):
+    """A DONE message that the router has not acknowledged yet."""
+
+    sequence: int
+    frames: list[bytes | memoryview]
+
+
 # -- a home ------------------------------------------------------------------------------------------------------------
 class RunnerProcess:
     """A home as its worker sees it: started through the node's zygote, given tasks, read, and ended.
 
-        starting --Ready--> ready --Exited--> ended         a task given meanwhile waits in the link
+        starting --Started--> ready --Exited--> ended         a task given meanwhile waits in the link
 
     What it has not begun can be taken back (`take_back`), also after its death. What becomes of tasks is the worker's.
 
@@ -109,13 +142,13 @@ class RunnerProcess:
         dropped: tasks that the home has read and will not run, to be taken from here.
         last: it ends now, and takes no more.
         reader: the client whose task has written last; `output`: where that goes, see `protocol`.
-        loans: it can be lent to a client; `tenant`: to whom it is, until it has said that the loan has ended.
-        loaned_kind: stands for all tasks of its last tenant.
-        unclaimed: results of loaned tasks, to be taken from here.
+        borrower: the client that it is lent to, until it has said that the loan has ended.
+        loaned_kind: stands for all tasks of its last borrower.
+        unregistered: results of loaned tasks, to be taken from here.
         closed: nothing of it is left here.
         parent: a pidfd of the process that tells its end.
         hung_up: descriptors that nobody writes to any more, to be watched no longer and closed.
-        reason: (status, text) if the run of its task was ended on purpose.
+        reason: set if the run of its task was ended on purpose.
         kill_at: the end of the grace period of a task that was interrupted.
         keep: it must not be ended to make room for another program's home.
     """
@@ -125,21 +158,20 @@ class RunnerProcess:
         self.held: OrderedDict[p.TaskId, Task] = OrderedDict()
         self.pid = 0
         self.exit_code: int | None = None
-        self.reason: tuple[int, str] | None = None
-        self.dropped: list[tuple[p.TaskId, Task]] = []
+        self.reason: Ending | None = None
+        self.dropped: list[Task] = []
         self.kill_at: Nanoseconds = NEVER
         self.keep = False
         self.last = False
         self.reader = 0
         self.output = p.OUTPUT_LOG
-        self.loans = False
-        self.tenant = 0
+        self.borrower = 0
         self.loaned_kind: Task | None = None
-        self.unclaimed: list[Outcome] = []
+        self.unregistered: list[Outcome] = []
         self.failed: list[tuple[Task | None, FailedRun]] = []  # not reported yet
-        self._loan: socket.socket | None = None  # the tenant's tasks arrive there, at the home
+        self._loan: socket.socket | None = None  # the borrower's tasks arrive there, at the home
         self._loan_number = 0
-        self._claimed: set[p.TaskId] = set()  # of `held`: the home has them from its tenant, if at all
+        self._registered: set[p.TaskId] = set()  # of `held`: the home has them from its borrower, if at all
         self._record: RunningTask | None = None
         self.closed = False
         self.parent: int | None = None
@@ -148,17 +180,17 @@ class RunnerProcess:
         self._last_batch = 0
         self._known: set[bytes] = set()
         self._generation = 0
-        self._library_bytes = 0
+        self._cache_bytes = 0
         self._read = NOTHING_READ  # generation and size of the library when the last task was given
         self._pending: dict[int, bytearray] = {}  # by stream: a line that has no end yet
         self._streams: dict[int, int] = {}  # descriptor -> stream
         self._written = select.poll()
         with ExitStack() as opened:
-            self._library = _memory("zcluster-library", opened)
-            self._board_file = _memory("zcluster-board", opened)
-            os.ftruncate(self._board_file, runner.BOARD_BYTES)
-            self._board = runner.Board(self._board_file)
-            opened.callback(self._board.close)
+            self._cache = _memory("zcluster-library", opened)
+            self._progress_file = _memory("zcluster-board", opened)
+            os.ftruncate(self._progress_file, runner.PROGRESS_BYTES)
+            self._progress = runner.BatchProgress(self._progress_file)
+            opened.callback(self._progress.close)
             self.link, self._theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             self.link.setblocking(False)
             self._opened = opened.pop_all()
@@ -167,7 +199,7 @@ class RunnerProcess:
         """Raises: OSError."""
         self._record = record
         program = syscalls.memfd_create("zcluster-program")
-        passed = [program, self._theirs.fileno(), self._library, self._board_file, record.fd]
+        passed = [program, self._theirs.fileno(), self._cache, self._progress_file, record.fd]
         opened = [program]
         try:
             _write(program, self.program.blob, 0)
@@ -186,8 +218,8 @@ class RunnerProcess:
 
     @property
     def at_work(self) -> bool:
-        """Has it a batch that has not ended, or a tenant? Then it may write into the running-task record."""
-        return bool(self._batches) or self.tenant != 0
+        """Has it a batch that has not ended, or a borrower? Then it may write into the running-task record."""
+        return bool(self._batches) or self.borrower != 0
 
     @property
     def descriptors(self) -> list[int]:
@@ -198,22 +230,23 @@ class RunnerProcess:
     def give(
         self, tasks: list[Task], contexts: Mapping[bytes, p.Context], definitions: Mapping[bytes, p.Definition]
     ) -> bool:
-        """One task, or several without segments, to be run in this order.
+        """One task, or several without buffers, to be run in this order.
 
         False: there is no room in the link now. Raises: OSError (it has ended).
         """
-        for task, _ in tasks:
-            if not (task[3] in self._known and task[2] in self._known):
-                self._teach(contexts[task[3]], task[2], definitions)
+        assignments = [task.assignment for task in tasks]
+        for task in assignments:
+            if not (task.context in self._known and task.function in self._known):
+                self._teach(contexts[task.context], task.function, definitions)
         number = self._last_batch + 1
-        batch = runner.Batch(number, self._generation, self._library_bytes, [task for task, _ in tasks])
+        batch = runner.Batch(number, self._generation, self._cache_bytes, assignments)
         try:
-            runner.send(self.link, runner.encode(batch), tasks[0][1])
+            runner.send(self.link, runner.encode(batch), tasks[0].buffers)
         except BlockingIOError:
             return False
         self._last_batch = number
-        self._read = (self._generation, self._library_bytes)
-        ids = [(task[0], task[1]) for task, _ in tasks]
+        self._read = (self._generation, self._cache_bytes)
+        ids = [task.id for task in assignments]
         self._batches[number] = ids
         self.held.update(zip(ids, tasks, strict=True))
         return True
@@ -232,14 +265,14 @@ class RunnerProcess:
 
     def _append(self, entry: runner.Entry) -> None:
         """Write an entry behind the others; the home reads up to what the next task names."""
-        all_read = not self.at_work and self._read == (self._generation, self._library_bytes)
-        if all_read and self._library_bytes > LIBRARY_KEPT:
-            os.ftruncate(self._library, 0)
+        all_read = not self.at_work and self._read == (self._generation, self._cache_bytes)
+        if all_read and self._cache_bytes > CACHE_BYTES_KEPT:
+            os.ftruncate(self._cache, 0)
             self._generation += 1
-            self._library_bytes = 0
+            self._cache_bytes = 0
         data = runner.encode(entry)
-        _write(self._library, len(data).to_bytes(8, "little") + data, self._library_bytes)
-        self._library_bytes += 8 + len(data)
+        _write(self._cache, len(data).to_bytes(8, "little") + data, self._cache_bytes)
+        self._cache_bytes += 8 + len(data)
 
     # -- a loan --------------------------------------------------------------------------------------------------------
     def lend(self, wanted: p.Loan, path: str) -> bool:
@@ -247,7 +280,7 @@ class RunnerProcess:
 
         Raises: OSError (it has ended, or there can be no such socket).
         """
-        if self.tenant or not self.loans or not {wanted.function, wanted.context} <= self._known:
+        if self.borrower or not {wanted.function, wanted.context} <= self._known:
             return False
         with suppress(FileNotFoundError):
             os.unlink(path)
@@ -257,61 +290,59 @@ class RunnerProcess:
             if not self._offer(wanted, listening.fileno()):
                 return False
             opened.pop_all()
-        self.tenant, self._loan = wanted.client, listening
+        self.borrower, self._loan = wanted.client, listening
         return True
 
     def _offer(self, wanted: p.Loan, listening: int) -> bool:
         """Hand the socket to the home."""
         number = self._last_batch + 1
-        kind = (wanted.client, 0, wanted.function, wanted.context, b"", 0, 0)
-        message = runner.LOAN + runner.encode(runner.Batch(number, self._generation, self._library_bytes, [kind]))
+        kind = p.Assignment(p.TaskId(wanted.client, 0), wanted.function, wanted.context, b"")
+        message = runner.LOAN + runner.encode(runner.Batch(number, self._generation, self._cache_bytes, [kind]))
         rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [listening]))
         try:
             self.link.sendmsg([message], [rights])
         except BlockingIOError:
             return False
         self._last_batch = self._loan_number = number
-        self.loaned_kind = (kind, None)
-        self._read = (self._generation, self._library_bytes)
+        self.loaned_kind = Task(kind)
+        self._read = (self._generation, self._cache_bytes)
         return True
 
     def end_loan(self) -> None:
-        """Its tenant can send nothing more. The home runs what has arrived, and says then that it is free."""
+        """Its borrower can send nothing more. The home runs what has arrived, and says then that it is free."""
         if self._loan is not None:
-            with suppress(OSError):  # usually the tenant has removed the name
+            with suppress(OSError):  # usually the borrower has removed the name
                 os.unlink(self._loan.getsockname())
             self._loan.shutdown(socket.SHUT_RDWR)
             self._loan.close()
             self._loan = None
 
-    def claim(self, task_id: p.TaskId, task: Task) -> None:
-        """It has this one from its tenant, or never got it. The loan has been ended."""
-        self.held[task_id] = task
-        self._claimed.add(task_id)
+    def register(self, task: Task) -> None:
+        """It has this one from its borrower, or never got it. The loan has been ended."""
+        self.held[task.assignment.id] = task
+        self._registered.add(task.assignment.id)
 
-    def _hear_loaned(
-        self, results: runner.Results, segments: runner.Segments
-    ) -> list[tuple[Task, runner.ResultFields, runner.Segments]]:
-        found: list[tuple[Task, runner.ResultFields, runner.Segments]] = []
+    def _hear_loaned(self, results: runner.Results, buffers: runner.Buffers) -> list[Finished]:
+        found: list[Finished] = []
         for result in results.results:
-            self._claimed.discard((result[0], result[1]))
-            if (result[0], result[1]) in self.held and self._record is not None:
-                self._add(found, [_uncount(self._record, result)], segments)
+            self._registered.discard(result.id)
+            if result.id in self.held and self._record is not None:
+                self._add(found, [_uncount(self._record, result)], buffers)
             else:
-                self.unclaimed.append((result, segments))
+                self.unregistered.append(Outcome(result, buffers))
         if results.ended:
             self.end_loan()
-            self.tenant = 0
-            self.dropped += self._drop(self._claimed)
-            self._claimed.clear()
+            self.borrower = 0
+            self.dropped += self._drop(self._registered)
+            self._registered.clear()
         return found
 
     # -- taking back --------------------------------------------------------------------------------------------------
-    def take_back(self) -> list[tuple[p.TaskId, Task]]:
+    def take_back(self) -> list[Task]:
         """The tasks that the home has not begun, and will not begin any more."""
-        found: list[tuple[p.TaskId, Task]] = []
-        if self.exit_code is not None and self._claimed and self._record is not None:
-            found += self._drop(self._claimed - {self._record.get()[:2]})
+        found: list[Task] = []
+        if self.exit_code is not None and self._registered and self._record is not None:
+            found += self._drop(self._registered - {self._record.running()})
         leave = None
         while True:
             try:
@@ -324,8 +355,8 @@ class RunnerProcess:
             elif kind == runner.LOAN and unread:
                 os.close(unread[0])
                 self.end_loan()
-                self.tenant = 0
-                found += self._drop(self._claimed)
+                self.borrower = 0
+                found += self._drop(self._registered)
             elif kind == runner.LEAVE:
                 leave = bytes(body)
         if leave is not None:
@@ -336,70 +367,70 @@ class RunnerProcess:
                 found = self._withdraw(number, ids) + found
         return found
 
-    def _withdraw(self, number: int, ids: list[p.TaskId]) -> list[tuple[p.TaskId, Task]]:
+    def _withdraw(self, number: int, ids: list[p.TaskId]) -> list[Task]:
         """What stands in a batch behind the task that runs, or has killed the home."""
         assert self._record is not None
         if self.exit_code is None:
-            self._board.withdraw(number)
-        running = self._record.get()[:2]  # before the results: what ends in between is in neither
-        ended = {(result[0], result[1]) for result in self._board.read(number)}
-        at = ids.index(running) if running in ids else -1
+            self._progress.withdraw(number)
+        running = self._record.running()  # before the results: what ends in between is in neither
+        ended = {result.id for result in self._progress.read(number)}
+        at = ids.index(running) if running is not None and running in ids else -1
         return self._drop(one for one in ids[at + 1 :] if one not in ended)
 
-    def _drop(self, ids: Iterable[p.TaskId]) -> list[tuple[p.TaskId, Task]]:
-        return [(task_id, self.held.pop(task_id)) for task_id in ids if task_id in self.held]
+    def _drop(self, ids: Iterable[p.TaskId]) -> list[Task]:
+        return [self.held.pop(task_id) for task_id in ids if task_id in self.held]
 
     # -- results ------------------------------------------------------------------------------------------------------
-    def receive(self) -> list[tuple[Task, runner.ResultFields, runner.Segments]]:
+    def receive(self) -> list[Finished]:
         """Results that are here, each with its task. `pid`, `exit_code` and `last` are set on the way."""
-        found: list[tuple[Task, runner.ResultFields, runner.Segments]] = []
+        found: list[Finished] = []
         while True:
             try:
-                kind, body, segments = runner.receive(self.link)
+                kind, body, buffers = runner.receive(self.link)
             except BlockingIOError:
                 return found
             if kind == runner.NOTICE:
                 notice = runner.decode_notice(body)
-                if isinstance(notice, runner.Ready):
-                    self.pid, self.loans, self.keep = notice.pid, notice.loans, notice.keep
+                if isinstance(notice, runner.Started):
+                    self.pid, self.keep = notice.pid, notice.keep
                     with suppress(ProcessLookupError):
                         self.parent = syscalls.pidfd_open(notice.parent)
                     if self.reason is not None:  # it was to be killed before we knew whom
-                        self.kill(*self.reason)
+                        self.kill(self.reason.status, self.reason.text)
                 else:
                     self.exit_code = notice.code
             elif kind == runner.FAILED:
                 run = runner.decode_failed_run(body)
-                self.failed.append((self.held.get((run.client, run.number), self.loaned_kind), run))
+                self.failed.append((self.held.get(p.TaskId(run.client, run.number), self.loaned_kind), run))
             elif kind == runner.PLAIN:
                 results = runner.decode_results(body)
                 self.last = results.last
                 if results.batch == self._loan_number:
-                    found += self._hear_loaned(results, segments)
+                    found += self._hear_loaned(results, buffers)
                     continue
-                self._add(found, results.results, segments)
+                self._add(found, results.results, buffers)
                 if results.ended:
                     self.dropped += self._drop(self._batches.pop(results.batch, ()))
                     if not self._batches and not results.last:
                         return found  # there is no more: do not ask
 
-    def look(self) -> list[tuple[Task, runner.ResultFields, runner.Segments]]:
+    def look(self) -> list[Finished]:
         """Results of a batch that takes long."""
-        found: list[tuple[Task, runner.ResultFields, runner.Segments]] = []
+        found: list[Finished] = []
         for number in list(self._batches)[:1]:
-            self._add(found, self._board.read(number), None)
+            self._add(found, self._progress.read(number), None)
         return found
 
     def _add(
         self,
-        found: list[tuple[Task, runner.ResultFields, runner.Segments]],
-        results: list[runner.ResultFields],
-        segments: runner.Segments,
+        found: list[Finished],
+        results: list[p.RunResult],
+        buffers: runner.Buffers,
     ) -> None:
         for result in results:
-            task = self.held.pop((result[0], result[1]), None)
+            task = self.held.pop(result.id, None)
             if task is not None:  # else it was seen on the board
-                found.append((task, result, segments))
+                found.append(Finished(task, result, buffers))
 
     def read_output(self, *, all_of_it: bool = False) -> list[tuple[int, bytes]]:
         """(stream, whole lines), as far as they are here; at the end of a task or a home also the beginning of one."""
@@ -408,10 +439,10 @@ class RunnerProcess:
             stream = self._streams[descriptor]
             pending = self._pending[stream]
             if events & select.POLLIN:
-                self._board.note_reading()
+                self._progress.note_reading()
                 with suppress(BlockingIOError):
                     pending += os.read(descriptor, OUTPUT_BYTES)
-                self._board.note_reading()
+                self._progress.note_reading()
             else:
                 self._written.unregister(descriptor)
                 del self._streams[descriptor]
@@ -451,14 +482,14 @@ class RunnerProcess:
 
     def kill(self, status: int, text: str) -> None:
         """End the run of its task, and with it the home and all that it has started."""
-        self.reason, self.kill_at = (status, text), NEVER
+        self.reason, self.kill_at = Ending(status, text), NEVER
         if self.pid and self.exit_code is None:
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
 
     def interrupt(self, status: int, text: str) -> None:
         """The same after a grace period for the task's `finally` blocks: call `enforce` at `kill_at`."""
-        self.reason = (status, text)
+        self.reason = Ending(status, text)
         if self.pid and self.exit_code is None:
             self.kill_at = time.monotonic_ns() + interrupt.GRACE_NS
             with suppress(ProcessLookupError):
@@ -467,7 +498,7 @@ class RunnerProcess:
     def enforce(self, now: Nanoseconds) -> None:
         """Kill the home if its grace period is over."""
         if now >= self.kill_at and self.reason is not None:
-            self.kill(*self.reason)
+            self.kill(self.reason.status, self.reason.text)
 
     def leave(self, join_threads: bool = False) -> None:
         """Ask it to end when it has run what it holds."""
@@ -487,14 +518,13 @@ class RunnerProcess:
         self._streams.clear()
 
 
-def _uncount(record: RunningTask, result: runner.ResultFields) -> runner.ResultFields:
-    """A loaned task was answered, but its client has claimed it meanwhile: now the router counts it."""
-    client, number, status, *_ = result
-    if not status & p.ANSWERED:
+def _uncount(record: RunningTask, result: p.RunResult) -> p.RunResult:
+    """A loaned task was answered, but its client has registered it meanwhile: now the router counts it."""
+    if not result.status & p.ANSWERED:
         return result
-    status &= ~p.ANSWERED
-    record.count_loaned(-1, -(status != p.RETURNED), -result[4])
-    return (client, number, status, *result[3:])
+    status = result.status & ~p.ANSWERED
+    record.count_loaned(-1, -(status != p.RETURNED), -result.duration_ns)
+    return msgspec.structs.replace(result, status=status)
 
 
 def timeout_text(timeout_ns: Nanoseconds) -> str:
@@ -551,13 +581,15 @@ class Worker:
         self._fruitless = 0  # homes that ended one after the other before they had begun a task
         self._wanted: p.Loan | None = None  # to be opened when there is nothing else to do
         self._answers = Answers(self._sockets) if self._sockets else None
-        self._unclaimed: OrderedDict[int, tuple[bytes, Outcome]] = OrderedDict()  # client -> program, its last result
+        self._unregistered: OrderedDict[int, tuple[bytes, Outcome]] = (
+            OrderedDict()
+        )  # client -> program, its last result
         self._zygote_path = zygote_path(spec, name)
         self._zygote = connection
-        self._results: list[tuple[int, int, int, bytes, int, int]] = []  # not sent yet
-        self._segments: list[bytes | memoryview] = []
-        self._output: list[tuple[int, p.Output]] = []
-        self._recalled: list[tuple[int, int, bool]] = []
+        self._results: list[p.RunResult] = []  # not sent yet
+        self._buffers: list[bytes | memoryview] = []
+        self._output: list[p.ClientOutput] = []
+        self._recalled: list[p.RecallReply] = []
         self._failures: list[Failure] = []
         self._cancelled: set[p.TaskId] = set()  # their runs are to be ended
         self._flush_at: Nanoseconds = NEVER
@@ -565,7 +597,7 @@ class Worker:
         self._memory_at: Nanoseconds = NEVER
         self._cancel_at: Nanoseconds = NEVER
         self._sequence = 0
-        self._unacknowledged: deque[tuple[int, list[bytes | memoryview]]] = deque()  # (sequence, message)
+        self._unacknowledged: deque[Sent] = deque()
         self._connected = False
         self._sent = True  # since the socket was last seen empty
         self._stop: int | None = None  # exit code
@@ -601,7 +633,7 @@ class Worker:
     # -- the loop -----------------------------------------------------------------------------------------------------
     def run(self) -> int:
         """Until asked to stop, and done with what runs. Returns: the exit code."""
-        while self._stop is None or any(found.held or found.tenant for found in self._all_runners()):
+        while self._stop is None or any(found.held or found.borrower for found in self._all_runners()):
             self._turn(self._next_deadline())
         self._farewell()
         return self._stop
@@ -634,7 +666,7 @@ class Worker:
 
     def _next_deadline(self) -> Nanoseconds:
         if self._look_at == NEVER and self._current is not None and len(self._current.held) > 1:
-            self._look_at = time.monotonic_ns() + BOARD_LOOK_NS
+            self._look_at = time.monotonic_ns() + PROGRESS_POLL_NS
         if self._memory_at == NEVER and self.spec.settings.worker_memory_bytes and self._is_busy():
             self._memory_at = time.monotonic_ns() + MEMORY_LOOK_NS
         deadline = min(self._flush_at, self._stop_at, self._look_at, self._memory_at, self._cancel_at)
@@ -651,21 +683,21 @@ class Worker:
     def _on_message(self, parts: list[bytes]) -> None:
         try:
             kind, body = p.unpack(parts[0])
-            segments: Iterable[list[bytes] | None] = repeat(None)
+            buffers: Iterable[p.Buffers] = repeat(None)
             if kind == p.WORK and len(parts) > 1:
-                segments = p.split_segments([task[6] for task in body.tasks], parts[1:])
+                buffers = p.split_buffers([task.buffer_count for task in body.tasks], parts[1:])
         except ValueError:
             return  # not from our router
         if kind == p.WORK:
-            self._take(body, segments)
+            self._take(body, buffers)
         elif kind == p.RECALL:
             self._give_back(body)
         elif kind == p.END:
             self._end(body)
         elif kind == p.RETIRE_FOR:
-            self._retire(*body)
+            self._retire(body.client, body.program, body.join_threads)
         elif kind == p.PING:
-            self._send([p.pack(p.PONG, [])])
+            self._send([p.pack(p.PONG)])
         elif kind == p.WHO:
             self._report()
         elif kind == p.REFUSED:
@@ -674,8 +706,8 @@ class Worker:
             if body.protocol < p.PROTOCOL:
                 self._replace_router()
 
-    def _take(self, work: p.Work, segments: Iterable[list[bytes] | None]) -> None:
-        while self._unacknowledged and self._unacknowledged[0][0] <= work.acknowledged:
+    def _take(self, work: p.Work, buffers: Iterable[p.Buffers]) -> None:
+        while self._unacknowledged and self._unacknowledged[0].sequence <= work.acknowledged:
             self._unacknowledged.popleft()
         if work.forgotten:
             self._forget(work.forgotten)
@@ -687,11 +719,11 @@ class Worker:
                 self._timed.add(context.key)
         if work.tasks or work.loan is not None:
             self._wanted = work.loan
-        for task, own in zip(work.tasks, segments, strict=False):
-            if task[5] & p.LOANED:
-                self._claim((task[0], task[1]), (task, own))
+        for task, own in zip(work.tasks, buffers, strict=False):
+            if task.flags & p.LOANED:
+                self._register_loaned(Task(task, own))
             else:
-                self._inbox[task[0], task[1]] = (task, own)
+                self._inbox[task.id] = Task(task, own)
         if self._stop is not None:  # they were on their way when we said that we leave
             self._return_all()
         elif work.definitions and not self._inbox:
@@ -717,18 +749,16 @@ class Worker:
         for leaving, until in self._leaving.items():
             if leaving.program.key in keys:
                 self._leaving[leaving] = min(until, time.monotonic_ns() + LEAVE_NS)
-        for client, (program, _) in list(self._unclaimed.items()):
+        for client, (program, _) in list(self._unregistered.items()):
             if program in keys:
-                del self._unclaimed[client]
+                del self._unregistered[client]
 
     def _report(self) -> None:
         """Introduce ourselves to a router that does not know us, and repeat what it may have missed."""
-        current = self.record.get()[:2]
+        current = self.record.running()
         given = [task_id for found in self._all_runners() for task_id in found.held]
-        finished = [
-            entry[:2] for _, message in self._unacknowledged for entry in p.unpack(bytes(message[0]))[1].results
-        ]
-        report = [
+        finished = [result.id for sent in self._unacknowledged for result in p.unpack(bytes(sent.frames[0]))[1].results]
+        report = p.Report(
             p.PROTOCOL,
             self.spec.cluster_id,
             self.name,
@@ -736,14 +766,12 @@ class Worker:
             os.getpid(),
             start_ticks(os.getpid()) or 0,
             current if current in given else None,
-            [*finished, *(result[:2] for result in self._results), *given, *self._inbox],
+            [*finished, *(result.id for result in self._results), *given, *self._inbox],
             [*self._definitions, *self._contexts],
-            True,
-            True,
-        ]
+        )
         self._send([p.pack(p.REPORT, report)])
-        for _, message in self._unacknowledged:
-            self._send(message)
+        for sent in self._unacknowledged:
+            self._send(sent.frames)
         if self._stop is not None:
             self._say_leaving()
 
@@ -762,10 +790,10 @@ class Worker:
         if not self._results and not self._recalled and not self._output and not self._failures:
             return
         self._sequence += 1
-        done = (self._sequence, self._results, self._recalled, self._output, self._failures)
-        message = [p.pack(p.DONE, done), *self._segments]
-        self._results, self._segments, self._recalled, self._output, self._failures = [], [], [], [], []
-        self._unacknowledged.append((self._sequence, message))
+        done = p.Done(self._sequence, self._results, self._recalled, self._output, self._failures)
+        message = [p.pack(p.DONE, done), *self._buffers]
+        self._results, self._buffers, self._recalled, self._output, self._failures = [], [], [], [], []
+        self._unacknowledged.append(Sent(self._sequence, message))
         self._send(message)
 
     def _flush_within(self, delay_ns: Nanoseconds) -> None:
@@ -776,7 +804,7 @@ class Worker:
         """Give tasks to the home of their program; one program at a time."""
         while self._inbox:
             (task_id, task) = next(iter(self._inbox.items()))
-            context = self._contexts.get(task[0][3])
+            context = self._contexts.get(task.assignment.context)
             program = None if context is None else self._definitions.get(context.program)
             if context is None or program is None:
                 del self._inbox[task_id]
@@ -792,7 +820,10 @@ class Worker:
                 self._start_runner(program)
                 continue
             # The record names the task that runs, and only that: one that must not run twice has the home for itself.
-            if found.held and (task[0][5] | next(reversed(found.held.values()))[0][5]) & p.NO_RERUN:
+            if (
+                found.held
+                and (task.assignment.flags | next(reversed(found.held.values())).assignment.flags) & p.NO_RERUN
+            ):
                 return
             self._unused.pop(found, None)
             if self._current is not found:
@@ -800,7 +831,7 @@ class Worker:
                 self._runners.move_to_end(program.key)
                 self.record.set_runner(found.pid)
             if not found.reader:  # its first output may come after its tasks, from a clean-up handler
-                found.reader, found.output = task_id[0], context.options.output
+                found.reader, found.output = task_id.client, context.options.output
             batch = self._next_batch(program.key)
             try:
                 if not found.give(batch, self._contexts, self._definitions):
@@ -815,12 +846,12 @@ class Worker:
         batch: list[Task] = []
         size = 0
         for task in self._inbox.values():
-            fields, segments = task
-            size += len(fields[4]) + TASK_BYTES
-            alone = segments is not None or fields[5] & p.NO_RERUN
+            assignment = task.assignment
+            size += len(assignment.arguments) + TASK_BYTES
+            alone = task.buffers is not None or assignment.flags & p.NO_RERUN
             if batch and (alone or size > BATCH_BYTES or len(batch) >= BATCH_MAX):
                 break
-            context = self._contexts.get(fields[3])
+            context = self._contexts.get(assignment.context)
             if context is None or context.program != program:
                 break
             batch.append(task)
@@ -830,20 +861,20 @@ class Worker:
 
     def _finish(self, task_id: p.TaskId, status: int, text: str) -> None:
         """A result that is ours to tell."""
-        self._results.append((*task_id, status, text.encode(), 0, 0))
+        self._results.append(p.RunResult(task_id, status, text.encode()))
         self._flush_within(0)
 
     def _refuse(self, tasks: Iterable[Task], text: str) -> None:
         """They cannot be run here now."""
-        for task, _ in tasks:
-            self._finish((task[0], task[1]), p.DIED, text)
+        for task in tasks:
+            self._finish(task.assignment.id, p.DIED, text)
 
     def _give_back(self, task_ids: list[p.TaskId]) -> None:
         """Tasks that somebody else should have, as far as they were not begun."""
         if any(task_id not in self._inbox for task_id in task_ids):
             self._take_back()
         for task_id in task_ids:
-            self._recalled.append((*task_id, self._inbox.pop(task_id, None) is not None))
+            self._recalled.append(p.RecallReply(task_id, self._inbox.pop(task_id, None) is not None))
         self._feed()
         self._flush()
 
@@ -852,9 +883,10 @@ class Worker:
         if self._current is not None:
             self._put_back(self._current.take_back())
 
-    def _put_back(self, tasks: list[tuple[p.TaskId, Task]]) -> None:
+    def _put_back(self, tasks: list[Task]) -> None:
         """To the front, in this order."""
-        for task_id, task in reversed(tasks):
+        for task in reversed(tasks):
+            task_id = task.assignment.id
             self._inbox[task_id] = task
             self._inbox.move_to_end(task_id, last=False)
 
@@ -867,10 +899,12 @@ class Worker:
         """What a home has read, but not begun yet, is ended a little later."""
         self._cancel_at = NEVER
         self._take_back()
-        self._recalled += [(*one, True) for one in self._cancelled if self._inbox.pop(one, None) is not None]
+        self._recalled += [
+            p.RecallReply(one, True) for one in self._cancelled if self._inbox.pop(one, None) is not None
+        ]
         current = self._current
         self._cancelled.intersection_update(current.held if current is not None else ())
-        if current is not None and current.reason is None and self.record.get()[:2] in self._cancelled:
+        if current is not None and current.reason is None and self.record.running() in self._cancelled:
             current.interrupt(p.ENDED, "the task was cancelled while it ran")
         elif self._cancelled:
             self._cancel_at = time.monotonic_ns() + TIMEOUT_LOOK_NS
@@ -881,7 +915,7 @@ class Worker:
         """Let a client submit to the home that has run its tasks, as the router wants; if that is not possible, nothing
         is lost."""
         found = self._current
-        if found is not None and found.tenant:
+        if found is not None and found.borrower:
             found.end_loan()  # the client has another kind of tasks now, or it is another client's turn
         if found is None or found.at_work or self._inbox or self._answers is None:
             return
@@ -892,41 +926,42 @@ class Worker:
         with suppress(OSError):
             if not found.lend(wanted, loan.socket_path(self._sockets, self.name)):
                 return
-            offer = p.pack(p.LOAN, (self.name, wanted.function, wanted.context))
+            offer = p.pack(p.LOAN, p.LoanOffer(self.name, wanted.function, wanted.context))
             if not self._answers.tell(wanted.client, offer):
                 found.end_loan()
 
-    def _claim(self, task_id: p.TaskId, task: Task) -> None:
+    def _register_loaned(self, task: Task) -> None:
         """A loaned task that its client has submitted to the router as well: from now on it is one like every other."""
-        found = next((one for one in self._all_runners() if one.tenant == task_id[0]), None)
+        task_id = task.assignment.id
+        found = next((one for one in self._all_runners() if one.borrower == task_id.client), None)
         if found is not None:
             found.end_loan()
-        _, outcome = self._unclaimed.get(task_id[0], (b"", None))
-        if outcome is not None and outcome[0][:2] == task_id:
-            del self._unclaimed[task_id[0]]
-            self._add_result(_uncount(self.record, outcome[0]), outcome[1])
+        _, outcome = self._unregistered.get(task_id.client, (b"", None))
+        if outcome is not None and outcome.result.id == task_id:
+            del self._unregistered[task_id.client]
+            self._add_result(_uncount(self.record, outcome.result), outcome.buffers)
             self._flush_within(0)
         elif found is not None:
-            found.claim(task_id, task)
+            found.register(task)
         else:
             self._inbox[task_id] = task
 
-    def _keep_unclaimed(self, found: RunnerProcess) -> None:
-        """How loaned tasks have ended, for when they are claimed. A client has one on the way."""
+    def _keep_unregistered(self, found: RunnerProcess) -> None:
+        """How loaned tasks have ended, for when they are registered. A client has one on the way."""
         if output := found.read_output(all_of_it=True):
             self._pass_output(found, output, found.loaned_kind)
-        for outcome in found.unclaimed:
-            client = outcome[0][0]
-            self._unclaimed.pop(client, None)
-            self._unclaimed[client] = (found.program.key, outcome)
-        found.unclaimed = []
-        if len(self._unclaimed) > UNCLAIMED_MAX:
-            self._unclaimed.popitem(last=False)
+        for outcome in found.unregistered:
+            client = outcome.result.id.client
+            self._unregistered.pop(client, None)
+            self._unregistered[client] = (found.program.key, outcome)
+        found.unregistered = []
+        if len(self._unregistered) > UNREGISTERED_MAX:
+            self._unregistered.popitem(last=False)
 
-    def _add_result(self, result: runner.ResultFields, segments: runner.Segments) -> None:
+    def _add_result(self, result: p.RunResult, buffers: runner.Buffers) -> None:
         self._results.append(result)
-        if segments:
-            self._segments += segments
+        if buffers:
+            self._buffers += buffers
 
     # -- homes --------------------------------------------------------------------------------------------------------
     def _all_runners(self) -> list[RunnerProcess]:
@@ -987,8 +1022,8 @@ class Worker:
             results += found.look()
         self._put_back(found.dropped)
         found.dropped = []
-        if found.unclaimed:
-            self._keep_unclaimed(found)
+        if found.unregistered:
+            self._keep_unregistered(found)
         if found.pid != before:
             if found is self._current:
                 self.record.set_runner(found.pid)
@@ -1016,21 +1051,21 @@ class Worker:
             found.give_up()
             self._hear(found)
 
-    def _pass_on(self, found: RunnerProcess, results: list[tuple[Task, runner.ResultFields, runner.Segments]]) -> None:
+    def _pass_on(self, found: RunnerProcess, results: list[Finished]) -> None:
         """Results, and before them what was written until then."""
         ended = bool(results) or found.exit_code is not None
-        answered = len(results) == 1 and results[0][1][2] & p.ANSWERED  # then nothing was written before
+        answered = len(results) == 1 and results[0].result.status & p.ANSWERED  # then nothing was written before
         output = [] if answered else found.read_output(all_of_it=ended)
         if output:
-            self._pass_output(found, output, results[-1][0] if results else None)
+            self._pass_output(found, output, results[-1].task if results else None)
         while found.failed:
             self._report_failure(*found.failed.pop(0))
-        for _, result, segments in results:
+        for finished in results:
             self._fruitless = 0
-            self._add_result(result, segments)
+            self._add_result(finished.result, finished.buffers)
         if results:
             # Who has its answer does not wait, and the router gives short tasks to workers that are not idle, too.
-            patient = found.held or (answered and results[0][1][4] < RESULT_DELAY_NS // 2)
+            patient = found.held or (answered and results[0].result.duration_ns < RESULT_DELAY_NS // 2)
             if patient and len(self._results) < RESULTS_PER_FRAME:
                 self._flush_within(RESULT_DELAY_NS)
             else:
@@ -1039,30 +1074,32 @@ class Worker:
     def _pass_output(self, found: RunnerProcess, output: list[tuple[int, bytes]], finished: Task | None) -> None:
         """What tasks write: into our log, and to the program whose task `finished`, or else runs, or did so last."""
         # The record may name a task that has ended.
-        running, loaned = self.record.get()[:2], found.loaned_kind
-        writer = finished or found.held.get(running)
-        if writer is None and loaned is not None and loaned[0][0] == running[0]:
-            writer = loaned
+        running, loaned = self.record.running(), found.loaned_kind
+        writer = finished
+        if writer is None and running is not None:
+            writer = found.held.get(running)
+            if writer is None and loaned is not None and loaned.assignment.id.client == running.client:
+                writer = loaned
         writer = writer or next(iter(found.held.values()), None)
         if writer is not None:
-            context = self._contexts.get(writer[0][3])
+            context = self._contexts.get(writer.assignment.context)
             found.output = p.OUTPUT_LOG if context is None else context.options.output
-            found.reader = writer[0][0]
+            found.reader = writer.assignment.id.client
         for stream, lines in output:
             with suppress(OSError):
                 os.write(stream, lines)
             if found.output != p.OUTPUT_LOG:
                 if found.output == p.OUTPUT_PREFIX:
                     lines = b"".join(f"{self.name} | ".encode() + line for line in lines.splitlines(keepends=True))
-                self._output.append((found.reader, (self.name, stream, lines)))
+                self._output.append(p.ClientOutput(found.reader, p.Output(self.name, stream, lines)))
                 self._flush_within(OUTPUT_DELAY_NS)
 
     def _report_failure(self, task: Task | None, run: FailedRun) -> None:
         """Write a failed run to the log, and queue it for the router."""
         name = ""
         if task is not None:
-            _, _, function_key, context_key, *_ = task[0]
-            function, context = self._definitions.get(function_key), self._contexts.get(context_key)
+            function = self._definitions.get(task.assignment.function)
+            context = self._contexts.get(task.assignment.context)
             name = (context.options.name if context else "") or (function.name if function else "")
         failure = Failure(name, run)
         with suppress(OSError):
@@ -1082,7 +1119,7 @@ class Worker:
         """End the home of a client's program, and report when it has exited; see `retirement`."""
         process = self._runners.get(program)
         # The client may have a result that we have not read yet. It does not wait for the task of one that has gone.
-        if process is not None and all(owner == client for owner, _ in process.held):
+        if process is not None and all(task_id.client == client for task_id in process.held):
             self._dismiss(process, wait=True, join_threads=join_threads)
         for leaving in self._leaving:
             if leaving.program.key == program:
@@ -1095,7 +1132,7 @@ class Worker:
         for client, program in list(self._retiring.items()):
             if not any(leaving.program.key == program for leaving in self._leaving):
                 del self._retiring[client]
-                self._output.append((client, (self.name, p.RETIRED, b"")))
+                self._output.append(p.ClientOutput(client, p.Output(self.name, p.RETIRED, b"")))
 
     def _ended(self, found: RunnerProcess) -> None:
         """A home has exited. The task that it was running is told why; the others get another home."""
@@ -1103,22 +1140,21 @@ class Worker:
             del self._runners[found.program.key]
         self._leaving.pop(found, None)
         self._unused.pop(found, None)
-        running = self.record.get()[:2]
-        if found is self._current and running[0] == found.tenant and running not in found.held:
-            status, text = self._why(found)
-            found.unclaimed.append(((*running, status, text.encode(), 0, 0), None))
-            self._keep_unclaimed(found)
+        running = self.record.running()
+        ending = self._why(found)
+        if found is self._current and running and running.client == found.borrower and running not in found.held:
+            found.unregistered.append(Outcome(p.RunResult(running, ending.status, ending.text.encode())))
+            self._keep_unregistered(found)
         waiting = found.take_back()
         self._fruitless = self._fruitless + 1 if waiting and not found.held else 0
         if self._fruitless >= FRUITLESS_MAX:
-            self._refuse((task for _, task in waiting), self._why(found)[1])
+            self._refuse(waiting, ending.text)
         else:
             self._put_back(waiting)
         for task_id, task in list(found.held.items()):
-            status, text = self._why(found)
-            if status != p.ENDED:
-                self._report_failure(task, failed_run(*task_id, text))
-            self._finish(task_id, status, text)
+            if ending.status != p.ENDED:
+                self._report_failure(task, failed_run(task_id.client, task_id.number, ending.text))
+            self._finish(task_id, ending.status, ending.text)
         if self._current is found:
             self._current = None
             self.record.clear()
@@ -1129,28 +1165,28 @@ class Worker:
         self._report_retired()
         self._flush()
 
-    def _why(self, found: RunnerProcess) -> tuple[int, str]:
+    def _why(self, found: RunnerProcess) -> Ending:
         if found.reason is not None:
             return found.reason
         if not found.pid:
-            return p.DIED, f"no process could be started for it on {self.name}, whose log may say why"
-        return p.DIED, f"the process that ran it on {self.name} died ({describe_exit(found.exit_code or 0)})"
+            return Ending(p.DIED, f"no process could be started for it on {self.name}, whose log may say why")
+        return Ending(p.DIED, f"the process that ran it on {self.name} died ({describe_exit(found.exit_code or 0)})")
 
     def _is_busy(self) -> bool:
         return self._current is not None and bool(self._current.held)
 
     # -- limits -------------------------------------------------------------------------------------------------------
     def _is_timed(self, found: RunnerProcess) -> bool:
-        return bool(self._timed) and any(task[0][3] in self._timed for task in found.held.values())
+        return bool(self._timed) and any(task.assignment.context in self._timed for task in found.held.values())
 
     def _timeout_ns(self, task: Task) -> Nanoseconds:
-        context = self._contexts.get(task[0][3])
+        context = self._contexts.get(task.assignment.context)
         return 0 if context is None else context.options.timeout_ns
 
     def _running(self) -> tuple[Nanoseconds, Nanoseconds]:
         """(when the running task was begun, its timeout or 0)."""
-        client, number, _, began = self.record.get()
-        task = self._current.held.get((client, number)) if self._current is not None else None
+        running, began = self.record.running_since()
+        task = self._current.held.get(running) if self._current is not None and running is not None else None
         return began, 0 if task is None else self._timeout_ns(task)
 
     def _timeout_at(self, now: Nanoseconds) -> Nanoseconds:
@@ -1191,7 +1227,7 @@ class Worker:
             self._inbox.clear()
             for found in self._all_runners():
                 found.held.clear()
-                found.tenant = 0
+                found.borrower = 0
 
     def _check_memory(self) -> None:
         """End the running task if its processes need more memory than a worker may."""
@@ -1229,18 +1265,18 @@ class Worker:
         self._take_back()
         self._return_all()
         self._say_leaving()
-        once = any(task[0][5] & p.NO_RERUN for found in self._all_runners() for task in found.held.values())
+        once = any(task.assignment.flags & p.NO_RERUN for found in self._all_runners() for task in found.held.values())
         self._stop_at = NEVER if self._patient or once else time.monotonic_ns() + DRAIN_NS
 
     def _return_all(self) -> None:
         while self._inbox:
             task_id, _ = self._inbox.popitem(last=False)
-            self._recalled.append((*task_id, True))
+            self._recalled.append(p.RecallReply(task_id, True))
         self._flush()
 
     def _say_leaving(self) -> None:
-        held = next((task_id for found in self._all_runners() for task_id in found.held), ())
-        self._send([p.pack(p.LEAVE, list(held))])
+        held = next((task_id for found in self._all_runners() for task_id in found.held), None)
+        self._send([p.pack(p.LEAVE, p.Leave(held))])
 
     def _farewell(self) -> None:
         """See that the results arrive, and that the homes end in order; bounded."""
@@ -1262,8 +1298,9 @@ class Worker:
 
 
 def zygote_path(spec: ClusterSpec, worker: str) -> str:
-    """Where the zygote of a worker's node listens. An older zcluster's, `.zygote`, knows no `shared_files`."""
-    return ipc_endpoint(spec.socket_directory, f"{worker.partition('.')[0]}.zygote2").removeprefix("ipc://")
+    """Where the zygote of a worker's node listens. The name keeps zygotes of other protocols apart."""
+    name = f"{worker.partition('.')[0]}.zygote{p.PROTOCOL}"
+    return ipc_endpoint(spec.socket_directory, name).removeprefix("ipc://")
 
 
 def main(arguments: list[str]) -> int:

@@ -17,13 +17,12 @@ from zcluster import syscalls
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
-from zcluster.tasks.router.dispatcher import backoff_ns
 from zcluster.tasks.running import SIZE_BYTES, SUFFIX, RunningTask
 from zcluster.tasks.shared_files import Lent
 from zcluster.tasks.shipping import pickler as byvalue
 from zcluster.tasks.shipping.program import Program, Ready
 from zcluster.tasks.worker import startup, zygote
-from zcluster.tasks.worker.loop import LEAVE_NS, RunnerProcess, describe_exit, timeout_text, zygote_path
+from zcluster.tasks.worker.loop import LEAVE_NS, RunnerProcess, Task, describe_exit, timeout_text, zygote_path
 from zcluster.types import NEVER, Nanoseconds
 
 if TYPE_CHECKING:
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
 
     Outcome = tuple[int, bytes, Segments]
 
-_TASK_ID: Final = (1, 1)
+_TASK_ID: Final = p.TaskId(1, 1)
 _POLL_MS: Final = 10
 
 
@@ -48,7 +47,7 @@ def run(spec: ClusterSpec, ready: Ready, data: bytes, segments: Segments, flags:
             raise interrupt.Interrupted
         if outcome[0] in (p.RETURNED, p.UNPREPARED) or flags & p.NO_RERUN or retried >= options.retries:
             return outcome
-        time.sleep(backoff_ns(options, retried) / 1e9)
+        time.sleep(options.backoff_after(retried) / 1e9)
         retried += 1
 
 
@@ -68,8 +67,8 @@ def _run_in_extra_runner(spec: ClusterSpec, ready: Ready, data: bytes, segments:
             runner = opened.enter_context(closing(RunnerProcess(definitions[context.program])))
             with zygote.connect(zygote_path(load_spec(startup.directory), startup.worker_name)) as connection:
                 runner.start(connection, record, {"ZCLUSTER_DIRECTORY": spec.directory, "ZCLUSTER_NAME": spec.name}, "")
-            task = (*_TASK_ID, ready.function.key, context.key, data, flags, len(segments or ()))
-            runner.give([(task, segments)], {context.key: context}, definitions)
+            task = p.Assignment(_TASK_ID, ready.function.key, context.key, data, flags, len(segments or ()))
+            runner.give([Task(task, segments)], {context.key: context}, definitions)
             return _supervise(runner, record, context.options.timeout_ns)
     except OSError as error:
         return p.LOST, f"{startup.worker_name} cannot start a process for it: {error}".encode(), None
@@ -93,19 +92,20 @@ def _supervise(runner: RunnerProcess, record: RunningTask, timeout_ns: Nanosecon
             watched.register(descriptor, select.POLLIN)
         readable = [descriptor for descriptor, _ in watched.poll(_POLL_MS)]
         now = time.monotonic_ns()
-        for _, result, segments in runner.receive():
-            outcome, give_up = (result[2], result[3], segments), now + LEAVE_NS
+        for finished in runner.receive():
+            outcome, give_up = (finished.result.status, finished.result.payload, finished.buffers), now + LEAVE_NS
             runner.leave()
         if now >= give_up or runner.parent in readable:
             runner.give_up()
         for stream, lines in runner.read_output(all_of_it=runner.exit_code is not None):
             with suppress(OSError):
                 os.write(stream, lines)
-        *running, _, began = record.get()
-        if timeout_ns and runner.held and runner.reason is None and any(running) and now >= began + timeout_ns:
+        running, began = record.running_since()
+        if timeout_ns and runner.held and runner.reason is None and running and now >= began + timeout_ns:
             runner.interrupt(p.TIMED_OUT, timeout_text(timeout_ns))
         runner.enforce(now)
     if outcome is not None:
         return outcome
-    status, text = runner.reason or (p.LOST, f"the process that ran it died ({describe_exit(runner.exit_code or 0)})")
-    return status, text.encode(), None
+    if runner.reason is not None:
+        return runner.reason.status, runner.reason.text.encode(), None
+    return p.LOST, f"the process that ran it died ({describe_exit(runner.exit_code or 0)})".encode(), None

@@ -2,8 +2,8 @@
 
     worker  --- link: tasks, a batch a message --->  home   (forked by `zygote`)
             <-- their results, when all have ended --
-            <-- board: results so far, in shared memory, for when one of a batch takes long
-            --- library: definitions and contexts, appended to a shared file, read when a batch says so
+            <-- batch progress: results so far, in shared memory, for when one of a batch takes long
+            --- definition cache: definitions and contexts, appended to a shared file, read when a batch says so
             <-- out, err: what tasks write
     program <-- a small answer that somebody waits for, at once (see `direct`)
             --- small tasks, while the worker is lent to it (see `loan`) --->
@@ -14,7 +14,7 @@ tasks for others may be killed at any time, with all that it started; the worker
 
 The link is a pair of sockets that keep messages apart. The worker holds a copy of the home's end too, so it can take
 back batches that have not been read: each message has one reader. What a home has read but not begun is withdrawn on
-the board: a home writes down the task that it is about to run, and only then looks whether its batch is withdrawn. So
+the batch progress: a home writes down the task that it is about to run, then checks whether its batch is withdrawn. So
 after a moment (WITHDRAW_S, for the processors' own queues of writes) the worker knows that everything behind that task
 will not be run.
 
@@ -50,7 +50,21 @@ from zcluster.tasks import interrupt
 from zcluster.tasks.client.loan import MESSAGE_BYTES_MAX, decode_task
 from zcluster.tasks.direct import Answers
 from zcluster.tasks.failures import FailedRun, failed_run
-from zcluster.tasks.protocol import ANSWERED, CLAIM, DIRECT, RAISED, RETURNED, SHARED_FILES, Context, Definition, pack
+from zcluster.tasks.protocol import (
+    ANSWERED,
+    DIRECT,
+    RAISED,
+    REGISTER,
+    RETURNED,
+    SHARED_FILES,
+    Assignment,
+    Context,
+    Definition,
+    Register,
+    RunResult,
+    TaskId,
+    pack,
+)
 from zcluster.tasks.running import RunningTask, worker_of
 from zcluster.tasks.shared_files import RunnerFiles, places, write_parts
 from zcluster.tasks.shipping import log_channel
@@ -72,19 +86,14 @@ inside = False
 """Whether this process is a home: who waits here for a task must not only wait (see `futures`)."""
 
 
-TaskFields = tuple[int, int, bytes, bytes, bytes, int, int]
-"""A task as in protocol.Work."""
-ResultFields = tuple[int, int, int, bytes, int, int]
-"""A result as in protocol.Done."""
-
-
 class Batch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Worker to home. `library`: its size at that moment; `generation` counts how often it was emptied."""
+    """Worker to home. `cache_bytes`: the size of the definition cache at that moment; `generation` counts how
+    often it was emptied."""
 
     number: int
     generation: int
-    library: int
-    tasks: list[TaskFields]
+    cache_bytes: int
+    tasks: list[Assignment]
 
 
 class Results(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -93,16 +102,15 @@ class Results(msgspec.Struct, array_like=True, frozen=True, gc=False):
     batch: int
     ended: bool  # no more of this batch: what has no result was withdrawn, or is for the next home
     last: bool  # the home ends now and takes no more
-    results: list[ResultFields]
+    results: list[RunResult]
 
 
-class Ready(msgspec.Struct, array_like=True, frozen=True, tag=True):
-    """Home to worker, first: it can be signalled from now on. `parent`: dies with it, or tells its end. `loans`: it
-    knows what they are; a zygote may be older than the worker. `keep`: see `startup.Startup`."""
+class Started(msgspec.Struct, array_like=True, frozen=True, tag=True):
+    """Home to worker, first: it can be signalled from now on. `parent`: dies with it, or tells its end. `keep`:
+    see `startup.Startup`."""
 
     pid: int
     parent: int
-    loans: bool = False
     keep: bool = False
 
 
@@ -123,34 +131,34 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_batch: Final = msgspec.msgpack.Decoder(Batch).decode
 decode_results: Final = msgspec.msgpack.Decoder(Results).decode
-_decode_list: Final = msgspec.msgpack.Decoder(list[ResultFields]).decode
-decode_notice: Final = msgspec.msgpack.Decoder(Ready | Exited).decode
+_decode_list: Final = msgspec.msgpack.Decoder(list[RunResult]).decode
+decode_notice: Final = msgspec.msgpack.Decoder(Started | Exited).decode
 decode_failed_run: Final = msgspec.msgpack.Decoder(FailedRun).decode
 _decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
 _decode_sizes: Final = msgspec.msgpack.Decoder(list[int]).decode
 
 # -- messages on the link: a kind, then the body -----------------------------------------------------------------------
 PLAIN: Final = b"p"  # a Batch, Results
-FILED: Final = b"f"  # the sizes of such a body and of its segments, which lie in the file that comes along
-NOTICE: Final = b"n"  # Ready, Exited
-FAILED: Final = b"x"  # a FailedRun, before its result; an older worker ignores it
+FILED: Final = b"f"  # the sizes of such a body and of its buffers, which lie in the file that comes along
+NOTICE: Final = b"n"  # Started, Exited
+FAILED: Final = b"x"  # a FailedRun, before its result
 LEAVE: Final = (
     b"l"  # to a home: end in order; with JOIN as the body, after the threads and processes that its tasks have started
 )
 JOIN: Final = b"j"
 LOAN: Final = b"c"  # to a home: a Batch whose one task says for whom and of what kind; a socket comes along
 
-Segments = list[Any] | None
+Buffers = list[Any] | None
 
 
-def send(link: socket.socket, data: bytes, segments: Sequence[bytes | memoryview] | None, flags: int = 0) -> None:
+def send(link: socket.socket, data: bytes, buffers: Sequence[bytes | memoryview] | None, flags: int = 0) -> None:
     """Raises: BlockingIOError (with MSG_DONTWAIT), OSError (the other side is gone)."""
-    if segments is None and len(data) <= INLINE_MAX:
+    if buffers is None and len(data) <= INLINE_MAX:
         link.send(PLAIN + data, flags)
         return
     file = syscalls.memfd_create("zcluster-task")
     try:
-        sizes = write_parts(file, [data, *(segments or ())])
+        sizes = write_parts(file, [data, *(buffers or ())])
         os.ftruncate(file, places(sizes)[-1])
         header = FILED + encode(sizes)
         link.sendmsg([header], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [file]))], flags)
@@ -158,8 +166,8 @@ def send(link: socket.socket, data: bytes, segments: Sequence[bytes | memoryview
         os.close(file)
 
 
-def receive(link: socket.socket, flags: int = 0) -> tuple[bytes, bytes | memoryview, Segments]:
-    """(kind, body, segments); the kind is empty when the other side is gone. Raises: BlockingIOError, OSError."""
+def receive(link: socket.socket, flags: int = 0) -> tuple[bytes, bytes | memoryview, Buffers]:
+    """(kind, body, buffers); the kind is empty when the other side is gone. Raises: BlockingIOError, OSError."""
     message, ancillary, _, _ = link.recvmsg(MESSAGE_MAX, _FD_BYTES, flags | _CLOEXEC)
     kind = message[:1]
     if kind == LOAN:
@@ -178,7 +186,7 @@ def receive(link: socket.socket, flags: int = 0) -> tuple[bytes, bytes | memoryv
     return PLAIN, parts[0], parts[1:] or None
 
 
-BOARD_BYTES: Final = 64 << 10
+PROGRESS_BYTES: Final = 64 << 10
 WITHDRAW_S: Final = 0.0002
 _WITHDRAWN: Final = Struct("<Q")
 _WRITTEN: Final = Struct("<QII")
@@ -188,7 +196,7 @@ _READ_AT: Final = 24
 _RESULTS_AT: Final = 32
 
 
-class Board:
+class BatchProgress:
     """Shared memory of a worker and a home.
 
     0            8          16        20       24       32
@@ -200,7 +208,7 @@ class Board:
     """
 
     def __init__(self, file: int) -> None:
-        self._map = mmap.mmap(file, BOARD_BYTES)
+        self._map = mmap.mmap(file, PROGRESS_BYTES)
         self._batch = self._count = self._bytes = 0
 
     # -- a home's side ------------------------------------------------------------------------------------------------
@@ -212,7 +220,7 @@ class Board:
         """False: there is no room."""
         at = _RESULTS_AT + self._bytes
         end = at + len(result)
-        if end > BOARD_BYTES:
+        if end > PROGRESS_BYTES:
             return False
         self._map[at:end] = result
         self._count += 1
@@ -239,7 +247,7 @@ class Board:
         """Before and after output is read."""
         _READ.pack_into(self._map, _READ_AT, self.readings() + 1)
 
-    def read(self, batch: int) -> list[ResultFields]:
+    def read(self, batch: int) -> list[RunResult]:
         """Results of a batch so far."""
         found, count, size = _WRITTEN.unpack_from(self._map, _WRITTEN_AT)
         data = self._map[_RESULTS_AT : _RESULTS_AT + size]
@@ -259,14 +267,15 @@ def _array_head(count: int) -> bytes:
     return b"\xdd" + count.to_bytes(4, "big")
 
 
-class Tenant:
+class Borrower:
     """The client that the worker is lent to, as its home sees it. `last`: the result that it was sent last."""
 
     def __init__(self, loan: Batch, descriptor: int, link: socket.socket) -> None:
         self.number = loan.number
-        self.client, _, self.function, self.context, *_ = loan.tasks[0]
+        (kind,) = loan.tasks
+        self.client, self.function, self.context = kind.id.client, kind.function, kind.context
         self.socket = socket.socket(fileno=descriptor)
-        self.last: list[ResultFields] = []
+        self.last: list[RunResult] = []
         self._link = link.fileno()
         self._poll = select.poll()
         self._poll.register(link, select.POLLIN)
@@ -283,133 +292,135 @@ class Runner:
     def __init__(
         self,
         link: socket.socket,
-        library: int,
-        board: Board,
+        cache: int,
+        progress: BatchProgress,
         record: RunningTask,
         namespace: Namespace,
         answers: Answers | None,
         files: RunnerFiles,
     ) -> None:
         self._link = link
-        self._library = library
-        self._board = board
+        self._cache = cache
+        self._progress = progress
         self._record = record
         self._namespace = namespace
         namespace.on_prepare, namespace.on_ready = self._on_prepare, self._on_ready
         self._answers = answers
         self._files = files
         self._generation = 0
-        self._read = 0  # of the library
-        self._tenant: Tenant | None = None
+        self._read = 0  # of the cache
+        self._borrower: Borrower | None = None
 
     def _on_prepare(self) -> None:
         """Imports and the initializer are no part of the task: it begins after them, at the latest after PREPARE_NS."""
         liveness.pool_task = None
-        self._record.set(*self._record.get()[:3], time.monotonic_ns() + PREPARE_NS)
+        self._record.set_began(time.monotonic_ns() + PREPARE_NS)
 
     def _on_ready(self) -> None:
         liveness.pool_task = began = time.monotonic_ns()
-        self._record.set(*self._record.get()[:3], began)
+        self._record.set_began(began)
 
     def run(self, keep: bool = False) -> bool:
         """Until the worker says so or is gone, or the program's pool wants a new process.
 
         Returns: whether the process is to wait for the threads and processes that tasks have started.
         """
-        self._link.send(NOTICE + encode(Ready(os.getpid(), os.getppid(), self._answers is not None, keep)))
+        self._link.send(NOTICE + encode(Started(os.getpid(), os.getppid(), keep)))
         join_threads = True
         while not self._namespace.finished:
-            if self._tenant is not None and self._tenant.is_next():
-                self._run_loaned(self._tenant)
+            if self._borrower is not None and self._borrower.is_next():
+                self._run_loaned(self._borrower)
                 continue
-            kind, body, segments = receive(self._link)
+            kind, body, buffers = receive(self._link)
             if kind not in (PLAIN, LOAN):
                 join_threads = body == JOIN
                 break
             batch = decode_batch(body)
-            if batch.library != self._read or batch.generation != self._generation:
+            if batch.cache_bytes != self._read or batch.generation != self._generation:
                 self._learn(batch)
-            if kind == LOAN and segments:
-                self._tenant = Tenant(batch, segments[0], self._link)
+            if kind == LOAN and buffers:
+                self._borrower = Borrower(batch, buffers[0], self._link)
             elif len(batch.tasks) > 1:
                 self._run_all(batch)
             else:
-                self._run_one(batch, segments)
-            if self._tenant is not None:  # then the worker leaves the record alone
+                self._run_one(batch, buffers)
+            if self._borrower is not None:  # then the worker leaves the record alone
                 self._record.clear()
-        if self._tenant is not None:
-            self._end_loan(self._tenant)
+        if self._borrower is not None:
+            self._end_loan(self._borrower)
         return join_threads
 
-    def _run_one(self, batch: Batch, segments: Segments) -> None:
-        result, parts = self._run(batch.tasks[0], segments)
+    def _run_one(self, batch: Batch, buffers: Buffers) -> None:
+        result, parts = self._run(batch.tasks[0], buffers)
         send(self._link, encode(Results(batch.number, True, self._namespace.finished, [result])), parts)
 
-    def _run_loaned(self, tenant: Tenant) -> None:
+    def _run_loaned(self, borrower: Borrower) -> None:
         """One task that the client has sent, or the end of the loan."""
-        message = tenant.socket.recv(MESSAGE_BYTES_MAX)
+        message = borrower.socket.recv(MESSAGE_BYTES_MAX)
         if not message:
-            self._end_loan(tenant)
+            self._end_loan(borrower)
             return
-        client, number, flags, payload = decode_task(message)
-        if client != tenant.client:
-            return  # it has come too late for a loan of its own, and will claim the task
-        result, parts = self._run((client, number, tenant.function, tenant.context, payload, flags, 0), None)
-        if result[2] & ANSWERED:
-            tenant.last = [result]
-            self._record.count_loaned(1, result[2] != ANSWERED | RETURNED, result[4])
+        loaned = decode_task(message)
+        if loaned.id.client != borrower.client:
+            return  # the sender's own loan has ended; it will register the task with the router
+        task = Assignment(loaned.id, borrower.function, borrower.context, loaned.arguments, loaned.flags)
+        result, parts = self._run(task, None)
+        if result.status & ANSWERED:
+            borrower.last = [result]
+            self._record.count_loaned(1, result.status != ANSWERED | RETURNED, result.duration_ns)
             self._record.clear()
             return
-        tenant.last = []
-        send(self._link, encode(Results(tenant.number, False, False, [result])), parts)
+        borrower.last = []
+        send(self._link, encode(Results(borrower.number, False, False, [result])), parts)
         assert self._answers is not None
-        self._answers.tell(client, pack(CLAIM, [number]))
+        self._answers.tell(borrower.client, pack(REGISTER, Register(loaned.id.number)))
 
-    def _end_loan(self, tenant: Tenant) -> None:
-        """The last answer may have been lost, or be claimed at this moment."""
-        self._tenant = None
-        tenant.socket.close()
+    def _end_loan(self, borrower: Borrower) -> None:
+        """The last answer may have been lost, or be registered at this moment."""
+        self._borrower = None
+        borrower.socket.close()
         with suppress(OSError):  # the worker is gone
-            send(self._link, encode(Results(tenant.number, True, self._namespace.finished, tenant.last)), None)
+            send(self._link, encode(Results(borrower.number, True, self._namespace.finished, borrower.last)), None)
 
-    def _run(self, task: TaskFields, segments: Segments) -> tuple[ResultFields, Segments]:
-        client, number, function, context, payload, flags, _ = task
+    def _run(self, task: Assignment, buffers: Buffers) -> tuple[RunResult, Buffers]:
+        client, number, flags = task.id.client, task.id.number, task.flags
         namespace, began = self._namespace, time.monotonic_ns()
-        readings = self._board.readings()
+        readings = self._progress.readings()
         self._record.set(client, number, flags, began)
         files = self._files.of(client, number) if flags & SHARED_FILES else None
         liveness.pool_task = began
-        status, payload, parts = namespace.run(function, context, payload, segments, flags, files)
-        del segments
+        status, payload, parts = namespace.run(task.function, task.context, task.arguments, buffers, flags, files)
+        del buffers
         _after_task()
         took_ns = time.monotonic_ns() - began
         if status != RETURNED or namespace.chunk_failures:
-            self._report_failure(client, number, status, payload)
+            self._report_failure(task.id, status, payload)
         if flags & DIRECT and parts is None and self._answers is not None:
             # Before anything else: somebody waits for it. But what a task has written must not come after its result.
-            quiet = not (readings % 2 or _unread(1) or _unread(2)) and self._board.readings() == readings
+            quiet = not (readings % 2 or _unread(1) or _unread(2)) and self._progress.readings() == readings
             if quiet and self._answers.send(client, number, status, payload):
                 status |= ANSWERED
-        return (client, number, status, payload, took_ns, len(parts or ())), parts
+        return RunResult(task.id, status, payload, took_ns, len(parts or ())), parts
 
     def _run_all(self, batch: Batch) -> None:
-        """Short tasks, without segments. Their results leave together, unless they are large."""
-        record, board, namespace, now_ns = self._record, self._board, self._namespace, time.monotonic_ns
-        board.begin(batch.number)
+        """Short tasks, without buffers. Their results leave together, unless they are large."""
+        record, progress, namespace, now_ns = self._record, self._progress, self._namespace, time.monotonic_ns
+        progress.begin(batch.number)
         results: list[bytes] = []
-        for client, number, function, context, payload, flags, _ in batch.tasks:
+        for task in batch.tasks:
+            client, number, flags = task.id.client, task.id.number, task.flags
             began = now_ns()
             record.set(client, number, flags, began)
-            if board.withdrawn() == batch.number:
+            if progress.withdrawn() == batch.number:
                 break
             files = self._files.of(client, number) if flags & SHARED_FILES else None
             liveness.pool_task = began
-            status, payload, parts = namespace.run(function, context, payload, None, flags, files)
+            status, payload, parts = namespace.run(task.function, task.context, task.arguments, None, flags, files)
             _after_task()
             if status != RETURNED or namespace.chunk_failures:
-                self._report_failure(client, number, status, payload)
-            result = encode((client, number, status, payload, now_ns() - began, len(parts or ())))
-            if parts is None and board.add(result):
+                self._report_failure(task.id, status, payload)
+            result = encode(RunResult(task.id, status, payload, now_ns() - began, len(parts or ())))
+            if parts is None and progress.add(result):
                 results.append(result)
             else:
                 self._send_results(batch, False, results)
@@ -419,10 +430,11 @@ class Runner:
                 break
         self._send_results(batch, True, results)
 
-    def _report_failure(self, client: int, number: int, status: int, payload: bytes) -> None:
+    def _report_failure(self, task_id: TaskId, status: int, payload: bytes) -> None:
         """Send the worker the exception and traceback as text; see `failures`."""
         from zcluster.tasks.shipping.payload import exception_texts
 
+        client, number = task_id.client, task_id.number
         failed_calls = self._namespace.chunk_failures
         if status == RETURNED:
             run = failed_run(client, number, *exception_texts(failed_calls[0]), len(failed_calls))
@@ -441,14 +453,14 @@ class Runner:
         """Read what was appended to the library before the batch was sent."""
         if batch.generation != self._generation:
             self._generation, self._read = batch.generation, 0
-        while self._read < batch.library:
-            head = os.pread(self._library, 8, self._read)
+        while self._read < batch.cache_bytes:
+            head = os.pread(self._cache, 8, self._read)
             size = int.from_bytes(head, "little")
             data = bytearray(size)
             view = memoryview(data)
             done = 0
             while done < size:
-                done += os.preadv(self._library, [view[done:]], self._read + 8 + done)
+                done += os.preadv(self._cache, [view[done:]], self._read + 8 + done)
             self._read += 8 + size
             entry = _decode_entry(data)
             for definition in entry.definitions:
@@ -515,8 +527,8 @@ def _open_streams() -> None:
 
 def main(
     link: socket.socket,
-    library: int,
-    board: int,
+    cache: int,
+    progress: int,
     record: int,
     program: bytes,
     marks: dict[str, str],
@@ -542,7 +554,7 @@ def main(
     directory = marks["ZCLUSTER_DIRECTORY"]
     answers = Answers(sockets) if sockets else None
     runner = Runner(
-        link, library, Board(board), RunningTask(record), namespace, answers, RunnerFiles(directory, sockets)
+        link, cache, BatchProgress(progress), RunningTask(record), namespace, answers, RunnerFiles(directory, sockets)
     )
 
     def loop() -> None:
