@@ -110,7 +110,7 @@ def test_previous_value_that_was_compacted_is_not_taken_for_a_new_key() -> None:
 
 
 def test_dropped_watch_ends_and_a_closed_client_ends_its_watches(client: zcluster.Client) -> None:
-    feeds = client.kv._connection.feeds
+    feeds = client.kv.backend._connection.feeds
     dropped = client.kv.watch(fresh())
     wait_until(lambda: feeds)
     del dropped
@@ -258,4 +258,4 @@ def test_listing_shows_one_moment(node: EtcdNodes, client: zcluster.Client, comp
             return done.value
 
     put_all(b"old")
-    assert client.kv._run(disturbed(), 60) == dict.fromkeys(keys, b"new" if compacts else b"old")
+    assert client.kv.backend._connection.run(disturbed(), 60) == dict.fromkeys(keys, b"new" if compacts else b"old")

@@ -57,7 +57,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, Tex
 from zcluster.errors import Busy, InvalidInput, NoQuorum, NotSupported
 
 if TYPE_CHECKING:
-    from zcluster.client.requests import Strong, Versioned
+    from zcluster.client.requests import Strong
+    from zcluster.machines.kv.operations import Versioned
 
 Kind = Literal["put", "get", "delete", "cas", "append", "increment", "transact", "list", "count", "delete_prefix"]
 Status = Literal["ok", "fail", "unknown"]

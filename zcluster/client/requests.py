@@ -18,17 +18,13 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Collection
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from zcluster import wire
-from zcluster.config import Settings
-from zcluster.errors import Busy, Error, InvalidInput, LeaseExpired, TooLarge, WrongType
+from zcluster.errors import Busy, Error, InvalidInput, WrongType
+from zcluster.operations import TABLE
 from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
-from zcluster.wire import BOUND_MS_MAX, COUNTER_MAX, LIST_COUNT_MAX, TTL_MS_MAX, TTL_MS_MIN
-
-if TYPE_CHECKING:
-    from zcluster.client.kv.lease import HeldLease
+from zcluster.wire import BOUND_MS_MAX
 
 Op = list[Any] | tuple[Any, ...]
 Ops = list[Op]
@@ -116,165 +112,7 @@ def timeout_ns(timeout: float) -> Nanoseconds:
     return math.ceil(min(timeout, TIMEOUT_S_MAX) * 1e9)
 
 
-def ttl_ms(ttl: float) -> int:
-    """Seconds to milliseconds, rounded up. Raises: InvalidInput."""
-    if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not TTL_MS_MIN <= ttl * 1000 <= TTL_MS_MAX:
-        raise InvalidInput(f"ttl: seconds, from {TTL_MS_MIN / 1000:g} to {TTL_MS_MAX // 1000} (30 days), not {ttl!r}")
-    return math.ceil(ttl * 1000)
-
-
-def checked_revision(revision: Any) -> int:
-    """Raises: InvalidInput."""
-    if type(revision) is not int or not 0 <= revision < 1 << 63:
-        raise InvalidInput(f"a revision is a whole number from 0 on, not {revision!r}")
-    return revision
-
-
-def checked_range(prefix: Any, after: Any, limit: Any) -> tuple[str, str | None, int | None]:
-    """The arguments of a listing. Raises: WrongType, InvalidInput."""
-    if limit is not None:
-        if isinstance(limit, bool) or not isinstance(limit, int):
-            raise WrongType(f"limit must be a whole number or None, not {type(limit).__name__}")
-        if limit < 0:
-            raise InvalidInput(f"limit: a number of keys from 0 on, or None for all, not {limit}")
-        limit = min(int(limit), COUNTER_MAX)
-    return text(prefix, "a prefix"), None if after is None else text(after, "after"), limit
-
-
 # -- operations -------------------------------------------------------------------------------------------------------
-class Versioned(NamedTuple):
-    """What a key holds, and which revision of the store made it: None and 0, if there is no such key."""
-
-    value: bytes | None
-    revision: int
-
-
-def versioned(answer: list[Any]) -> Versioned:
-    """Of OP_GET_META."""
-    revision, value = answer
-    return Versioned(value, revision)
-
-
-class OperationBuilder:
-    """Checks keys and values against a cluster's settings, and makes operations of them."""
-
-    def __init__(self, settings: Settings) -> None:
-        self._key_bytes_max = settings.key_bytes_max
-        self._short_key = settings.key_bytes_max // 4  # a character has at most four bytes
-        self._value_bytes_max = settings.value_bytes_max
-        self.transaction_ops_max = settings.transaction_ops_max
-
-    def key(self, key: Any) -> str:
-        """`key` as plain str. Raises: WrongType, InvalidInput, TooLarge."""
-        if type(key) is str and len(key) <= self._short_key and key.isascii():
-            return key
-        plain = text(key, "a key")
-        size_bytes = len(plain.encode())
-        if size_bytes > self._key_bytes_max:
-            raise TooLarge(f"the key has {size_bytes} bytes; key_bytes_max is {self._key_bytes_max}")
-        return plain
-
-    def value(self, value: Any, what: str = "a value") -> bytes:
-        """`value` as plain bytes. Raises: WrongType, TooLarge."""
-        if type(value) is not bytes:
-            if not isinstance(value, bytes):
-                raise WrongType(f"{what} must be bytes, not {type(value).__name__}")
-            value = bytes(value)
-        if len(value) > self._value_bytes_max:
-            raise TooLarge(f"{what} has {len(value)} bytes; value_bytes_max is {self._value_bytes_max}")
-        plain: bytes = value
-        return plain
-
-    # Each returns (operation, its size on the wire in bytes, about). The most frequent ones spare themselves calls.
-    def put(self, key: str, value: bytes) -> tuple[Op, int]:
-        if type(key) is not str or len(key) > self._short_key or not key.isascii():
-            key = self.key(key)
-        if type(value) is not bytes or len(value) > self._value_bytes_max:
-            value = self.value(value)
-        return (wire.OP_PUT, key, value), len(key) + len(value) + OP_BYTES
-
-    def put_expiring(
-        self, key: str, value: bytes, ttl: float | None, lease: HeldLease | None, asked: Collection[HeldLease] = ()
-    ) -> tuple[Op, int]:
-        """A `put` whose key goes by itself: after `ttl` seconds, or with the lease. Raises also: LeaseExpired.
-
-        asked: leases that the cluster will have granted by then.
-        """
-        key, value = self.key(key), self.value(value)
-        size_bytes = len(key) + len(value) + 2 * OP_BYTES
-        if lease is None:
-            assert ttl is not None
-            return (wire.OP_PUT_TTL, key, value, ttl_ms(ttl)), size_bytes
-        if ttl is not None:
-            raise InvalidInput("put: a ttl or a lease, not both: a lease has a ttl of its own")
-        return (wire.OP_PUT_LEASE, key, value, lease.id if lease in asked else held_id(lease)), size_bytes
-
-    def get(self, key: str) -> tuple[Op, int]:
-        if type(key) is not str or len(key) > self._short_key or not key.isascii():
-            key = self.key(key)
-        return (wire.OP_GET, key), len(key) + OP_BYTES
-
-    def get_meta(self, key: str) -> tuple[Op, int]:
-        key = self.key(key)
-        return (wire.OP_GET_META, key), len(key) + OP_BYTES
-
-    def delete(self, key: str) -> tuple[Op, int]:
-        key = self.key(key)
-        return (wire.OP_DELETE, key), len(key) + OP_BYTES
-
-    def cas(self, key: str, expected: bytes | None, new: bytes | None) -> tuple[Op, int]:
-        key = self.key(key)
-        expected = None if expected is None else self.value(expected, "the expected value")
-        new = None if new is None else self.value(new, "the new value")
-        return (wire.OP_CAS, key, expected, new), len(key) + len(expected or b"") + len(new or b"") + OP_BYTES
-
-    def append(self, key: str, data: bytes) -> tuple[Op, int]:
-        key, data = self.key(key), self.value(data, "what is appended")
-        return (wire.OP_APPEND, key, data), len(key) + len(data) + OP_BYTES
-
-    def increment(self, key: str, by: int, ttl: float | None = None) -> tuple[Op, int]:
-        if type(key) is not str or len(key) > self._short_key or not key.isascii():
-            key = self.key(key)
-        if type(by) is not int:
-            if isinstance(by, bool) or not isinstance(by, int):
-                raise WrongType(f"by must be a whole number, not {type(by).__name__}")
-            by = int(by)
-        if abs(by) > COUNTER_MAX:
-            raise InvalidInput(f"by: {by} is too far from 0; at most {COUNTER_MAX}")
-        if ttl is not None:
-            return (wire.OP_INCREMENT_TTL, key, by, ttl_ms(ttl)), len(key) + 2 * OP_BYTES
-        return (wire.OP_INCREMENT, key, by), len(key) + OP_BYTES
-
-    def ttl(self, key: str) -> tuple[Op, int]:
-        key = self.key(key)
-        return (wire.OP_TTL, key), len(key) + OP_BYTES
-
-    def renew(self, key: str, ttl: float | None) -> tuple[Op, int]:
-        key = self.key(key)
-        return (wire.OP_RENEW, key, None if ttl is None else ttl_ms(ttl)), len(key) + OP_BYTES
-
-    def count(self, prefix: str) -> tuple[Op, int]:
-        prefix = text(prefix, "a prefix")
-        return (wire.OP_COUNT, prefix), len(prefix) + OP_BYTES
-
-    def delete_prefix(self, prefix: str) -> tuple[Op, int]:
-        prefix = text(prefix, "a prefix")
-        return (wire.OP_DELETE_PREFIX, prefix), len(prefix) + OP_BYTES
-
-
-def held_id(lease: Any) -> int:
-    """Raises: WrongType, LeaseExpired."""
-    from zcluster.client.kv.lease import HeldLease
-
-    if not isinstance(lease, HeldLease):
-        raise WrongType(f"lease must be what client.lease() has given, not {type(lease).__name__}")
-    if not lease.valid_until:
-        raise InvalidInput("this lease was not granted yet: `await` it, or use it with `async with`")
-    if not lease.alive:
-        raise LeaseExpired(f"this lease of {lease.ttl:g} s is over; take a new one with client.lease()")
-    return lease.id
-
-
 def text(value: Any, what: str) -> str:
     """`value` as plain str that UTF-8 can hold. Raises: WrongType, InvalidInput."""
     if not isinstance(value, str):
@@ -288,51 +126,13 @@ def text(value: Any, what: str) -> str:
 
 
 def only_reads(ops: Ops) -> bool:
-    """Whether a pipeline needs no place in the log."""
-    return all(op[0] in (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST, wire.OP_COUNT) for op in ops)
+    """Return whether a pipeline can bypass the log."""
+    return all(op[0] in TABLE and TABLE[op[0]].read_only for op in ops)
 
 
-def version_needed(op: Op) -> int:
-    """The cluster version that an operation needs; for a transaction, with all of its parts."""
-    if op[0] != wire.OP_TRANSACT:
-        return wire.SINCE.get(op[0], 1)
-    _, first, second = wire.decode(op[1])
-    codes = [wire.OP_SCAN if code == wire.OP_LIST else code for code, *_ in first + second]  # which came together
-    return max(wire.SINCE.get(code, 1) for code in (wire.OP_TRANSACT, *codes))
-
-
-def only_result(values: list[Any]) -> Any:
-    """The result of a pipeline of one operation. Raises: its error."""
-    if isinstance(values[0], Exception):
-        raise values[0]
-    return values[0]
-
-
-def lists_and_writes(ops: Ops) -> bool:
-    """Whether a pipeline puts a listing into the log. Nodes of the first two cluster versions may end at one."""
-    return any(op[0] == wire.OP_LIST for op in ops) and not only_reads(ops)
-
-
-def must_ask(ops: Ops, learned: bool | None) -> bool:
-    """Whether a pipeline, which cannot be tried again, waits for the word that the cluster knows later operations.
-
-    learned: what it said to that before; None: nobody has asked.
-    """
-    if learned:
-        return False
-    return lists_and_writes(ops) or (learned is None and any(op[0] in wire.SINCE for op in ops))
-
-
-def list_page(prefix: str, after: str | None, limit: int | None = None) -> Op:
-    """One page of a listing; the cluster cuts it at about 1 MiB."""
-    return (wire.OP_LIST, prefix, after, LIST_COUNT_MAX if limit is None else max(1, min(limit, LIST_COUNT_MAX)))
-
-
-def take_page(found: dict[str, bytes], page: list[Any]) -> str | None:
-    """Add a page [[key, value, ...], more] to `found`. Returns: the key to go on after, None at the end."""
-    pairs, more = page
-    found.update(zip(pairs[::2], pairs[1::2], strict=True))
-    return pairs[-2] if more and pairs else None
+def first_version(code: int) -> int:
+    """Return the first cluster version that has an operation."""
+    return TABLE[code].version if code in TABLE else 1
 
 
 # -- what goes into a frame, and is on its way ------------------------------------------------------------------------
@@ -450,7 +250,7 @@ class InFlightRequest:
             self.pinned = NO_REPLICA
         self._tries = 0
 
-    def nobody_to_ask(self, now: Nanoseconds) -> None:
+    def wait_for_target(self, now: Nanoseconds) -> None:
         self.retry_at = now + PAUSE_NS_MAX
 
     def reset_backoff(self) -> None:

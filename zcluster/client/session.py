@@ -34,7 +34,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from logging import DEBUG, INFO
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -51,8 +51,9 @@ from zcluster.client.requests import (
     RequestQueue,
     RequestQueues,
     ScanLost,
+    first_version,
 )
-from zcluster.client.standing import LEARN_NS, KeepAlive, LongPoll, StandingRequests
+from zcluster.client.standing import StandingRequest, StandingRequests
 from zcluster.errors import (
     Busy,
     Closed,
@@ -69,10 +70,6 @@ from zcluster.errors import (
 from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId, Term
 from zcluster.wire import WINDOW
 
-if TYPE_CHECKING:
-    from zcluster.client.kv.lease import HeldLease
-    from zcluster.client.kv.watch import Reader
-
 FRAMES_IN_FLIGHT: Final = 4
 NO_SESSION: Final = 0
 NO_REQUEST: Final = (1 << 64) - 2
@@ -81,6 +78,7 @@ ASK_NS: Final = 25 * MS
 ASK_NS_MAX: Final = 400 * MS
 NEWS_MAX: Final = 100
 
+CLOSED: Final = "this client is closed; make a new one with zcluster.connect()"
 TIMEOUT: Final = "no answer in time; nothing was changed"
 NO_QUORUM: Final = "nobody took the write in time; it was certainly not applied"
 UNKNOWN: Final = (
@@ -99,6 +97,7 @@ LARGE_ANSWER: Final = (
     "it, or read the values before it and compare their revisions"
 )
 
+_SIZED: Final = (str, bytes)
 _encode = wire.encode
 _pack_head = wire.pack_head
 
@@ -308,7 +307,7 @@ class ClientSession:
         self._attempts = Attempts()
         self._queues = RequestQueues(FrameLimits(frames_in_flight, frame_ops, frame_bytes))
         self._writes, self._reads = self._queues.writes, self._queues.reads
-        self.standing = StandingRequests()
+        self.standing = StandingRequests(self._attempts)
         self._hold_until: Nanoseconds = 0  # no new write frames before
         self._next_deadline: Nanoseconds = 0
         self._advice = advice
@@ -319,14 +318,15 @@ class ClientSession:
     # -- operations ---------------------------------------------------------------------------------------------------
     def write(self, op: Op, token: Any, deadline: Nanoseconds, size_bytes: int) -> None:
         """Queue one operation for the log. Its result comes with `token`. Raises: Busy, Closed."""
-        self._check_open()
+        if self._closed:
+            raise Closed(CLOSED)
         self._writes.add(op, token, deadline, size_bytes)
         if deadline < self._next_deadline:
             self._next_deadline = deadline
 
     def write_all(self, ops: Ops, token: Any, deadline: Nanoseconds, size_bytes: int) -> None:
         """Queue operations that go as one frame, alone; their result is the list of results, errors in their places."""
-        self._check_open()
+        self.check_open()
         self._writes.add_pipeline(ops, token, deadline, size_bytes)
         self._next_deadline = min(self._next_deadline, deadline)
 
@@ -334,48 +334,36 @@ class ClientSession:
         self, op: Op, token: Any, deadline: Nanoseconds, consistency: int = wire.LINEARIZABLE, bound_ms: int = 0
     ) -> None:
         """Queue one operation that only reads. Raises: Busy, Closed."""
-        self._check_open()
+        if self._closed:
+            raise Closed(CLOSED)
         queue = self._reads.get((consistency, bound_ms)) or self._queues.for_reads((consistency, bound_ms))
-        queue.add(op, token, deadline, 16 + len(op[1]) if len(op) > 1 else 16)
+        queue.add(op, token, deadline, 16 + len(op[1]) if len(op) > 1 and type(op[1]) in _SIZED else 16)
         if deadline < self._next_deadline:
             self._next_deadline = deadline
 
     def read_all(self, ops: Ops, token: Any, deadline: Nanoseconds, consistency: int = wire.LINEARIZABLE) -> None:
         """Queue operations that only read and go as one request, alone."""
-        self._check_open()
+        self.check_open()
         self._queues.for_reads((consistency, 0)).add_pipeline(ops, token, deadline, 16 * len(ops))
         self._next_deadline = min(self._next_deadline, deadline)
 
-    def keep_alive(self, lease: HeldLease) -> None:
-        """Until it is revoked, dropped or lost. Raises: Closed."""
-        self._check_open()
-        self.standing.keep(lease)
+    def start(self, request: StandingRequest, now: Nanoseconds) -> None:
+        """Send a standing request, and keep it in flight until it is answered or removed. Raises: Closed."""
+        self.check_open()
+        self.standing.add(request, now)
+        self._dispatch(request, now)
+        self.standing.wake_by(request.retry_at)
 
-    def watch(self, reader: Reader, now: Nanoseconds) -> None:
-        """Ask for the changes after the reader's revision; it is told once, however long it takes. Raises: Closed."""
-        self._check_open()
-        if self.standing.closed:
-            self._unwatch()
-        self._dispatch(self.standing.watch(reader, now), now)
+    def clean_up_standing(self) -> None:
+        """Let the sources of standing requests forget what has ended, and send their messages to the leader."""
+        while self.standing.dirty:
+            for kind, body in self.standing.dirty.popleft().clean_up():
+                if self.nodes.leader != NO_REPLICA:
+                    self.sends.append((self.nodes.leader, _pack_head(kind, NO_REQUEST), body))
 
-    def end_watch(self, reader: Reader) -> None:
-        """End a reader's watch; the leader hears of it with the next `flush`."""
-        self.standing.end_watch(reader)
-
-    def _unwatch(self) -> None:
-        """Tell the leader which watches have ended. If that is lost, it drops them after some silence."""
-        ended = self.standing.take_closed()
-        for watch in ended:
-            if watch.poll is not None:
-                self._attempts.drop(watch.poll)
-                watch.poll = None
-        requests = [(watch.number, watch.request) for watch in ended if watch.request]
-        if requests and self.nodes.leader != NO_REPLICA:
-            self.sends.append((self.nodes.leader, _pack_head(wire.UNWATCH, NO_REQUEST), _encode(requests)))
-
-    def _check_open(self) -> None:
+    def check_open(self) -> None:
         if self._closed:
-            raise Closed("this client is closed; make a new one with zcluster.connect()")
+            raise Closed(CLOSED)
 
     # -- time ---------------------------------------------------------------------------------------------------------
     def next_deadline(self) -> Nanoseconds:
@@ -395,42 +383,39 @@ class ClientSession:
                     self.nodes.change_read_target()
                 self._dispatch(request, now)
         if self.standing.next_at <= now:
-            silent |= self._ask_standing(now)
+            silent |= self._send_standing(now)
         if silent or (self.nodes.leader == NO_REPLICA and self._need_leader()):
             if silent and not self.nodes.searching:
                 self.news.append(News(INFO, "no answer: asking all nodes who leads"))
             self._ask_who_leads(now)
         self.flush(now)
 
-    def _ask_standing(self, now: Nanoseconds) -> bool:
-        """Keep leases alive, and look after watches. Returns: whether nobody answers who should have by now."""
+    def _send_standing(self, now: Nanoseconds) -> bool:
+        """Send the standing requests that are due. Return whether an answer is overdue."""
         standing = self.standing
         silent = False
-        if standing.closed:
-            self._unwatch()
-        for request in standing.take_unwanted(now):
-            self._attempts.drop(request)
+        self.clean_up_standing()
         for request in standing.due(now):
-            silent |= isinstance(request, KeepAlive) and bool(request.attempts)
+            silent |= not request.parked and bool(request.attempts)
             self._dispatch(request, now)
-        if standing.look(now):
-            silent |= not standing.heard
-            for replica in self.nodes.known if standing.heard else ():
+        if standing.maybe_check_leader(now):
+            silent |= not standing.leader_announced
+            for replica in self.nodes.known if standing.leader_announced else ():
                 self._send_hello(replica)
-            standing.heard = False
-        standing.plan(now)
+            standing.leader_announced = False
+        standing.schedule(now)
         return silent
 
     def _need_leader(self) -> bool:
-        """Whether something is in flight that only a leader can answer, and soon."""
-        return self._queues.need_leader() or self.standing.keep_alive is not None
+        """Return whether a request in flight expects a prompt answer from the leader."""
+        return self._queues.need_leader() or self.standing.need_leader()
 
     def flush(self, now: Nanoseconds) -> None:
         """Put all that waits into frames, as far as frames may be under way."""
         if self._closed:
             return
-        if self.standing.closed:
-            self._unwatch()
+        if self.standing.dirty:
+            self.clean_up_standing()
         if not self.nodes.ask_at:
             self._ask_who_leads(now)
         if self._writes.count:
@@ -511,7 +496,7 @@ class ClientSession:
         if request.pinned and request.pinned in nodes.known:
             replica = request.pinned
         if replica == NO_REPLICA:
-            request.nobody_to_ask(now)
+            request.wait_for_target(now)
             return
         number = self._attempts.begin(request, replica)
         request.tried = (nodes.leader, nodes.term)
@@ -523,7 +508,7 @@ class ClientSession:
         request.refused(now)
         self._next_deadline = min(self._next_deadline, request.retry_at)
         if request.queue is None:
-            self.standing.next_at = min(self.standing.next_at, request.retry_at)
+            self.standing.wake_by(request.retry_at)
 
     def _drop(self, request: InFlightRequest) -> None:
         """Forget a request. An answer that still comes finds nothing."""
@@ -545,7 +530,7 @@ class ClientSession:
     def connected(self, replica: ReplicaId, now: Nanoseconds) -> None:
         """A node can be sent to, for the first time or again."""
         self._send_hello(replica)
-        for request in self._queues.in_flight() + self.standing.in_flight():
+        for request in (*self._queues.in_flight(), *self.standing.in_flight()):
             if request.attempts:
                 continue
             if replica == self.nodes.leader if request.to_leader else self.nodes.read_from(replica):
@@ -576,9 +561,7 @@ class ClientSession:
             if request.batch is not None and request.queue is not None:
                 request.queue.put_back(request.batch)
             self._drop(request)
-        for standing in self.standing.in_flight():
-            self._attempts.drop(standing)
-        self.standing.replaced()
+        self.standing.handle_cluster_replaced()
         self._ids.forgotten(self._ids.session)
         self.nodes = Nodes((), read_target=self._ids.nonce)
         self._hello = _hello(cluster_id)
@@ -602,7 +585,7 @@ class ClientSession:
         if leader == NO_REPLICA:
             return False
         self.news.append(News(INFO, "%s leads, in term %d", leader, (term,)))
-        for request in self._queues.in_flight() + self.standing.in_flight():
+        for request in (*self._queues.in_flight(), *self.standing.in_flight()):
             if request.to_leader:
                 request.reset_backoff()
                 self._dispatch(request, now)
@@ -619,7 +602,7 @@ class ClientSession:
             return
         if kind == wire.LEADER:
             if is_leadership(content):
-                self.standing.heard = True
+                self.standing.leader_announced = True
                 self._learn(replica, content[0], content[1], now)
             return
         if number == 0:
@@ -629,22 +612,19 @@ class ClientSession:
                 self._take_progress(replica, content)
             return
         request = self._attempts.find(number, replica)
-        if request is None or not makes_sense(kind, content, request):
+        if request is None or not is_valid_reply(kind, content, request):
             return
         self._attempts.end(number)
-        if kind == wire.RESULT:
-            if request.batch is None and request.kind != wire.WRITE:
-                self._take_standing_answer(request, number, content, now)
-            else:
-                self._take_result(request, replica, content, now)
-        elif kind == wire.NOT_LEADER:
+        if kind == wire.NOT_LEADER:
             self._take_redirect(request, replica, content[0], content[1], now)
         elif kind == wire.BUSY:
             self._complaint = str(content[0]) if type(content) is list and content else "busy"
             self.news.append(News(DEBUG, "%s is to be asked again later: %s", replica, (self._complaint,)))
             self._pause(request, now)
-        elif isinstance(request, KeepAlive | LongPoll):
-            self._take_standing_refusal(request, content[0], content[1], now)
+        elif request.batch is None and isinstance(request, StandingRequest):
+            self._take_standing_reply(request, kind, number, content, now)
+        elif kind == wire.RESULT:
+            self._take_result(request, replica, content, now)
         elif request.kind == wire.READ or not request.maybe_applied:
             self._fail(request, make_error(content[0], content[1]))
         else:
@@ -663,32 +643,27 @@ class ClientSession:
             self._pause(request, now)
             self._ask_who_leads(now)
 
-    def _take_standing_answer(self, request: InFlightRequest, number: int, content: Any, now: Nanoseconds) -> None:
-        self._attempts.drop(request)
-        if isinstance(request, KeepAlive):
-            self.standing.kept_alive(request, number, content, now)
-        elif isinstance(request, LongPoll):
-            again = self.standing.changed(request, content[0], content[1], now)
-            if again is not None:
-                self._dispatch(again, now)
+    def _take_standing_reply(
+        self, request: StandingRequest, kind: int, number: int, content: Any, now: Nanoseconds
+    ) -> None:
+        """Pass a RESULT or a FAILED to the request, and carry out its decision."""
+        if kind == wire.RESULT:
+            self.standing.remove(request)
+            if (following := request.handle_answer(content, number, now)) is not None:
+                self.start(following, now)
+        elif request.handle_refusal(content[0], content[1], now):
+            self._pause(request, now)
+        else:
+            self.standing.remove(request)
 
     def _take_progress(self, replica: ReplicaId, content: Any) -> None:
         try:
-            revision, numbers = msgspec.convert(content, tuple[int, list[int]])
+            position, numbers = msgspec.convert(content, tuple[int, list[int]])
         except msgspec.ValidationError:
             return
         for number in numbers:
-            if isinstance(poll := self._attempts.find(number, replica), LongPoll):
-                self.standing.progressed(poll, revision)
-
-    def _take_standing_refusal(self, request: KeepAlive | LongPoll, code: int, text: str, now: Nanoseconds) -> None:
-        if isinstance(request, KeepAlive) or (code == wire.E_BAD_REQUEST and now < request.begun_at + LEARN_NS):
-            self._pause(request, now)
-            return
-        self._attempts.drop(request)
-        feature = "watches" if request.kind == wire.WATCH else "watches with previous values"
-        unknown = NotSupported(f"the cluster does not know {feature} yet")
-        self.standing.fail(request, unknown if code == wire.E_BAD_REQUEST else make_error(code, text))
+            if isinstance(request := self._attempts.find(number, replica), StandingRequest):
+                request.handle_progress(position)
 
     def _take_result(self, request: InFlightRequest, replica: ReplicaId, content: Any, now: Nanoseconds) -> None:
         batch = request.batch
@@ -749,7 +724,7 @@ class ClientSession:
                 self._finish(token, Closed(text) if harmless else Unknown(UNKNOWN))
         for token in self._queues.clear():
             self._finish(token, Closed(text))
-        self.standing.clear(Closed("the client was closed"))
+        self.standing.close(Closed("the client was closed"))
         self._attempts.clear()
         self.sends = []
         self._next_deadline = NEVER
@@ -797,7 +772,7 @@ def make_error(code: int, text: str) -> Error:
 
 def operation_error(op: Op, code: int, text: str) -> Error:
     """The typed error of one operation's result."""
-    if code == wire.E_BAD_REQUEST and op[0] in wire.SINCE:
+    if code == wire.E_BAD_REQUEST and first_version(op[0]) > 1:
         return NotSupported("the cluster does not know this operation yet")
     return make_error(code, text)
 
@@ -810,11 +785,11 @@ def is_leadership(content: Any) -> bool:
     return type(leader) is int and type(term) is int and leader >= 0 and term >= 0
 
 
-def makes_sense(kind: int, content: Any, request: InFlightRequest) -> bool:
+def is_valid_reply(kind: int, content: Any, request: InFlightRequest) -> bool:
     """Whether an answer has the form that its kind, and the request, ask for."""
     if kind == wire.RESULT:
-        if request.batch is None and isinstance(request, KeepAlive | LongPoll):
-            return request.makes_sense(content)
+        if request.batch is None and isinstance(request, StandingRequest):
+            return request.is_valid_answer(content)
         if type(content) is dict:
             return type(content.get("code")) is int
         if request.batch is None:

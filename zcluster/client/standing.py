@@ -1,299 +1,234 @@
-"""What a client asks the leader for as long as it runs. PURE: no clock, no sockets.
+"""Standing requests: requests to the leader that have no timeout and are resent until they are answered. Pure.
 
-    Lease --keep---> every third of the shortest ttl: one keep-alive for all --> confirmed, or lost
-    Watch --watch--> a long poll, in flight for as long as it takes ----------> changes for its reader
+A feature that waits on the leader subclasses `StandingRequest` and passes an instance to `ClientSession.start`. The
+session sends it, follows redirects, backs off while the leader is busy and resends it to every new leader. The request
+validates and handles its own answer:
 
-Both kinds are sent again, to whoever leads by then, until they are answered. Leases and readers are known by weak
-references: a dropped one ends what was asked for it. The leader is told of each watch that ends (`take_closed`).
+    RESULT      is_valid_answer, then handle_answer, which may return the next request
+    FAILED      handle_refusal, which ends the request or asks for a retry
+    PROGRESS    handle_progress; the request stays in flight
+    client closed, cluster replaced     handle_error
 
-Does not live here: when something is sent, to whom, and what refusals mean (`session`).
+A feature that starts requests by the clock, or keeps state between them, adds a `StandingSource`. `kv.standing` has
+two examples: lease keep-alives and the long polls of watches.
+
+Handlers run inside the session, so they must not block or call user code. They queue a notice instead
+(`StandingRequests.notify`), which the connection delivers afterwards.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final
-from weakref import ref
+from typing import Any, ClassVar, Final, Protocol, TypeVar
 
-from zcluster import wire
-from zcluster.client.requests import InFlightRequest
-from zcluster.errors import Compacted, Error
+from zcluster.client.requests import Attempts, InFlightRequest
+from zcluster.errors import Closed, Error
 from zcluster.types import MS, NEVER, Nanoseconds
 
-if TYPE_CHECKING:
-    from zcluster.client.kv.lease import HeldLease
-    from zcluster.client.kv.watch import Reader
-
-LOOK_NS: Final = 2_000 * MS
-"""While watches are open, it is asked so often who leads: an announcement may have been lost."""
-SILENT_NS: Final = 10_000 * MS
-"""After this a long poll without an answer is sent again."""
-LEARN_NS: Final = 1_000 * MS
-"""So long after its first question a new cluster may not know what watches are."""
+LEADER_CHECK_NS: Final = 2_000 * MS
+"""Ask who leads at this interval while a request is parked, because the announcement of a new leader can be lost."""
+PARKED_RESEND_NS: Final = 10_000 * MS
+"""Resend a parked request after this long without an answer."""
 
 
-class KeepAlive(InFlightRequest):
-    """One request for all leases. `asked_at`: request number -> when that attempt was sent."""
+class Receiver(Protocol):
+    """The addressee of a notice, such as a lease or a watch."""
 
-    __slots__ = ("_retry_ns", "asked_at", "leases")
-
-    def __init__(self, leases: list[HeldLease]) -> None:
-        super().__init__(wire.KEEP_ALIVE, wire.encode([lease.id for lease in leases]), None, None, to_leader=True)
-        self.leases = [ref(lease) for lease in leases]
-        self.asked_at: dict[int, Nanoseconds] = {}
-        self._retry_ns = min(lease.ttl_ns for lease in leases) // 6
-
-    def sent(self, now: Nanoseconds) -> None:
-        super().sent(now)
-        self.retry_at = min(self.retry_at, now + self._retry_ns)
-        self.asked_at[next(reversed(self.attempts))] = now
-
-    def makes_sense(self, answer: Any) -> bool:
-        return type(answer) is list and len(answer) == len(self.leases) and set(map(type, answer)) <= {bool}
+    def receive(self, answer: Any) -> None: ...
 
 
-class OpenWatch:
-    """A reader's place at the leader, from its first request until it is closed or dropped.
+class StandingRequest(InFlightRequest, ABC):
+    """A request to the leader that stays in flight until it is answered or cancelled.
 
     Attributes:
-        number: names it at the leader, where each request replaces the one before.
-        request: the number of its last request; 0: none was sent.
-        poll: in flight.
+        parked: The leader holds the request until it has something to report, so silence is normal. A request that is
+            not parked is resent with the usual backoff, and silence makes the client look for another leader.
+        sent_at: The time of the latest attempt.
     """
 
-    __slots__ = ("number", "poll", "reader", "request")
+    __slots__ = ("sent_at",)
 
-    def __init__(self, number: int, reader: ref[Reader]) -> None:
-        self.number = number
-        self.reader = reader
-        self.request = 0
-        self.poll: LongPoll | None = None
+    parked: ClassVar[bool] = False
 
+    def __init__(self, kind: int, body: bytes, now: Nanoseconds) -> None:
+        """Prepare a message of this `kind` (see `zcluster.wire`) with an encoded `body`."""
+        super().__init__(kind, body, None, None, to_leader=True)
+        self.sent_at = now
 
-class LongPoll(InFlightRequest):
-    """A request for the changes after the reader's revision, which progress may raise between two attempts.
+    @abstractmethod
+    def is_valid_answer(self, answer: Any) -> bool:
+        """Check the shape of a decoded RESULT. An invalid one is ignored, and the request is resent in time."""
 
-    Attributes:
-        begun_at, asked_at: when it was sent first, and last.
-    """
+    @abstractmethod
+    def handle_answer(self, answer: Any, number: int, now: Nanoseconds) -> StandingRequest | None:
+        """Take the answer to attempt `number`, which has ended this request. Return the next request, if any."""
 
-    __slots__ = ("_fields", "asked_at", "begun_at", "watch")
+    @abstractmethod
+    def handle_refusal(self, code: int, text: str, now: Nanoseconds) -> bool:
+        """Take the leader's error. Return True to retry after a backoff, or False to end the request."""
 
-    def __init__(self, watch: OpenWatch, previous: bool, now: Nanoseconds) -> None:
-        super().__init__(wire.WATCH_PREVIOUS if previous else wire.WATCH, b"", None, None, to_leader=True)
-        self.watch = watch
-        self.asked_at = self.begun_at = now
-        self._fields = 4 if previous else 3
+    @abstractmethod
+    def handle_error(self, error: Error) -> None:
+        """Learn that the request has ended without an answer."""
 
-    @property
-    def reader(self) -> Reader | None:
-        """None: the answer is not needed any more."""
-        reader = self.watch.reader()
-        return None if reader is None or reader.closed else reader
+    def handle_cluster_replaced(self) -> None:
+        """Learn that the request has ended because a new cluster has taken the place of the old one."""
+        self.handle_error(Closed("the cluster was removed, and a new one was created in its place"))
+
+    def handle_progress(self, position: int) -> None:
+        """Learn that the leader still holds the request and has had nothing to report up to `position`."""
 
     def sent(self, now: Nanoseconds) -> None:
-        self.asked_at = now
-        self.retry_at = NEVER  # see `StandingRequests.due`
-        self.watch.request = next(reversed(self.attempts))
-        if (reader := self.watch.reader()) is not None:
-            self.body = wire.encode((self.watch.number, reader.prefix, reader.revision, True))
+        self.sent_at = now
+        if self.parked:
+            self.retry_at = NEVER
+        else:
+            super().sent(now)
 
-    def nobody_to_ask(self, now: Nanoseconds) -> None:
-        self.retry_at = NEVER  # a leader that is heard of gets it at once
+    def wait_for_target(self, now: Nanoseconds) -> None:
+        if self.parked:
+            self.retry_at = NEVER  # the session sends it as soon as it learns of a leader
+        else:
+            super().wait_for_target(now)
 
-    def makes_sense(self, answer: Any) -> bool:
-        """Whether it is [revision, nil] or [revision, [revision, key, value, previous if asked for, ...]]."""
-        if type(answer) is not list or len(answer) != 2 or type(answer[0]) is not int:
-            return False
-        return answer[1] is None or (type(answer[1]) is list and len(answer[1]) % self._fields == 0)
+    def is_due(self, now: Nanoseconds) -> bool:
+        return self.retry_at <= now or (self.parked and self.sent_at <= now - PARKED_RESEND_NS)
+
+
+class StandingSource:
+    """The state behind one kind of standing request. Each session has one instance; see `StandingRequests.source`."""
+
+    def __init__(self, standing: StandingRequests) -> None:
+        self.standing = standing
+
+    def turn(self, now: Nanoseconds) -> None:
+        """Add the requests whose time has come, and remove those that are obsolete."""
+
+    def next_deadline(self, now: Nanoseconds) -> Nanoseconds:
+        """Return the time at which `turn` must run next."""
+        return NEVER
+
+    def clean_up(self) -> list[tuple[int, bytes]]:
+        """Do the work announced through `StandingRequests.dirty`. Return (kind, body) of messages for the leader.
+
+        These messages are sent once and not answered, so losing one must be harmless.
+        """
+        return []
+
+    def handle_cluster_replaced(self) -> None:
+        """Forget the state that belonged to the old cluster."""
+
+    def handle_close(self) -> None:
+        """Forget everything: the client is closed."""
+
+
+Source = TypeVar("Source", bound=StandingSource)
 
 
 class StandingRequests:
-    """Of one client.
+    """The standing requests of one session, and their schedule.
 
     Attributes:
-        next_at: when `due` is to be asked, at the latest.
-        told: (lease, None): it was lost; (reader, changes or an error). The session's driver hands them out.
-        keep_alive, polls: in flight.
-        heard: a node has said who leads since all were asked for it.
-        closed: readers that were closed or dropped, until `take_closed`. Garbage collection adds in any thread.
+        next_at: The time at which the session must next call `due`.
+        notices: (receiver, value) pairs that the session's driver takes and delivers.
+        dirty: Sources that need `clean_up`. Any thread may append, so a weak reference's callback can.
+        leader_announced: A node has named a leader since the last periodic check.
     """
 
     __slots__ = (
-        "_free_numbers",
-        "_leases",
-        "_look_at",
-        "_watches",
-        "closed",
-        "heard",
-        "keep_alive",
+        "_attempts",
+        "_check_leader_at",
+        "_parked",
+        "_prompt",
+        "_sources",
+        "dirty",
+        "leader_announced",
         "next_at",
-        "polls",
-        "told",
+        "notices",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, attempts: Attempts) -> None:
         self.next_at: Nanoseconds = NEVER
-        self.told: list[tuple[HeldLease | Reader, Any]] = []
-        self.keep_alive: KeepAlive | None = None
-        self.polls: dict[LongPoll, None] = {}
-        self.heard = True
-        self._leases: dict[int, ref[HeldLease]] = {}
-        self._look_at: Nanoseconds = 0
-        self.closed: deque[ref[Reader]] = deque()
-        self._watches: dict[ref[Reader], OpenWatch] = {}
-        self._free_numbers: list[int] = []  # used again, so that a leader that misses an UNWATCH forgets the watch too
+        self.notices: list[tuple[Receiver, Any]] = []
+        self.dirty: deque[StandingSource] = deque()
+        self.leader_announced = True
+        self._attempts = attempts
+        self._prompt: dict[StandingRequest, None] = {}  # ordered sets
+        self._parked: dict[StandingRequest, None] = {}
+        self._sources: dict[type[StandingSource], StandingSource] = {}
+        self._check_leader_at: Nanoseconds = 0
 
-    def keep(self, lease: HeldLease) -> None:
-        """Keep a lease alive from now on."""
-        self._leases[lease.id] = ref(lease)
-        self.next_at = min(self.next_at, lease.renew_at)
+    # -- for requests and sources -------------------------------------------------------------------------------------
+    def source(self, kind: type[Source]) -> Source:
+        """Return this session's instance of a source class, creating it at first use."""
+        source = self._sources.get(kind)
+        if not isinstance(source, kind):
+            source = self._sources[kind] = kind(self)
+        return source
 
-    def watch(self, reader: Reader, now: Nanoseconds) -> LongPoll:
-        """Ask for what comes after the reader's revision."""
-        watch = self._watches.get(ref(reader))
-        if watch is None:
-            number = self._free_numbers.pop() if self._free_numbers else len(self._watches) + 1
-            watch = OpenWatch(number, ref(reader, self.closed.append))
-            self._watches[watch.reader] = watch
-        poll = watch.poll = LongPoll(watch, reader.previous, now)
-        if not self.polls:
-            self._look_at = now + LOOK_NS
-            self.heard = True
-        self.polls[poll] = None
-        self.next_at = min(self.next_at, self._look_at)
-        return poll
+    def add(self, request: StandingRequest, now: Nanoseconds) -> None:
+        """Register a request without sending it. A request added during a source's `turn` is sent right after it."""
+        if not request.parked:
+            self._prompt[request] = None
+            return
+        if not self._parked:
+            self._check_leader_at = now + LEADER_CHECK_NS
+            self.leader_announced = True
+        self._parked[request] = None
+        self.wake_by(self._check_leader_at)
 
-    def end_watch(self, reader: Reader) -> None:
-        if (watch := self._watches.get(ref(reader))) is not None:
-            self.closed.append(watch.reader)
+    def remove(self, request: StandingRequest) -> None:
+        """End a request. Late answers to its other attempts are ignored."""
+        self._attempts.drop(request)
+        del (self._parked if request.parked else self._prompt)[request]
 
-    def take_closed(self) -> list[OpenWatch]:
-        """Forget the watches whose readers were closed or dropped, and return them."""
-        ended: list[OpenWatch] = []
-        while self.closed:
-            if (watch := self._watches.pop(self.closed.popleft(), None)) is not None:
-                self._free_numbers.append(watch.number)
-                if watch.poll is not None:
-                    self.polls.pop(watch.poll, None)
-                ended.append(watch)
-        return ended
+    def notify(self, receiver: Receiver, value: Any) -> None:
+        self.notices.append((receiver, value))
 
-    def _end(self, poll: LongPoll) -> None:
-        self.polls.pop(poll, None)
-        poll.watch.poll = None
+    def wake_by(self, time: Nanoseconds) -> None:
+        self.next_at = min(self.next_at, time)
 
-    def in_flight(self) -> list[InFlightRequest]:
-        return [*self.polls] if self.keep_alive is None else [self.keep_alive, *self.polls]
+    def schedule(self, now: Nanoseconds) -> None:
+        """Recompute `next_at` from all requests and sources."""
+        self.next_at = min(
+            self._check_leader_at if self._parked else NEVER,
+            min((request.retry_at for request in self.in_flight()), default=NEVER),
+            *(source.next_deadline(now) for source in self._sources.values()),
+        )
 
-    def take_unwanted(self, now: Nanoseconds) -> list[InFlightRequest]:
-        """Forget the requests that nobody needs an answer to any more."""
-        unwanted: list[InFlightRequest] = []
-        if self.keep_alive is not None and not self._held(now):
-            unwanted.append(self.keep_alive)
-            self.keep_alive = None
-        return unwanted
+    # -- for the session ----------------------------------------------------------------------------------------------
+    def in_flight(self) -> list[StandingRequest]:
+        return [*self._prompt, *self._parked]
 
-    def due(self, now: Nanoseconds) -> list[InFlightRequest]:
-        """What is to be sent by now, for the first time or again. Leases whose time is over are lost."""
-        leases = self._held(now)
-        if self.keep_alive is None and leases and min(lease.renew_at for lease in leases) <= now:
-            self.keep_alive = KeepAlive(leases)
-        silent = now - SILENT_NS
-        found: list[InFlightRequest] = [poll for poll in self.polls if poll.retry_at <= now or poll.asked_at <= silent]
-        if self.keep_alive is not None and self.keep_alive.retry_at <= now:
-            found.append(self.keep_alive)
-        return found
+    def need_leader(self) -> bool:
+        """Return whether a request expects a prompt answer from the leader."""
+        return bool(self._prompt)
 
-    def look(self, now: Nanoseconds) -> bool:
-        """Whether it is time to ask who leads."""
-        if not self.polls or now < self._look_at:
+    def due(self, now: Nanoseconds) -> list[StandingRequest]:
+        """Give each source its turn, and return the requests to send or resend."""
+        for source in self._sources.values():
+            source.turn(now)
+        return [request for request in (*self._parked, *self._prompt) if request.is_due(now)]
+
+    def maybe_check_leader(self, now: Nanoseconds) -> bool:
+        """Return whether the periodic check of the leader is due, and if so schedule the next one."""
+        if not self._parked or now < self._check_leader_at:
             return False
-        self._look_at = now + LOOK_NS
+        self._check_leader_at = now + LEADER_CHECK_NS
         return True
 
-    def plan(self, now: Nanoseconds) -> None:
-        """Set `next_at`, after something was sent or answered."""
-        first = min((self._look_at, *(poll.retry_at for poll in self.polls))) if self.polls else NEVER
-        leases = self._held(now)
-        if self.keep_alive is not None:
-            first = min(first, self.keep_alive.retry_at, *(lease.valid_until for lease in leases))
-        elif leases:
-            first = min(first, *(lease.renew_at for lease in leases))
-        self.next_at = first
+    def handle_cluster_replaced(self) -> None:
+        for source in self._sources.values():
+            source.handle_cluster_replaced()
+        for request in self.in_flight():
+            self.remove(request)
+            request.handle_cluster_replaced()
 
-    # -- answers ------------------------------------------------------------------------------------------------------
-    def kept_alive(self, request: KeepAlive, number: int, answers: list[bool], now: Nanoseconds) -> None:
-        """`answers`: of each lease, whether its ttl has begun anew."""
-        self.keep_alive = None
-        self._held(now)  # what is over by now is not revived
-        for reference, is_alive in zip(request.leases, answers, strict=True):
-            lease = reference()
-            if lease is None or lease.id not in self._leases:
-                continue
-            if is_alive:
-                lease.confirm(request.asked_at[number])
-            else:
-                self._lose(lease)
-        self.plan(now)
-
-    def changed(self, poll: LongPoll, up_to: int, changes: list[Any] | None, now: Nanoseconds) -> LongPoll | None:
-        """Returns: the next question, if there was nothing to tell."""
-        self._end(poll)
-        reader = poll.reader
-        if reader is None:
-            return None
-        if changes is None:
-            self.told.append((reader, Compacted(up_to)))
-            return None
-        reader.revision = max(reader.revision, up_to)
-        if not changes:
-            return self.watch(reader, now)
-        self.told.append((reader, changes))
-        return None
-
-    def progressed(self, poll: LongPoll, revision: int) -> None:
-        """The leader holds the request, and none of its keys has changed up to this revision."""
-        if (reader := poll.reader) is not None and reader.revision < revision:
-            reader.revision = revision
-
-    def fail(self, poll: LongPoll, error: Error) -> None:
-        """The reader gets an error in place of an answer."""
-        self._end(poll)
-        if (reader := poll.reader) is not None:
-            self.told.append((reader, error))
-
-    def clear(self, error: Error) -> None:
-        """Nothing is asked any more; readers get an error. Leases end by themselves."""
-        for poll in tuple(self.polls):
-            self.fail(poll, error)
-        self._leases.clear()
-        self.keep_alive = None
+    def close(self, error: Error) -> None:
+        for source in self._sources.values():
+            source.handle_close()
+        for request in self.in_flight():
+            self.remove(request)
+            request.handle_error(error)
         self.next_at = NEVER
-
-    def replaced(self) -> None:
-        """Another cluster is in the place of ours, with revisions of its own and none of our leases."""
-        self.keep_alive = None
-        for reference in tuple(self._leases.values()):
-            if (lease := reference()) is not None and not lease.ended:
-                self._lose(lease)
-        for poll in tuple(self.polls):
-            self.fail(poll, Compacted(0))
-
-    # -- leases -------------------------------------------------------------------------------------------------------
-    def _held(self, now: Nanoseconds) -> list[HeldLease]:
-        """Forget the leases that were dropped or revoked, and those that are over. Returns the others."""
-        held: list[HeldLease] = []
-        for lease_id, reference in tuple(self._leases.items()):
-            lease = reference()
-            if lease is None or lease.ended:
-                del self._leases[lease_id]
-            elif lease.valid_until <= now:
-                self._lose(lease)
-            else:
-                held.append(lease)
-        return held
-
-    def _lose(self, lease: HeldLease) -> None:
-        del self._leases[lease.id]
-        self.told.append((lease, None))

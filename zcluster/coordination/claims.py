@@ -11,7 +11,9 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
-from zcluster.client.requests import checked_revision, text, ttl_ms
+from zcluster.client.kv.lease import ttl_ms
+from zcluster.client.kv.operations import checked_revision
+from zcluster.client.requests import text
 from zcluster.coordination.acquiring import Acquisition, Taken, describe_holders
 from zcluster.coordination.arguments import HasKV, check_blocking, check_callback, check_client, checked_timeout
 from zcluster.coordination.holdings import Holding, Holdings, holdings_of

@@ -93,6 +93,7 @@ class Holdings:
 
     def __init__(self, client: Any, kv: Any, loop: asyncio.AbstractEventLoop | None) -> None:
         self.kv = kv
+        self._queued_max: int | None = kv.backend.queued_waiters_max
         self.loop = loop
         self.pipelines = kv if loop is None else Merger(kv)
         self._client = client  # a client that is dropped is closed
@@ -106,7 +107,7 @@ class Holdings:
         with self._mutex:
             line = self._lines.get((queue.prefix, queue.capacity))
             if line is None:
-                line = self._lines[queue.prefix, queue.capacity] = Line(queue.capacity, self.kv)
+                line = self._lines[queue.prefix, queue.capacity] = Line(queue.capacity, self._queued_max)
             return line
 
     def of(self, owner: Owner, prefix: str) -> list[Holding]:

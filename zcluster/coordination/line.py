@@ -21,7 +21,7 @@ from zcluster.coordination.queue import Entry, Ticket
 JOINING_MAX: Final = 32
 """Puts in flight. More would only wait in the client, while their timeouts and leases run out."""
 QUEUED_MAX: Final = 1_000
-"""Keys in the queue, each with a lease to renew. Further waiters join as these leave. A `kv` whose renewals
+"""Keys in the queue, each with a lease to renew. Further waiters join as these leave. A backend whose renewals
 cost more names a lower number in `queued_waiters_max`."""
 ACTIVE_MAX: Final = 16
 """Waiters that ask the store at the same time, where several may hold."""
@@ -56,8 +56,8 @@ class Line:
         obstacles, obstacles_at: the holders that were last named in an error, and when they were asked for.
     """
 
-    def __init__(self, capacity: float, kv: object) -> None:
-        self._queued_max: int = getattr(kv, "queued_waiters_max", QUEUED_MAX)
+    def __init__(self, capacity: float, queued_max: int | None) -> None:
+        self._queued_max: int = queued_max or QUEUED_MAX
         self._capacity = capacity
         self._holders: WeakSet[Any] = WeakSet()  # their leases; one that is dropped ends its turn
         self.closed = False

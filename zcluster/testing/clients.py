@@ -1,24 +1,26 @@
-"""Clients whose key-value store is recorded.
+"""Clients whose store operations are recorded.
 
-All calls of a `kv`, whatever they are made of, go through three methods of its connection: write, read and run_all.
-These are recorded, as operations of the wire, and nothing here has to know the calls themselves.
+Every call of a `kv` reaches its backend as `write`, `read` or `run_all`. The backends here record those three as wire
+operations, so they need not know the calls themselves.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from zcluster.api import AsyncClient, Client, connect
-from zcluster.client.kv.aio import AsyncKV, LoopConnection
-from zcluster.client.kv.blocking import KV, ThreadConnection
-from zcluster.client.kv.watch import AsyncWatch, Change, Watch
-from zcluster.client.requests import Bounded, Consistency, Op, Ops
+from zcluster.client.kv.aio import AsyncKV
+from zcluster.client.kv.backend import AsyncBackend, Backend, BaseBackend
+from zcluster.client.kv.blocking import KV
+from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.watch import AsyncWatch, Change, Feed, Watch
+from zcluster.client.requests import AtReplica, Bounded, Consistency, Op, Ops
 from zcluster.config import ClusterSpec
 from zcluster.system.ask import outdated
 from zcluster.testing.recording import EVER, WATCHED, Entry, Recording
@@ -27,7 +29,7 @@ _numbers: Final = count(1)
 
 
 class RecordedClient(Client):
-    """What `ClusterUnderTest.connect` gives. One that is sent to a task or another process records there, too."""
+    """The client of `ClusterUnderTest.connect`. It keeps recording when sent to a task or another process."""
 
     def __init__(self, spec: ClusterSpec, recording: Recording) -> None:
         super().__init__(spec)
@@ -38,7 +40,8 @@ class RecordedClient(Client):
     def kv(self) -> KV:
         self._check_open()
         if self._kv is None:
-            self._kv = RecordedKV(self.spec, self._recording, self._number)
+            inner = KV(self.spec, outdated=outdated).backend
+            self._kv = KV.from_backend(RecordingBackend(inner, self._recording, self._number))
         return self._kv
 
     @property
@@ -57,7 +60,7 @@ def _reconnect(directory: str, recording: str, home: int) -> Client:
 
 
 def environment(recording: Recording) -> dict[str, str]:
-    """With it every client of that cluster is recorded, in this process and those that it starts; see `new_client`."""
+    """Return the variables that make this process and its children record every client of the cluster."""
     return {
         "ZCLUSTER_CLIENT": f"{__name__}:{connected.__name__}",
         "ZCLUSTER_RECORDING": f"{recording.home}:{recording.directory}",
@@ -65,7 +68,7 @@ def environment(recording: Recording) -> dict[str, str]:
 
 
 def connected(spec: ClusterSpec) -> Client:
-    """What `api.new_client` gives then. Clients of other clusters are left alone."""
+    """Create the client for `api.new_client` under `environment`. Clients of other clusters are not recorded."""
     home, _, place = os.environ.get("ZCLUSTER_RECORDING", "").partition(":")
     if not home.isdecimal() or not Path(place).is_relative_to(spec.directory):
         return Client(spec)
@@ -81,97 +84,85 @@ class RecordedAsyncClient(AsyncClient):
     @property
     def kv(self) -> AsyncKV:
         if self._kv is None:
-            self._kv = RecordedAsyncKV(self._spec, self._recording, self._number)
+            inner = AsyncKV(self._spec, outdated=outdated).backend
+            self._kv = AsyncKV.from_backend(AsyncRecordingBackend(inner, self._recording, self._number))
         return self._kv
 
 
-# -- for threads ------------------------------------------------------------------------------------------------------
-class RecordedKV(KV):
-    def __init__(self, spec: ClusterSpec, recording: Recording, number: int) -> None:
-        super().__init__(spec, outdated=outdated)
+class _Recorder(BaseBackend):
+    """Records the calls of the client with this `number`, and passes them on to another backend."""
+
+    def __init__(self, inner: BaseBackend, recording: Recording, number: int) -> None:
+        self.settings = inner.settings
+        self._inner = inner
         self._begin = partial(recording.begin, number)
 
-    def _connected(self) -> ThreadConnection:
-        return cast(ThreadConnection, _ThreadCalls(super()._connected(), self._begin))
+    def keep_alive(self, lease: HeldLease) -> None:
+        self._inner.keep_alive(lease)
 
-    def watch(self, *arguments: Any, **options: Any) -> Watch:
-        return cast(Watch, _recorded(super().watch(*arguments, **options), RecordedWatch, self._begin))
+    def new_feed(self) -> Feed:
+        return self._inner.new_feed()
 
-
-class _Calls:
-    """A connection whose calls are recorded."""
-
-    def __init__(self, connection: Any, begin: Callable[..., Entry]) -> None:
-        self._connection = connection
-        self._begin = begin
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._connection, name)
+    def close(self) -> None:
+        self._inner.close()
 
 
-class _ThreadCalls(_Calls):
+class RecordingBackend(_Recorder, Backend):
+    _inner: Backend
+
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
         __tracebackhide__ = True  # in reports, an error comes from the call that was recorded
-        return self._call(self._begin(op), self._connection.write, op, size_bytes, timeout)
+        return self._record([self._begin(op)], lambda: [self._inner.write(op, size_bytes, timeout)])[0]
 
-    def read(self, op: Op, consistency: Consistency, timeout: float) -> Any:
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
         __tracebackhide__ = True
-        return self._call(self._begin(op, stale_ms(consistency)), self._connection.read, op, consistency, timeout)
+        entry = self._begin(op, stale_ms(consistency))
+        return self._record([entry], lambda: [self._inner.read(op, consistency, timeout)])[0]
 
-    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> Any:
+    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
         __tracebackhide__ = True
-        entries = [self._begin(op) for op in ops]
+        return self._record([self._begin(op) for op in ops], partial(self._inner.run_all, ops, size_bytes, timeout))
+
+    def watch(self, prefix: str, since: int, previous: bool) -> Watch:
+        watch = RecordedWatch(self.new_feed(), prefix, since, previous)
+        watch._begin_entry = self._begin
+        return watch
+
+    @staticmethod
+    def _record(entries: list[Entry], call: Callable[[], list[Any]]) -> list[Any]:
+        __tracebackhide__ = True
         try:
-            answers = self._connection.run_all(ops, size_bytes, timeout)
+            answers = call()
         except BaseException as error:
             _end_all(entries, [error] * len(entries))
             raise
         _end_all(entries, answers)
         return answers
 
-    @staticmethod
-    def _call(entry: Entry, call: Callable[..., Any], *arguments: Any) -> Any:
-        __tracebackhide__ = True
-        try:
-            answer = call(*arguments)
-        except BaseException as error:
-            entry.end(error)
-            raise
-        entry.end(answer)
-        return answer
 
+class AsyncRecordingBackend(_Recorder, AsyncBackend):
+    _inner: AsyncBackend
 
-# -- for event loops --------------------------------------------------------------------------------------------------
-class RecordedAsyncKV(AsyncKV):
-    def __init__(self, spec: ClusterSpec, recording: Recording, number: int) -> None:
-        super().__init__(spec, outdated=outdated)
-        self._begin = partial(recording.begin, number)
+    def write(self, op: Op, size_bytes: int, timeout: float) -> Awaitable[Any]:
+        return self._record([self._begin(op)], partial(self._inner.write, op, size_bytes, timeout))
 
-    def _connected(self) -> LoopConnection:
-        return cast(LoopConnection, _LoopCalls(super()._connected(), self._begin))
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Awaitable[Any]:
+        entry = self._begin(op, stale_ms(consistency))
+        return self._record([entry], partial(self._inner.read, op, consistency, timeout))
 
-    def watch(self, *arguments: Any, **options: Any) -> AsyncWatch:
-        return cast(AsyncWatch, _recorded(super().watch(*arguments, **options), RecordedAsyncWatch, self._begin))
+    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> Awaitable[list[Any]]:
+        entries = [self._begin(op) for op in ops]
+        return self._record(entries, partial(self._inner.run_all, ops, size_bytes, timeout), many=True)
 
-
-class _LoopCalls(_Calls):
-    """Futures tell their callbacks in order, so an end is recorded before whoever waits goes on."""
-
-    def write(self, op: Op, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
-        return self._call([self._begin(op)], self._connection.write, op, size_bytes, timeout)
-
-    def read(self, op: Op, consistency: Consistency, timeout: float) -> asyncio.Future[Any]:
-        return self._call([self._begin(op, stale_ms(consistency))], self._connection.read, op, consistency, timeout)
-
-    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
-        return self._call(
-            [self._begin(op) for op in ops], self._connection.run_all, ops, size_bytes, timeout, many=True
-        )
+    def watch(self, prefix: str, since: int | asyncio.Future[Any], previous: bool) -> AsyncWatch:
+        watch = RecordedAsyncWatch(self.new_feed(), prefix, since, previous)
+        watch._begin_entry = self._begin
+        return watch
 
     @staticmethod
-    def _call(
-        entries: list[Entry], call: Callable[..., asyncio.Future[Any]], *arguments: Any, many: bool = False
-    ) -> asyncio.Future[Any]:
+    def _record(entries: list[Entry], call: Callable[[], Awaitable[Any]], *, many: bool = False) -> asyncio.Future[Any]:
+        """A future runs its callbacks in order, so the outcome is recorded before the caller resumes."""
+
         def ended(future: asyncio.Future[Any]) -> None:
             error = asyncio.CancelledError() if future.cancelled() else future.exception()
             if error is not None:
@@ -180,7 +171,7 @@ class _LoopCalls(_Calls):
                 _end_all(entries, future.result() if many else [future.result()])
 
         try:
-            future = call(*arguments)
+            future = asyncio.ensure_future(call())
         except BaseException as error:
             _end_all(entries, [error] * len(entries))
             raise
@@ -188,37 +179,29 @@ class _LoopCalls(_Calls):
         return future
 
 
-# -- watches ----------------------------------------------------------------------------------------------------------
 class RecordedWatch(Watch):
-    _record: Callable[..., Entry]
+    _begin_entry: Callable[..., Entry]
 
     def __next__(self) -> Change:
-        return _told(self._record, super().__next__())
+        return _record_change(self._begin_entry, super().__next__())
 
     def next(self, timeout: float | None = None) -> Change:
-        return _told(self._record, super().next(timeout))
+        return _record_change(self._begin_entry, super().next(timeout))
 
 
 class RecordedAsyncWatch(AsyncWatch):
-    _record: Callable[..., Entry]
+    _begin_entry: Callable[..., Entry]
 
     async def __anext__(self) -> Change:
-        return _told(self._record, await super().__anext__())
+        return _record_change(self._begin_entry, await super().__anext__())
 
     async def next(self, timeout: float | None = None) -> Change:
-        return _told(self._record, await super().next(timeout))
+        return _record_change(self._begin_entry, await super().next(timeout))
 
 
-def _told(record: Callable[..., Entry], change: Change) -> Change:
-    record((WATCHED, change.key)).end([change.revision, change.value])
+def _record_change(begin: Callable[..., Entry], change: Change) -> Change:
+    begin((WATCHED, change.key)).end([change.revision, change.value])
     return change
-
-
-def _recorded(watch: Any, kind: type, begin: Callable[..., Entry]) -> Any:
-    """The same watch, however its `kv` has made it, with what `kind` does besides."""
-    watch.__class__ = kind
-    watch._record = begin
-    return watch
 
 
 def _end_all(entries: Sequence[Entry], answers: Sequence[Any]) -> None:
@@ -226,8 +209,8 @@ def _end_all(entries: Sequence[Entry], answers: Sequence[Any]) -> None:
         entry.end(answer)
 
 
-def stale_ms(consistency: Consistency) -> int:
-    """How old what is read may be; see `Entry`."""
+def stale_ms(consistency: Consistency | AtReplica) -> int:
+    """Return how old the result of a read may be; see `Entry`."""
     if isinstance(consistency, Bounded):
         return consistency.ms
     return EVER if consistency == "eventual" else 0

@@ -50,6 +50,7 @@ from zcluster.checker.history import (
     part,
 )
 from zcluster.client.requests import Op
+from zcluster.machines.kv.operations import OPERATIONS
 from zcluster.system.process import read_environment
 from zcluster.testing.ranges import join_scans, keys_under, listed_values
 
@@ -62,7 +63,7 @@ _LENGTH: Final = struct.Struct("<I")
 WATCHED: Final = 0
 """Stands for an operation: a watch told of a change of a key. The answer is that of OP_GET_META."""
 
-_READS: Final = (wire.OP_GET, wire.OP_GET_META, wire.OP_LIST, wire.OP_SCAN, wire.OP_COUNT, wire.OP_TTL, WATCHED)
+_READS: Final = frozenset([WATCHED, *(row.code for row in OPERATIONS.rows.values() if row.read_only)])
 _PUTS: Final = (wire.OP_PUT, wire.OP_PUT_TTL, wire.OP_PUT_LEASE)
 _KINDS: Final[dict[int, Kind]] = {
     **dict.fromkeys(_PUTS, "put"),

@@ -13,8 +13,7 @@ import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
 from zcluster import wire
-from zcluster.client import channel
-from zcluster.client.kv import aio
+from zcluster.client import channel, loop_connection
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.blocking import bounded
 from zcluster.config import save_spec
@@ -144,9 +143,9 @@ def test_several_loops_in_turn_and_at_once(cluster: FakeCluster) -> None:
 def test_a_loop_that_ends_closes_its_sockets(cluster: FakeCluster) -> None:
     kv = AsyncKV(cluster.spec)
 
-    async def main() -> aio.LoopConnection:
+    async def main() -> loop_connection.LoopConnection:
         await kv.put("k", b"")
-        return kv._connected()
+        return kv.backend._connected()
 
     connection = asyncio.run(main())
     assert connection.closed
@@ -157,8 +156,8 @@ def test_abandoned_loop_leaks_nothing(cluster: FakeCluster) -> None:
     kv = AsyncKV(cluster.spec)
     loop = asyncio.new_event_loop()
     loop.run_until_complete(kv.put("k", b""))
-    assert kv._latest is not None
-    connection = weakref.ref(kv._latest)
+    assert kv.backend._latest is not None
+    connection = weakref.ref(kv.backend._latest)
     loop.close()
     asyncio.run(kv.put("k", b""))  # another loop sweeps up
     del loop
@@ -167,10 +166,10 @@ def test_abandoned_loop_leaks_nothing(cluster: FakeCluster) -> None:
 
 
 def test_a_dropped_client_closes_its_sockets(cluster: FakeCluster) -> None:
-    async def main() -> aio.LoopConnection:
+    async def main() -> loop_connection.LoopConnection:
         kv = AsyncKV(cluster.spec)
         await kv.put("k", b"")
-        connection = kv._connected()
+        connection = kv.backend._connected()
         del kv
         gc.collect()
         return connection
@@ -269,8 +268,8 @@ def test_an_idle_loop_has_no_timer(cluster: FakeCluster) -> None:
 
     async def main() -> None:
         await asyncio.gather(*(kv.put(f"k{i}", b"") for i in range(10)))
-        connection = kv._connected()
-        assert connection.session.next_deadline() >= aio.NEVER
+        connection = kv.backend._connected()
+        assert connection.session.next_deadline() >= loop_connection.NEVER
         if connection._timer is not None:
             connection._on_timer()
         assert connection._timer is None

@@ -151,7 +151,7 @@ def test_ctrl_c_while_queueing_mixes_no_answers(cluster: FakeCluster) -> None:
 
     kv = KV(cluster.spec)
     assert kv.put("a", b"1") == 1
-    writes = kv._connected().session._writes
+    writes = kv.backend._connected().session._writes
     writes._tokens = Interrupting()
     with pytest.raises(KeyboardInterrupt):
         kv.put("b", b"2")
@@ -275,7 +275,7 @@ def test_client_finds_nodes_after_its_own_is_gone(three: FakeCluster) -> None:
         three.filter = lambda kind, replica: replica != 1
     save_spec(msgspec.structs.replace(full, nodes=full.nodes[1:]))
     assert kv.put("k", b"2", timeout=20) == 2
-    assert kv._connected().session.nodes.known == {2, 3}
+    assert kv.backend._connected().session.nodes.known == {2, 3}
     kv.close()
 
 
@@ -312,7 +312,7 @@ def test_closing(cluster: FakeCluster) -> None:
 def test_a_dropped_client_closes_its_connection(cluster: FakeCluster) -> None:
     kv = KV(cluster.spec)
     kv.put("k", b"")
-    (connection,) = kv._connections.values()
+    (connection,) = kv.backend._connections.values()
     thread = connection.channel._background
     assert thread is not None
     del kv

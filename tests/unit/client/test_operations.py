@@ -9,17 +9,9 @@ import pytest
 
 from zcluster import wire
 from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.operations import OperationBuilder, list_page, take_page
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX, Pipeline, PipelineResult
-from zcluster.client.requests import (
-    Bounded,
-    OperationBuilder,
-    bounded,
-    consistency_code,
-    list_page,
-    take_page,
-    text,
-    timeout_ns,
-)
+from zcluster.client.requests import Bounded, bounded, consistency_code, text, timeout_ns
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput, NoQuorum, TooLarge, WrongType
 

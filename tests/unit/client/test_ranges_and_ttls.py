@@ -44,7 +44,7 @@ def before_each_read(cluster: FakeCluster, action: Callable[[int], object]) -> N
 
 
 def downgrade(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.client.kv.blocking.LEARN_NS", 0)
+    monkeypatch.setattr("zcluster.client.kv.cluster.VERSION_WAIT_NS", 0)
     cluster.machine = ClusterMachine(4096, 1 << 20, 100)
     cluster.machine.upgrade(3)
 

@@ -13,8 +13,9 @@ from tests.unit.client.fake_cluster import FakeCluster
 from zcluster import wire
 from zcluster.client.kv.blocking import KV
 from zcluster.client.kv.lease import Lease
+from zcluster.client.kv.operations import Versioned
+from zcluster.client.kv.standing import LeaseKeeper
 from zcluster.client.kv.watch import Change
-from zcluster.client.requests import Versioned
 from zcluster.errors import Closed, Compacted, InvalidInput, LeaseExpired, LimitReached, NotSupported
 
 
@@ -96,7 +97,7 @@ def test_a_lost_lease_is_told_once(kv: KV, cluster: FakeCluster) -> None:
     lease.on_lost(lambda: (calls.append(1), lost.set()))
     cluster.wait_for(lambda: cluster.counts[wire.KEEP_ALIVE] >= 2)  # nobody calls the client meanwhile
     assert not calls
-    KV(cluster.spec)._write_new((wire.OP_REVOKE, lease.id), 0, 10)
+    KV(cluster.spec).backend.write((wire.OP_REVOKE, lease.id), 0, 10)
     assert lost.wait(60)
     assert not lease.alive
     lease.on_lost(lambda: calls.append(2))
@@ -230,7 +231,7 @@ def test_what_a_cluster_refuses(kv: KV, cluster: FakeCluster) -> None:
 def test_another_cluster_in_its_place(cluster: FakeCluster) -> None:
     kv = KV(cluster.spec)
     watch = kv.watch()
-    kv._connected().tell_session(lambda session, _: session.begin_anew("fake"))
+    kv.backend._connected().with_session(lambda session, _: session.begin_anew("fake"))
     with pytest.raises(Compacted):
         next(watch)
     kv.close()
@@ -251,9 +252,10 @@ def test_a_child_begins_its_own_watch(kv: KV) -> None:
 def test_dropped_leases_and_watches_are_forgotten(kv: KV) -> None:
     lease: Lease | None = kv.lease(ttl=0.3)
     watch = kv.watch()
-    standing = kv._connected().session.standing
-    assert (len(standing.polls), len(standing._leases)) == (1, 1)
+    standing = kv.backend._connected().session.standing
+    keeper = standing.source(LeaseKeeper)
+    assert (len(standing.in_flight()), len(keeper._leases)) == (1, 1)
     del lease, watch
     forgotten = threading.Event()
-    while standing.polls or standing._leases:
+    while standing.in_flight() or keeper._leases:
         forgotten.wait(0.05)

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.client.fake_cluster import FakeCluster
 from zcluster import wire
 from zcluster.client.kv.aio import AsyncKV
-from zcluster.client.requests import Versioned
+from zcluster.client.kv.operations import Versioned
 from zcluster.errors import Closed, InvalidInput, LeaseExpired, NotSupported
 
 
@@ -50,7 +50,7 @@ def test_leases(cluster: FakeCluster) -> None:
         lease = await kv.lease(ttl=0.3)
         lost = asyncio.Event()
         lease.on_lost(lost.set)
-        await kv._write_new((wire.OP_REVOKE, lease.id), 0, 10)
+        await kv.backend.write((wire.OP_REVOKE, lease.id), 0, 10)
         await lost.wait()
         assert not lease.alive
 

@@ -9,6 +9,7 @@ import pytest
 from tests.unit.client.session_driver import SECOND, Driver
 from zcluster import wire
 from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.standing import end_watch, keep_alive, poll_changes
 from zcluster.client.kv.watch import Reader
 from zcluster.errors import Closed, Compacted, LimitReached, NotSupported
 from zcluster.types import MS
@@ -38,14 +39,14 @@ def led() -> Driver:
 def held(driver: Driver, ttl: float) -> HeldLease:
     lease = HeldLease(ttl)
     lease.confirm(driver.now)
-    driver.session.keep_alive(lease)
+    keep_alive(driver.session, lease)
     driver.flush()
     return lease
 
 
 def watched(driver: Driver, reader: Kept) -> int:
     """Returns: the number of the request."""
-    driver.session.watch(reader, driver.now)
+    poll_changes(driver.session, reader, driver.now)
     driver.flush()
     ((replica, kind, request, body),) = driver.sends()
     assert (replica, kind, wire.decode(body)[1:]) == (1, wire.WATCH, [reader.prefix, reader.revision, True])
@@ -53,7 +54,7 @@ def watched(driver: Driver, reader: Kept) -> int:
 
 
 def tell(driver: Driver) -> list[tuple[Any, Any]]:
-    told, driver.session.standing.told = driver.session.standing.told, []
+    told, driver.session.standing.notices = driver.session.standing.notices, []
     for receiver, value in told:
         receiver.receive(value)
     return told
@@ -246,12 +247,12 @@ def test_dropped_and_closed_readers_are_forgotten(led: Driver) -> None:
     watched(led, dropped)
     led.receive(1, wire.RESULT, watched(led, closed), [9, []])
     led.sends()
-    led.session.end_watch(closed)
+    end_watch(led.session, closed)
     del dropped
     led.flush()
     ((replica, kind, _, body),) = led.sends()
     assert (replica, kind, [number for number, _ in wire.decode(body)]) == (1, wire.UNWATCH, [2, 1])
-    assert not led.session.standing.polls
+    assert not led.session.standing.in_flight()
     led.session.sends = []
     led.advance(60_000)
     assert led.hellos() == []
@@ -260,10 +261,10 @@ def test_dropped_and_closed_readers_are_forgotten(led: Driver) -> None:
 def test_the_number_of_an_ended_watch_is_used_again(led: Driver) -> None:
     readers = [Kept(prefix) for prefix in "abc"]
     for reader in readers:
-        led.session.watch(reader, led.now)
-    led.session.end_watch(readers[1])
-    led.session.watch(kept := Kept("d"), led.now)
-    led.session.watch(late := Kept("e"), led.now)
+        poll_changes(led.session, reader, led.now)
+    end_watch(led.session, readers[1])
+    poll_changes(led.session, kept := Kept("d"), led.now)
+    poll_changes(led.session, late := Kept("e"), led.now)
     requests = [wire.decode(body)[:2] for _, kind, _, body in led.sends() if kind == wire.WATCH]
     assert requests == [[1, "a"], [2, "b"], [3, "c"], [2, "d"], [4, "e"]]
     assert kept.answers == late.answers == []
@@ -292,13 +293,13 @@ def test_closing_tells_readers(led: Driver) -> None:
     tell(led)
     assert [type(answer) for answer in reader.answers] == [Closed]
     with pytest.raises(Closed):
-        led.session.watch(Kept(), led.now)
+        poll_changes(led.session, Kept(), led.now)
 
 
 def test_reads_and_writes_pass_by_long_polls(ready: Driver) -> None:
     readers = [Kept() for _ in range(20)]
     for reader in readers:
-        ready.session.watch(reader, ready.now)
+        poll_changes(ready.session, reader, ready.now)
     ready.flush()
     ready.sends()
     ready.put("write")

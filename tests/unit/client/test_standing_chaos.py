@@ -11,6 +11,7 @@ from tests.unit.client.fake_cluster import changes_after
 from tests.unit.client.test_session_chaos import SECOND, World
 from zcluster import wire
 from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.standing import keep_alive, poll_changes
 from zcluster.client.kv.watch import Reader
 
 TROUBLE_S = 60
@@ -29,7 +30,7 @@ class Slow(Reader):
         assert type(answer) is list
         self.seen += answer
         world = self._world
-        world.at(world.random.choice([0, 0, SECOND]), lambda: world.session.watch(self, world.now))
+        world.at(world.random.choice([0, 0, SECOND]), lambda: poll_changes(world.session, self, world.now))
 
 
 class SharedWorld(World):
@@ -45,11 +46,11 @@ class SharedWorld(World):
 
     def begin(self) -> None:
         for reader in self.readers:
-            self.session.watch(reader, self.now)
+            poll_changes(self.session, reader, self.now)
         for lease in self.leases:
             lease.confirm(self.now)
             self.over_at[lease.id] = self.now + lease.ttl_ns
-            self.session.keep_alive(lease)
+            keep_alive(self.session, lease)
         for _ in range(60):
             self.at(self.random.uniform(0, TROUBLE_S) * SECOND, self.submit)
         for _ in range(self.random.choice([0, 3, 12])):
@@ -96,7 +97,7 @@ class SharedWorld(World):
     # -- the client -----------------------------------------------------------------------------------------------
     def pump(self) -> None:
         super().pump()
-        told, self.session.standing.told = self.session.standing.told, []
+        told, self.session.standing.notices = self.session.standing.notices, []
         for receiver, value in told:
             receiver.receive(value)
         for lease in self.leases:

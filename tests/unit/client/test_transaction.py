@@ -9,8 +9,8 @@ import pytest
 
 from zcluster import wire
 from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.operations import OperationBuilder, Versioned
 from zcluster.client.kv.transaction import AsyncTransaction, Transaction
-from zcluster.client.requests import OperationBuilder, Versioned
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput, LeaseExpired, NoQuorum, TooLarge, WrongType
 

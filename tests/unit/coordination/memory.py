@@ -7,6 +7,7 @@ import itertools
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from zcluster.errors import Compacted, LeaseExpired, Timeout
@@ -211,6 +212,8 @@ class Transaction(Operations):
 class KV:
     """One client's."""
 
+    backend = SimpleNamespace(queued_waiters_max=None)
+
     def __init__(self, store: Store) -> None:
         self.store = store
         self.held: list[Lease] = []
@@ -282,6 +285,8 @@ class Awaited:
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self.inner, name)
+        if name == "backend":
+            return attribute
         if name in ("pipeline", "transaction"):
             return lambda: Awaited(attribute())
         if isinstance(self.inner, Operations):

@@ -39,6 +39,7 @@ from zcluster.errors import (
     Unknown,
 )
 from zcluster.machines.kv.store import is_counter
+from zcluster.operations import TABLE
 
 T = TypeVar("T")
 
@@ -95,6 +96,8 @@ def key_text(key: bytes) -> str:
 # -- single operations ------------------------------------------------------------------------------------------------
 def execute(op: Op) -> Calls[Any]:
     """One operation, with the result that a cluster of ours gives."""
+    if op[0] not in _SINGLE:
+        raise NotSupported(f"etcd has no operation {TABLE[op[0]].name!r}; it needs a zcluster cluster")
     return _SINGLE[op[0]](*op[1:])
 
 

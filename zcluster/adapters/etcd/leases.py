@@ -8,7 +8,6 @@ its node answers other renewals it is only slow, and a repetition would add to t
 
 from __future__ import annotations
 
-import asyncio
 import threading
 import time
 from collections.abc import Callable
@@ -95,31 +94,11 @@ class RemoteLease(HeldLease):
 
 
 class EtcdLease(RemoteLease, Lease):
-    """See `zcluster.client.kv.lease.Lease`."""
-
-    _kv: Any
-
-    def _keep_alive(self) -> None:
-        self._kv._keeper.keep(self)
-
-    def receive(self, answer: None) -> None:
-        HeldLease.receive(self, answer)
-        if self._callbacks:
-            self._begin_callbacks()
+    """A `Lease` on etcd's clock."""
 
 
 class AsyncEtcdLease(RemoteLease, AsyncLease):
-    """See `zcluster.client.kv.lease.AsyncLease`."""
-
-    _kv: Any
-
-    def _keep_alive(self) -> None:
-        self._kv._connected().keep(self)
-
-    def receive(self, answer: None) -> None:
-        HeldLease.receive(self, answer)
-        if self._callbacks:
-            asyncio.get_running_loop().call_soon(self._call_back)
+    """An `AsyncLease` on etcd's clock."""
 
 
 class Renewals:

@@ -1,17 +1,18 @@
-"""etcd for event loops: `AsyncEtcdKV`, with the calls of `zcluster.client.kv.aio.AsyncKV`. What it promises is said in
-`threads`; each loop has connections of its own."""
+"""The async etcd backend. It mirrors `threads`, and each event loop has its own connection."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine
 from contextlib import suppress
-from typing import Any, Literal, TypeVar, overload
+from functools import partial
+from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
 
+from zcluster import wire
 from zcluster.adapters.etcd import calls
 from zcluster.adapters.etcd import messages as m
 from zcluster.adapters.etcd.address import CHANNEL_OPTIONS, EtcdAddress
@@ -27,24 +28,13 @@ from zcluster.adapters.etcd.attempts import (
     refusal,
 )
 from zcluster.adapters.etcd.leases import AsyncEtcdLease, RemoteLease, Renewals, boot_ns
-from zcluster.adapters.etcd.store import BUILDER, CHANCE, check_fork, is_serializable
+from zcluster.adapters.etcd.store import CHANCE, QUEUED_WAITERS_MAX, SETTINGS, UPDATES, check_fork, read_steps
 from zcluster.adapters.etcd.threads import LEADER, LOGIN_S, REACH_S
 from zcluster.adapters.etcd.updates import GRACE_S, INTERRUPTED, Target, Update, UpdateQueues
-from zcluster.adapters.etcd.watches import AsyncEtcdWatch, Feed
+from zcluster.adapters.etcd.watches import Feed, LazyFeed, LoopFeed
+from zcluster.client.kv.backend import AsyncBackend
 from zcluster.client.kv.lease import AsyncLease, HeldLease
-from zcluster.client.kv.pipeline import AsyncPipeline
-from zcluster.client.kv.transaction import AsyncTransaction
-from zcluster.client.requests import (
-    Consistency,
-    Op,
-    Ops,
-    Versioned,
-    checked_range,
-    checked_revision,
-    text,
-    timeout_ns,
-    versioned,
-)
+from zcluster.client.requests import AtReplica, Consistency, Op, Ops, timeout_ns
 from zcluster.errors import Closed, Error, Timeout, Unknown
 
 T = TypeVar("T")
@@ -178,18 +168,21 @@ class LoopConnection:
             raise Timeout(f"etcd at {self.address.shown} was not reached")
         return index, self.stub(index, m.WATCH)(metadata=metadata)
 
-    def read(self, op: Op, consistency: Consistency, timeout: float) -> asyncio.Future[tuple[None, int]]:
-        """The one read that `AsyncWatch` asks of its connection: the revision at which it begins."""
-        answer: asyncio.Future[tuple[None, int]] = self.loop.create_future()
+    def detached(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
+        """Run `work` in a task, and fail with Closed if the connection closes first. Watches start this way."""
+        outcome: asyncio.Future[T] = self.loop.create_future()
 
-        def settle(task: asyncio.Task[int]) -> None:
-            if error := Closed(CLOSED) if task.cancelled() else task.exception():
-                answer.set_exception(error)
+        def settle(task: asyncio.Task[T]) -> None:
+            error = Closed(CLOSED) if task.cancelled() else task.exception()
+            if outcome.done():  # its caller was cancelled
+                return
+            if error is None:
+                outcome.set_result(task.result())
             else:
-                answer.set_result((None, task.result()))
+                outcome.set_exception(error)
 
-        self.spawn(self.run(calls.revision(), timeout)).add_done_callback(settle)
-        return answer
+        self.spawn(work).add_done_callback(settle)
+        return outcome
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that ends with this connection at the latest."""
@@ -277,10 +270,11 @@ class LoopConnection:
             asyncio.run_coroutine_threadsafe(self.close(), self.loop)
 
 
-class AsyncEtcdKV:
-    """The keys of an etcd cluster, in any event loop."""
+class AsyncEtcdBackend(AsyncBackend):
+    """The async backend of an etcd cluster, usable from any event loop."""
 
-    queued_waiters_max = 16
+    settings = SETTINGS
+    queued_waiters_max = QUEUED_WAITERS_MAX
 
     def __init__(self, address: EtcdAddress) -> None:
         self._address = address
@@ -291,102 +285,38 @@ class AsyncEtcdKV:
         if self._closed:
             raise Closed(CLOSED)
         loop = asyncio.get_running_loop()
-        found = self._connections.get(id(loop))
-        if found is None or found.loop is not loop:
-            for key, connection in tuple(self._connections.items()):
-                if connection.loop.is_closed():
+        connection = self._connections.get(id(loop))
+        if connection is None or connection.loop is not loop:
+            for key, other in tuple(self._connections.items()):
+                if other.loop.is_closed():
                     del self._connections[key]
-            found = self._connections[id(loop)] = LoopConnection(self._address)
-        return found
+            connection = self._connections[id(loop)] = LoopConnection(self._address)
+        return connection
 
-    async def _run(self, steps: calls.Calls[T], timeout: float) -> T:
-        return await self._connected().run(steps, timeout)
+    async def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
+        if op[0] in UPDATES:
+            return await self._connected().update(Update(op, timeout))
+        return await self._connected().run(calls.execute(op), timeout)
 
-    async def put(
-        self, key: str, value: bytes, *, ttl: float | None = None, lease: HeldLease | None = None, timeout: float = 10
-    ) -> int:
-        if ttl is None and lease is None:
-            op, _ = BUILDER.put(key, value)
-        else:
-            op, _ = BUILDER.put_expiring(key, value, ttl, lease)
-        return int(await self._run(calls.execute(op), timeout))
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Awaitable[Any]:
+        connection = self._connected()
+        reading = connection.run(read_steps(op, consistency), timeout)
+        return connection.detached(reading) if op[0] == wire.OP_INDEX else reading
 
-    @overload
-    async def get(
-        self, key: str, *, meta: Literal[False] = ..., consistency: Consistency = ..., timeout: float = ...
-    ) -> bytes | None: ...
-    @overload
-    async def get(
-        self, key: str, *, meta: Literal[True], consistency: Consistency = ..., timeout: float = ...
-    ) -> Versioned: ...
-    async def get(
-        self, key: str, *, meta: bool = False, consistency: Consistency = "linearizable", timeout: float = 10
-    ) -> bytes | Versioned | None:
-        key, any_node = BUILDER.key(key), is_serializable(consistency)
-        if meta:
-            return versioned(await self._run(calls.get_meta(key, any_node), timeout))
-        return await self._run(calls.get(key, any_node), timeout)
+    async def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
+        return await self._connected().run(calls.pipeline(ops), timeout)
 
-    async def revision(self, *, consistency: Consistency = "linearizable", timeout: float = 10) -> int:
-        return await self._run(calls.revision(is_serializable(consistency)), timeout)
-
-    async def delete(self, key: str, *, timeout: float = 10) -> bool:
-        return bool(await self._run(calls.execute(BUILDER.delete(key)[0]), timeout))
-
-    async def cas(self, key: str, expected: bytes | None, new: bytes | None, *, timeout: float = 10) -> bool:
-        return bool(await self._run(calls.execute(BUILDER.cas(key, expected, new)[0]), timeout))
-
-    async def append(self, key: str, data: bytes, *, timeout: float = 10) -> bytes:
-        return bytes(await self._connected().update(Update(BUILDER.append(key, data)[0], timeout)))
-
-    async def increment(self, key: str, by: int = 1, *, ttl: float | None = None, timeout: float = 10) -> int:
-        return int(await self._connected().update(Update(BUILDER.increment(key, by, ttl)[0], timeout)))
-
-    async def ttl(self, key: str, *, timeout: float = 10) -> float | None:
-        return await self._run(calls.ttl(BUILDER.key(key)), timeout)
-
-    async def renew(self, key: str, ttl: float | None = None, *, timeout: float = 10) -> bool:
-        return bool(await self._run(calls.execute(BUILDER.renew(key, ttl)[0]), timeout))
-
-    async def list(
-        self,
-        prefix: str = "",
-        *,
-        after: str | None = None,
-        limit: int | None = None,
-        consistency: Consistency = "linearizable",
-        timeout: float = 10,
-    ) -> dict[str, bytes]:
-        return await self._run(
-            calls.list_keys(*checked_range(prefix, after, limit), is_serializable(consistency)), timeout
-        )
-
-    async def count(self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10) -> int:
-        return await self._run(calls.count(text(prefix, "a prefix"), is_serializable(consistency)), timeout)
-
-    async def delete_prefix(self, prefix: str, *, timeout: float = 10) -> int:
-        return int(await self._run(calls.execute(BUILDER.delete_prefix(prefix)[0]), timeout))
-
-    def pipeline(self, *, timeout: float = 10) -> AsyncPipeline:
-        return AsyncPipeline(BUILDER, self._send_pipeline, timeout, lambda ttl: self.lease(ttl, timeout=timeout))
-
-    async def _send_pipeline(self, ops: Ops, size_bytes: int, timeout: float) -> Any:
-        return await self._run(calls.pipeline(ops), timeout)
-
-    def transaction(self) -> AsyncTransaction:
-        return AsyncTransaction(BUILDER, self._write_new)
-
-    async def _write_new(self, op: Op, size_bytes: int, timeout: float) -> Any:
-        return await self._run(calls.execute(op), timeout)
-
-    def lease(self, ttl: float = 30, *, timeout: float = 10) -> AsyncLease:
+    def new_lease(self, ttl: float, timeout: float = 10) -> AsyncLease:
         return AsyncEtcdLease(self, ttl, timeout)
 
-    def watch(
-        self, prefix: str = "", *, since: int | None = None, previous: bool = False, timeout: float = 10
-    ) -> AsyncEtcdWatch:
-        since = None if since is None else checked_revision(since)
-        return AsyncEtcdWatch(self, self._connected(), text(prefix, "a prefix"), since, timeout, previous)
+    def keep_alive(self, lease: HeldLease) -> None:
+        assert isinstance(lease, RemoteLease)
+        connection = self._connected()
+        lease.call_soon = connection.loop.call_soon
+        connection.keep(lease)
+
+    def new_feed(self) -> LazyFeed:
+        return LazyFeed(partial(LoopFeed, connection=self._connected()))
 
     def close(self) -> None:
         self._closed = True

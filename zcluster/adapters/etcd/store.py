@@ -1,18 +1,25 @@
-"""What the stores for threads and for event loops have in common."""
+"""What the blocking and the async etcd backend share."""
 
 from __future__ import annotations
 
 import random
-from typing import Final
+from itertools import chain
+from typing import Any, Final
 
-from zcluster.client.requests import Consistency, OperationBuilder, consistency_code
+from zcluster import wire
+from zcluster.adapters.etcd import calls
+from zcluster.client.requests import AtReplica, Consistency, Op, consistency_code
 from zcluster.config import Settings
 from zcluster.errors import NotSupported
 from zcluster.transport import liveness
+from zcluster.types import NO_REPLICA
 
-BUILDER: Final = OperationBuilder(
-    Settings(key_bytes_max=65_536, value_bytes_max=16 << 20, transaction_ops_max=16_384)  # etcd has limits of its own
-)
+SETTINGS: Final = Settings(key_bytes_max=65_536, value_bytes_max=16 << 20, transaction_ops_max=16_384)
+"""Generous limits for the facade's checks; etcd enforces its own."""
+QUEUED_WAITERS_MAX: Final = 16
+"""Only this many waiters of one lock hold a lease at a time, because etcd needs a request for each renewal."""
+UPDATES: Final = (wire.OP_APPEND, wire.OP_INCREMENT, wire.OP_INCREMENT_TTL)
+"""Operations that etcd lacks; see `updates`."""
 
 CHANCE: Final = random.SystemRandom()
 """For backoffs; the program's own generator may be seeded alike in all of its processes."""
@@ -32,8 +39,30 @@ def check_fork() -> None:
         )
 
 
-def is_serializable(consistency: Consistency) -> bool:
+def is_serializable(consistency: Consistency | AtReplica) -> bool:
     """Whether any node may answer with what it has. etcd has nothing between that and a linearizable read, which keeps
     the promises of "lease" and of `bounded` as well. Raises: InvalidInput."""
     consistency_code(consistency)
     return consistency == "eventual"
+
+
+def read_steps(op: Op, consistency: Consistency | AtReplica) -> calls.Calls[Any]:
+    """Translate a read-only operation. A listing arrives as one page, because `calls.list_keys` pages by itself."""
+    serializable = is_serializable(consistency)
+    code = op[0]
+    if code == wire.OP_GET:
+        return (yield from calls.get(op[1], serializable))
+    if code == wire.OP_GET_META:
+        return (yield from calls.get_meta(op[1], serializable))
+    if code == wire.OP_INDEX:
+        return [None, (yield from calls.revision(serializable))]
+    if code == wire.OP_TTL:
+        seconds = yield from calls.ttl(op[1])
+        return None if seconds is None else round(seconds * 1000)
+    if code == wire.OP_SCAN and not op[-1]:
+        return [(yield from calls.count(op[1], serializable)), None, 0, NO_REPLICA]
+    if code in (wire.OP_LIST, wire.OP_SCAN):
+        pairs = yield from calls.list_keys(op[1], op[2], op[3], serializable)
+        page = list(chain.from_iterable(pairs.items()))
+        return [page, False] if code == wire.OP_LIST else [page, None, 0, NO_REPLICA]
+    return (yield from calls.execute(op))

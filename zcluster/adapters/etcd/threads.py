@@ -1,4 +1,4 @@
-"""etcd for threads: `EtcdKV`, with the calls of `zcluster.client.kv.blocking.KV`."""
+"""The blocking etcd backend, with its connection and the thread that renews its leases."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import wait
 from functools import partial
-from typing import Any, Final, Literal, NoReturn, TypeVar, overload
+from typing import Any, Final, NoReturn, TypeVar
 
 import grpc
 
@@ -26,23 +26,12 @@ from zcluster.adapters.etcd.attempts import (
     refusal,
 )
 from zcluster.adapters.etcd.leases import EtcdLease, RemoteLease, Renewals, boot_ns
-from zcluster.adapters.etcd.store import BUILDER, CHANCE, check_fork, is_serializable
+from zcluster.adapters.etcd.store import CHANCE, QUEUED_WAITERS_MAX, SETTINGS, UPDATES, check_fork, read_steps
 from zcluster.adapters.etcd.updates import GRACE_S, INTERRUPTED, Batch, Update, UpdateQueues
-from zcluster.adapters.etcd.watches import EtcdWatch, Feed
+from zcluster.adapters.etcd.watches import Feed, LazyFeed, ThreadFeed
+from zcluster.client.kv.backend import Backend
 from zcluster.client.kv.lease import HeldLease, Lease
-from zcluster.client.kv.pipeline import Pipeline
-from zcluster.client.kv.transaction import Transaction
-from zcluster.client.requests import (
-    Consistency,
-    Op,
-    Ops,
-    Versioned,
-    checked_range,
-    checked_revision,
-    text,
-    timeout_ns,
-    versioned,
-)
+from zcluster.client.requests import AtReplica, Consistency, Op, Ops, timeout_ns
 from zcluster.errors import Closed, Error, NotRunning, Timeout, Unknown
 from zcluster.transport import liveness
 
@@ -296,18 +285,15 @@ class LeaseKeeper:
             self.changed.set()
 
 
-class EtcdKV:
-    """The keys of an etcd cluster. The calls and their promises are those of `zcluster.client.kv.blocking.KV`;
-    docs/engines.md
-    has what differs."""
+class EtcdBackend(Backend):
+    """The blocking backend of an etcd cluster. docs/adapters.md lists how it differs from a zcluster cluster."""
 
-    queued_waiters_max = 16
-    """Waiters of one lock that get a lease at a time: etcd takes a request for each renewal."""
+    settings = SETTINGS
+    queued_waiters_max = QUEUED_WAITERS_MAX
 
     def __init__(self, address: EtcdAddress) -> None:
         self._connection = Connection(address)
         self._keeper = LeaseKeeper(self._connection)
-        self._run = self._connection.run
 
     def check_running(self) -> None:
         """Raises: NotRunning, if no node takes a connection."""
@@ -322,94 +308,26 @@ class EtcdKV:
             "accept the files of ?ca=FILE&cert=FILE&key=FILE"
         )
 
-    def put(
-        self, key: str, value: bytes, *, ttl: float | None = None, lease: HeldLease | None = None, timeout: float = 10
-    ) -> int:
-        if ttl is None and lease is None:
-            op, _ = BUILDER.put(key, value)
-        else:
-            op, _ = BUILDER.put_expiring(key, value, ttl, lease)
-        return int(self._run(calls.execute(op), timeout))
+    def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
+        if op[0] in UPDATES:
+            return self._connection.update(Update(op, timeout))
+        return self._connection.run(calls.execute(op), timeout)
 
-    @overload
-    def get(
-        self, key: str, *, meta: Literal[False] = ..., consistency: Consistency = ..., timeout: float = ...
-    ) -> bytes | None: ...
-    @overload
-    def get(
-        self, key: str, *, meta: Literal[True], consistency: Consistency = ..., timeout: float = ...
-    ) -> Versioned: ...
-    def get(
-        self, key: str, *, meta: bool = False, consistency: Consistency = "linearizable", timeout: float = 10
-    ) -> bytes | Versioned | None:
-        key, any_node = BUILDER.key(key), is_serializable(consistency)
-        if meta:
-            return versioned(self._run(calls.get_meta(key, any_node), timeout))
-        return self._run(calls.get(key, any_node), timeout)
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
+        return self._connection.run(read_steps(op, consistency), timeout)
 
-    def revision(self, *, consistency: Consistency = "linearizable", timeout: float = 10) -> int:
-        return self._run(calls.revision(is_serializable(consistency)), timeout)
+    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
+        return self._connection.run(calls.pipeline(ops), timeout)
 
-    def delete(self, key: str, *, timeout: float = 10) -> bool:
-        return bool(self._run(calls.execute(BUILDER.delete(key)[0]), timeout))
-
-    def cas(self, key: str, expected: bytes | None, new: bytes | None, *, timeout: float = 10) -> bool:
-        return bool(self._run(calls.execute(BUILDER.cas(key, expected, new)[0]), timeout))
-
-    def append(self, key: str, data: bytes, *, timeout: float = 10) -> bytes:
-        return bytes(self._connection.update(Update(BUILDER.append(key, data)[0], timeout)))
-
-    def increment(self, key: str, by: int = 1, *, ttl: float | None = None, timeout: float = 10) -> int:
-        return int(self._connection.update(Update(BUILDER.increment(key, by, ttl)[0], timeout)))
-
-    def ttl(self, key: str, *, timeout: float = 10) -> float | None:
-        return self._run(calls.ttl(BUILDER.key(key)), timeout)
-
-    def renew(self, key: str, ttl: float | None = None, *, timeout: float = 10) -> bool:
-        return bool(self._run(calls.execute(BUILDER.renew(key, ttl)[0]), timeout))
-
-    def list(
-        self,
-        prefix: str = "",
-        *,
-        after: str | None = None,
-        limit: int | None = None,
-        consistency: Consistency = "linearizable",
-        timeout: float = 10,
-    ) -> dict[str, bytes]:
-        return self._run(calls.list_keys(*checked_range(prefix, after, limit), is_serializable(consistency)), timeout)
-
-    def count(self, prefix: str = "", *, consistency: Consistency = "linearizable", timeout: float = 10) -> int:
-        return self._run(calls.count(text(prefix, "a prefix"), is_serializable(consistency)), timeout)
-
-    def delete_prefix(self, prefix: str, *, timeout: float = 10) -> int:
-        return int(self._run(calls.execute(BUILDER.delete_prefix(prefix)[0]), timeout))
-
-    def pipeline(self, *, timeout: float = 10) -> Pipeline:
-        return Pipeline(BUILDER, self._send_pipeline, timeout, self._new_lease)
-
-    def _send_pipeline(self, ops: Ops, size_bytes: int, timeout: float) -> Any:
-        return self._run(calls.pipeline(ops), timeout)
-
-    def transaction(self) -> Transaction:
-        return Transaction(BUILDER, self._write_new)
-
-    def _write_new(self, op: Op, size_bytes: int, timeout: float) -> Any:
-        """For transactions and leases."""
-        return self._run(calls.execute(op), timeout)
-
-    def lease(self, ttl: float = 30, *, timeout: float = 10) -> Lease:
-        return self._new_lease(ttl).grant(timeout)
-
-    def _new_lease(self, ttl: float) -> Lease:
+    def new_lease(self, ttl: float) -> Lease:
         return EtcdLease(self, ttl)
 
-    def watch(
-        self, prefix: str = "", *, since: int | None = None, previous: bool = False, timeout: float = 10
-    ) -> EtcdWatch:
-        prefix = text(prefix, "a prefix")
-        since = self.revision(timeout=timeout) if since is None else checked_revision(since)
-        return EtcdWatch(self, self._connection, prefix, since, previous)
+    def keep_alive(self, lease: HeldLease) -> None:
+        assert isinstance(lease, RemoteLease)
+        self._keeper.keep(lease)
+
+    def new_feed(self) -> LazyFeed:
+        return LazyFeed(partial(ThreadFeed, connection=self._connection))
 
     def close(self) -> None:
         """Calls under way raise Closed, or Unknown if they may have been applied. Idempotent."""

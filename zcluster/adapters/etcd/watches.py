@@ -10,10 +10,9 @@ import asyncio
 import threading
 import time
 import weakref
-from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 import grpc.aio
@@ -21,13 +20,13 @@ import grpc.aio
 from zcluster.adapters.etcd import calls
 from zcluster.adapters.etcd.attempts import CLOSED, StaleToken, refusal
 from zcluster.adapters.etcd.progress import PROGRESS_REQUEST, WatchProgress, ask_interval
-from zcluster.client.kv.watch import AsyncWatch, Reader, Watch
-from zcluster.errors import Closed, Compacted, Error, Timeout
+from zcluster.client.kv.watch import Reader
+from zcluster.errors import Closed, Compacted, Error, NotSupported, Timeout
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.adapters.etcd.loops import AsyncEtcdKV, LoopConnection
-    from zcluster.adapters.etcd.threads import Connection, EtcdKV
+    from zcluster.adapters.etcd.loops import LoopConnection
+    from zcluster.adapters.etcd.threads import Connection
 
 REOPEN_S: Final = 0.25
 REVISION_S: Final = 10.0
@@ -192,56 +191,23 @@ class LoopFeed(Feed):
                 await stream.write(PROGRESS_REQUEST)
 
 
-class FedReader(Reader):
-    """A reader whose answers come from a feed, in place of a cluster's session."""
+class LazyFeed:
+    """The `client.kv.watch.Feed` of etcd. It opens the stream at the first request, when the revision is known."""
 
-    _feed: ThreadFeed | LoopFeed | None = None
-    _stop_feed: Callable[[], object] | None = None
+    def __init__(self, start: Callable[[Reader], ThreadFeed | LoopFeed]) -> None:
+        self._start = start
+        self._feed: ThreadFeed | LoopFeed | None = None
+        self._stop: Callable[[], object] | None = None
 
-    @abstractmethod
-    def _new_feed(self) -> ThreadFeed | LoopFeed: ...
-
-    def _ask(self) -> None:
+    def request(self, reader: Reader) -> None:
         if self._feed is None:
-            self._feed = self._new_feed()
-            self._stop_feed = weakref.finalize(self, self._feed.stop)
+            self._feed = self._start(reader)
+            self._stop = weakref.finalize(reader, self._feed.stop)
         self._feed.wanted.set()
 
-    def close(self) -> None:
-        if self.closed:
-            return
-        self.closed = True
-        self._changes = iter(())
-        self.receive(None)
-        if self._stop_feed is not None:
-            self._stop_feed()
+    def end(self, reader: Reader) -> None:
+        if self._stop is not None:
+            self._stop()
 
-
-class EtcdWatch(FedReader, Watch):
-    """See `zcluster.client.kv.watch.Watch`."""
-
-    def __init__(self, kv: EtcdKV, connection: Connection, prefix: str, revision: int, previous: bool) -> None:
-        self._nodes = connection
-        super().__init__(cast("Any", kv), cast("Any", connection), prefix, revision, previous)
-
-    def _new_feed(self) -> ThreadFeed:
-        return ThreadFeed(self, self._nodes)
-
-
-class AsyncEtcdWatch(FedReader, AsyncWatch):
-    """See `zcluster.client.kv.watch.AsyncWatch`."""
-
-    def __init__(
-        self,
-        kv: AsyncEtcdKV,
-        connection: LoopConnection,
-        prefix: str,
-        since: int | None,
-        timeout: float,
-        previous: bool,
-    ) -> None:
-        self._nodes = connection
-        super().__init__(cast("Any", kv), cast("Any", connection), prefix, since, timeout, previous)
-
-    def _new_feed(self) -> LoopFeed:
-        return LoopFeed(self, self._nodes)
+    def explain(self, reader: Reader, error: NotSupported) -> NotSupported:
+        return error

@@ -8,26 +8,36 @@ believing in it before the cluster ends it, whatever is slow or stands still.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Generator
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Final, Protocol, Self
 
 from zcluster import wire
-from zcluster.client.kv.pipeline import GRANT_BYTES
 from zcluster.client.lookup import random_number
-from zcluster.client.requests import Op, ttl_ms
-from zcluster.errors import Error, Timeout
+from zcluster.client.requests import Op
+from zcluster.errors import Error, InvalidInput, LeaseExpired, Timeout, WrongType
 from zcluster.transport import liveness
 from zcluster.types import MS, Nanoseconds
+from zcluster.wire import TTL_MS_MAX, TTL_MS_MIN
 
-if TYPE_CHECKING:
-    from zcluster.client.kv.aio import AsyncKV, LoopConnection
-    from zcluster.client.kv.blocking import KV, ThreadConnection
-
+GRANT_BYTES: Final = 32
+"""The approximate size of a grant or a revoke."""
 END_TIMEOUT_S = 10.0
 """For revoking at the end of a `with` block, at most; a lease that cannot be revoked ends by itself."""
+
+
+def ttl_ms(ttl: float) -> int:
+    """Seconds to milliseconds, rounded up. Raises: InvalidInput."""
+    if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not TTL_MS_MIN <= ttl * 1000 <= TTL_MS_MAX:
+        raise InvalidInput(f"ttl: seconds, from {TTL_MS_MIN / 1000:g} to {TTL_MS_MAX // 1000} (30 days), not {ttl!r}")
+    return math.ceil(ttl * 1000)
+
+
+def _call_now(function: Callable[[], object]) -> None:
+    function()
 
 
 class HeldLease:
@@ -51,6 +61,7 @@ class HeldLease:
         self._revoked = False
         self._forks = liveness.forks
         self._callbacks: list[Callable[[], object]] = []
+        self.call_soon: Callable[[Callable[[], object]], object] = _call_now
 
     @property
     def alive(self) -> bool:
@@ -110,6 +121,25 @@ class HeldLease:
         return f"<{type(self).__name__} {self.id}, ttl {self.ttl:g} s{'' if self.alive else ', over'}>"
 
 
+def live_lease_id(lease: object) -> int:
+    """Return the id of a lease that can still hold keys. Raises: WrongType, InvalidInput, LeaseExpired."""
+    if not isinstance(lease, HeldLease):
+        raise WrongType(f"lease must be what client.lease() has given, not {type(lease).__name__}")
+    if not lease.valid_until:
+        raise InvalidInput("this lease was not granted yet: `await` it, or use it with `async with`")
+    if not lease.alive:
+        raise LeaseExpired(f"this lease of {lease.ttl:g} s is over; take a new one with client.lease()")
+    return lease.id
+
+
+class LeaseBackend(Protocol):
+    """The part of a backend that a lease uses. An async backend's `write` returns an awaitable."""
+
+    def write(self, op: Op, size_bytes: int, timeout: float) -> Any: ...
+
+    def keep_alive(self, lease: HeldLease) -> None: ...
+
+
 class Lease(HeldLease):
     """Made by `client.lease()`. Kept alive by the client's own thread until it is revoked or dropped.
 
@@ -117,31 +147,29 @@ class Lease(HeldLease):
     ...     client.kv.put("workers/7", b"busy", lease=lease)
     """
 
-    def __init__(self, kv: KV, ttl: float) -> None:
+    def __init__(self, backend: LeaseBackend, ttl: float) -> None:
         super().__init__(ttl)
-        self._kv = kv  # a client that is dropped is closed
-        self._connection: ThreadConnection | None = None
+        self._backend = backend  # a backend closes when it is dropped
 
     def grant(self, timeout: float) -> Lease:
         """Ask the cluster for it, and keep it alive from then on."""
         asked_at = time.monotonic_ns()
-        self._kv._write_new(self.request(), GRANT_BYTES, timeout)
+        self._backend.write(self.request(), GRANT_BYTES, timeout)
         return self.granted(asked_at)
 
     def _keep_alive(self) -> None:
-        self._connection = self._kv._connected()
-        self._connection.tell_session(lambda session, _: session.keep_alive(self))
+        self._backend.keep_alive(self)
 
     def revoke(self, *, timeout: float = 10) -> bool:
         """End it, and delete its keys. Returns: whether the cluster still had it."""
         self._end()
-        existed: bool = self._kv._write_new((wire.OP_REVOKE, self.id), GRANT_BYTES, timeout)
+        existed: bool = self._backend.write((wire.OP_REVOKE, self.id), GRANT_BYTES, timeout)
         return existed
 
     def receive(self, answer: None) -> None:
         super().receive(answer)
-        if self._callbacks and self._connection is not None:
-            self._connection.channel.after(self._begin_callbacks)
+        if self._callbacks:
+            self.call_soon(self._begin_callbacks)
 
     def _begin_callbacks(self) -> None:
         """In a thread of their own: whoever takes his time holds nobody up."""
@@ -167,11 +195,10 @@ class Lease(HeldLease):
 class AsyncLease(HeldLease):
     """Made by `client.aio.lease()`; see Lease. `await` it, or use `async with`. Kept alive by the event loop."""
 
-    def __init__(self, kv: AsyncKV, ttl: float, timeout: float) -> None:
+    def __init__(self, backend: LeaseBackend, ttl: float, timeout: float) -> None:
         super().__init__(ttl)
-        self._kv = kv
+        self._backend = backend
         self._timeout = timeout
-        self._connection: LoopConnection | None = None
 
     def __await__(self) -> Generator[Any, None, AsyncLease]:
         return self._grant().__await__()
@@ -180,23 +207,22 @@ class AsyncLease(HeldLease):
         if self.valid_until:
             return self
         asked_at = time.monotonic_ns()
-        await self._kv._write_new(self.request(), GRANT_BYTES, self._timeout)
+        await self._backend.write(self.request(), GRANT_BYTES, self._timeout)
         return self.granted(asked_at)
 
     def _keep_alive(self) -> None:
-        self._connection = self._kv._connected()
-        self._connection.tell_session(lambda session, _: session.keep_alive(self))
+        self._backend.keep_alive(self)
 
     async def revoke(self, *, timeout: float = 10) -> bool:
         """See Lease.revoke."""
         self._end()
-        existed: bool = await self._kv._write_new((wire.OP_REVOKE, self.id), GRANT_BYTES, timeout)
+        existed: bool = await self._backend.write((wire.OP_REVOKE, self.id), GRANT_BYTES, timeout)
         return existed
 
     def receive(self, answer: None) -> None:
         super().receive(answer)
-        if self._callbacks and self._connection is not None:
-            self._connection.loop.call_soon(self._call_back)
+        if self._callbacks:
+            self.call_soon(self._call_back)
 
     async def __aenter__(self) -> AsyncLease:
         return await self

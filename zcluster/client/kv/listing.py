@@ -11,16 +11,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from zcluster import wire
-from zcluster.client.requests import (
-    AtReplica,
-    Consistency,
-    Op,
-    ScanLost,
-    checked_range,
-    consistency_code,
-    list_page,
-    take_page,
-)
+from zcluster.client.kv.operations import checked_range, list_page, take_page
+from zcluster.client.requests import AtReplica, Consistency, Op, ScanLost, consistency_code
 from zcluster.errors import NotSupported
 
 ONE_PAGE_KEYS: Final = 1_000

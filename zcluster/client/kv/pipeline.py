@@ -12,30 +12,19 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
+from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 
 from zcluster import wire
-from zcluster.client.requests import (
-    OP_BYTES,
-    Op,
-    OperationBuilder,
-    Ops,
-    Versioned,
-    checked_range,
-    list_page,
-    take_page,
-    versioned,
-)
+from zcluster.client.kv.lease import GRANT_BYTES, AsyncLease, HeldLease, Lease
+from zcluster.client.kv.operations import OperationBuilder, Versioned, checked_range, list_page, take_page
+from zcluster.client.requests import OP_BYTES, Op, Ops
 from zcluster.errors import InvalidInput, TooLarge
+from zcluster.operations import TABLE
 from zcluster.types import Nanoseconds
 
-if TYPE_CHECKING:
-    from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
-
 T = TypeVar("T")
-Held = TypeVar("Held", bound="HeldLease")
+Held = TypeVar("Held", bound=HeldLease)
 PIPELINE_BYTES_MAX: Final = wire.FRAME_BYTES_MAX // 2
-GRANT_BYTES: Final = 32
 _PENDING: Final = object()
 
 
@@ -147,8 +136,8 @@ class Operations(ABC):
 def settle(ops: Ops, results: list[PipelineResult[Any]], values: list[Any]) -> list[Any]:
     """Give the `values` that the cluster answered to those who wait for them. Returns them as callers see them."""
     for i, (op, result, value) in enumerate(zip(ops, results, values, strict=True)):
-        if op[0] == wire.OP_GET_META and type(value) is list:
-            value = versioned(value)
+        if (decoder := TABLE[op[0]].decode) is not None and not isinstance(value, Exception):
+            value = decoder(value)
         elif op[0] == wire.OP_LIST and type(value) is list:
             value = _whole_page(value, result._limit)
         values[i] = result._value = value
@@ -233,7 +222,7 @@ def _raise_first(values: list[Any]) -> None:
             raise value
 
 
-class Pipeline(_PipelineOperations["Lease"]):
+class Pipeline(_PipelineOperations[Lease]):
     """Made by `KV.pipeline()`.
 
     >>> with kv.pipeline() as pipeline:                        # doctest: +SKIP
@@ -282,7 +271,7 @@ class Pipeline(_PipelineOperations["Lease"]):
             _raise_first(self.execute())
 
 
-class AsyncPipeline(_PipelineOperations["AsyncLease"]):
+class AsyncPipeline(_PipelineOperations[AsyncLease]):
     """Made by `AsyncKV.pipeline()`; see Pipeline. Use `async with`, or `await pipeline.execute()`."""
 
     def __init__(

@@ -12,8 +12,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from zcluster import wire
+from zcluster.client.kv.operations import OperationBuilder, checked_revision
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX, Operations, settle, settle_all
-from zcluster.client.requests import OP_BYTES, Op, OperationBuilder, checked_revision
+from zcluster.client.requests import OP_BYTES, Op
 from zcluster.errors import InvalidInput, TooLarge
 
 

@@ -14,21 +14,12 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Generator, Iterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
-from zcluster import wire
 from zcluster.client.requests import TIMEOUT_S_MAX
-from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout, WrongType
+from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout
 from zcluster.transport import liveness
 
-if TYPE_CHECKING:
-    from zcluster.client.kv.aio import AsyncKV, LoopConnection
-    from zcluster.client.kv.blocking import KV, Connection
-
-SINCE: Final = wire.SINCE[wire.OP_GET_META]
-"""The cluster version that came with watches."""
-PREVIOUS_SINCE: Final = 4
-"""The one that came with previous values."""
 ENDED: Final = "this watch is closed; begin another one with kv.watch()"
 
 
@@ -72,6 +63,19 @@ def no_change(prefix: str, timeout: float | None) -> Timeout:
     )
 
 
+class Feed(Protocol):
+    """The source of one watch's changes; a backend supplies it. A feed must hold its reader weakly."""
+
+    def request(self, reader: Reader) -> None:
+        """Fetch the changes after `reader.revision`, then raise that revision and call `reader.receive` once."""
+
+    def end(self, reader: Reader) -> None:
+        """Release the resources of a closed watch."""
+
+    def explain(self, reader: Reader, error: NotSupported) -> NotSupported:
+        """Add the remedy to an error that this feed has delivered. May block."""
+
+
 class Reader(ABC):
     """What watches of threads and of event loops have in common.
 
@@ -82,12 +86,9 @@ class Reader(ABC):
         closed: it has ended.
     """
 
-    def __init__(self, connection: Connection, prefix: str, revision: int, previous: bool = False) -> None:
-        if type(previous) is not bool:
-            raise WrongType(f"previous must be True or False, not {previous!r}")
-        self._connection = connection
+    def __init__(self, feed: Feed, prefix: str, revision: int, previous: bool = False) -> None:
+        self._feed = feed
         self.previous = previous
-        self._version = PREVIOUS_SINCE if previous else SINCE
         self._forks = liveness.forks
         self.prefix = prefix
         self.revision = revision
@@ -101,7 +102,7 @@ class Reader(ABC):
     def _ask(self) -> None:
         """For the next answer."""
         try:
-            self._connection.tell_session(lambda session, now: None if self.closed else session.watch(self, now))
+            self._feed.request(self)
         except Closed as error:  # told after the changes that are there
             self.receive(error)
 
@@ -129,7 +130,7 @@ class Reader(ABC):
         self._changes = iter(())
         self.receive(None)
         if self._forks == liveness.forks:  # else it is the parent's
-            self._connection.tell_session(lambda session, _: session.end_watch(self))
+            self._feed.end(self)
 
 
 class Watch(Reader):
@@ -139,9 +140,8 @@ class Watch(Reader):
     ...     print(key, value)
     """
 
-    def __init__(self, kv: KV, connection: Connection, prefix: str, revision: int, previous: bool = False) -> None:
-        super().__init__(connection, prefix, revision, previous)
-        self._kv = kv  # a client that is dropped is closed
+    def __init__(self, feed: Feed, prefix: str, revision: int, previous: bool = False) -> None:
+        super().__init__(feed, prefix, revision, previous)
         self._answers: queue.SimpleQueue[Any] = queue.SimpleQueue()  # looked up now: gevent may have replaced it
         self._ask()
 
@@ -181,7 +181,7 @@ class Watch(Reader):
             except queue.Empty:
                 raise no_change(self.prefix, timeout) from None
             except NotSupported as error:
-                raise self._kv._advised(error, self._version) from None
+                raise self._feed.explain(self, error) from None
             self._ask()
         return change
 
@@ -201,28 +201,20 @@ class AsyncWatch(Reader):
     ...     print(key, value)
     """
 
-    def __init__(
-        self,
-        kv: AsyncKV,
-        connection: LoopConnection,
-        prefix: str,
-        since: int | None,
-        timeout: float,
-        previous: bool = False,
-    ) -> None:
-        super().__init__(connection, prefix, since or 0, previous)
-        self._kv = kv  # a client that is dropped is closed
+    def __init__(self, feed: Feed, prefix: str, since: int | asyncio.Future[Any], previous: bool = False) -> None:
+        """Start after the revision `since`, or after the one that a pending read of OP_INDEX returns."""
+        super().__init__(feed, prefix, since if isinstance(since, int) else 0, previous)
         self._answers: deque[Any] = deque()
         self._arrived = asyncio.Event()
         self._beginning: asyncio.Future[Any] | None = None
-        if since is None:
-            self._beginning = connection.read((wire.OP_INDEX,), "linearizable", timeout)
-            self._beginning.add_done_callback(self._begin)
-        else:
+        if isinstance(since, int):
             self._ask()
+        else:
+            self._beginning = since
+            since.add_done_callback(self._begin)
 
     def _begin(self, beginning: asyncio.Future[Any]) -> None:
-        if (error := beginning.exception()) is not None:
+        if (error := Closed(ENDED) if beginning.cancelled() else beginning.exception()) is not None:
             self.receive(error)
         elif not self.closed:
             _, self.revision = beginning.result()
@@ -264,7 +256,7 @@ class AsyncWatch(Reader):
                 await self._await_answer(give_up, timeout)
                 continue
             if isinstance(self._answers[0], NotSupported):
-                self._answers[0] = await self._kv._advised(self._answers[0], self._version)
+                self._answers[0] = await asyncio.to_thread(self._feed.explain, self, self._answers[0])
             if self._open(self._answers.popleft()):
                 self._ask()
         return change

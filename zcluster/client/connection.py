@@ -1,0 +1,259 @@
+"""Connections: a `ClientSession` joined to sockets and a clock.
+
+`Connection` sends the session's output and follows changes of the cluster's membership. `ThreadConnection` adds
+blocking calls, batched across all threads of a client; `loop_connection` adds the same for an event loop.
+
+    calling thread      write / read / run_all  ->  session.write, flush       (holding the channel's lock)
+    driving thread      channel                 ->  session.received, results  ->  the callers' slots
+
+The channel decides which thread drives the sockets. A connection carries the operations of any service.
+"""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from logging import INFO, WARNING
+from typing import Any, Final, Protocol
+
+from zcluster import wire
+from zcluster.client.channel import Channel, Shield
+from zcluster.client.log import LOGGER
+from zcluster.client.lookup import Lookup
+from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
+from zcluster.client.session import ClientSession, News
+from zcluster.config import ClusterSpec
+from zcluster.errors import Closed, LimitReached, Unknown
+from zcluster.transport.sockets import Part, Security
+from zcluster.types import Nanoseconds, ReplicaId
+
+GRACE_S: Final = 5.0
+"""A caller waits this long past its timeout for the session to report the outcome."""
+_monotonic_ns = time.monotonic_ns
+
+
+class Sockets(Protocol):
+    """What a connection sends over: a Channel, or in an event loop a SocketSet."""
+
+    def connect(self, key: int, endpoint: str) -> None: ...
+
+    def remove(self, key: int) -> None: ...
+
+    def use(self, security: Security | None) -> None: ...
+
+    def send(self, key: int, parts: Sequence[Part]) -> bool: ...
+
+    def close(self) -> None: ...
+
+
+class Connection(ABC):
+    """A ClientSession over sockets: carries out what the session wants, and keeps to the nodes that the cluster has.
+
+    How somebody waits for a result is left to `ThreadConnection` and, in event loops, `aio.LoopConnection`.
+    """
+
+    _sockets: Sockets
+
+    def __init__(self, spec: ClusterSpec, frames_in_flight: int) -> None:
+        self._lookup = Lookup(spec, _monotonic_ns())
+        self.session = self._lookup.new_session(frames_in_flight)
+
+    def _open(self, sockets: Sockets) -> None:
+        """Connect to all nodes; where that fails, to none."""
+        self._sockets = sockets
+        try:
+            for replica, endpoint in self._lookup.endpoints.items():
+                sockets.connect(replica, endpoint)
+        except BaseException:
+            sockets.close()
+            raise
+
+    def _received(self, replica: ReplicaId, parts: list[bytes], now: Nanoseconds) -> None:
+        """One message of a node; a connection's first one is empty, and ignored as everything else that has no head."""
+        if len(parts) == 2 and len(parts[0]) == wire.HEAD_BYTES:
+            kind, number = wire.HEAD.unpack(parts[0])
+            self.session.received(replica, kind, number, parts[1], now)
+
+    def _flush(self, now: Nanoseconds) -> None:
+        self.session.flush(now)
+        self._carry_out(now)
+
+    def _carry_out(self, now: Nanoseconds) -> None:
+        session, send = self.session, self._sockets.send
+        while session.sends:
+            sends, session.sends = session.sends, []
+            for replica, head, body in sends:
+                if not send(replica, (head, body)):
+                    session.unsent(replica, head, now)
+        if session.results:
+            self._deliver_results()
+        if session.standing.notices:
+            self._deliver_notices()
+        if session.nodes.missing:
+            self._meet_nodes(now)
+        if session.news:
+            self._log_news()
+
+    def _log_news(self) -> None:
+        while self.session.news:
+            level, text, replica, arguments = self.session.news.popleft()
+            if LOGGER.isEnabledFor(level):
+                name = (self._lookup.name_of(replica),) if replica else ()
+                self.call_soon(LOGGER.log, level, text, *name, *arguments)
+
+    @abstractmethod
+    def call_soon(self, function: Callable[..., object], *arguments: Any) -> None:
+        """Call it soon, without any lock."""
+
+    @abstractmethod
+    def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
+        """Call `action` with the session and the time, and send what it wants. Raises: Closed."""
+
+    @abstractmethod
+    def _deliver_results(self) -> None:
+        """Give `session.results` to those who wait."""
+
+    def _deliver_notices(self) -> None:
+        """Readers of watches, and who holds a lease that was lost."""
+        notices, self.session.standing.notices = self.session.standing.notices, []
+        for receiver, value in notices:
+            receiver.receive(value)
+
+    def _meet_nodes(self, now: Nanoseconds) -> None:
+        """Nodes come and go: connect to those that the cluster has now, and to no others."""
+        if self._lookup.follow():
+            self._start_over(now)
+            return
+        gone, found = self._lookup.look(self.session.nodes, now)
+        for replica in gone:
+            self._sockets.remove(replica)
+            self.session.news.append(News(INFO, "%s is no node any more", replica))
+        self._connect(found, now)
+
+    def _connect(self, endpoints: dict[ReplicaId, str], now: Nanoseconds) -> None:
+        for replica, endpoint in endpoints.items():
+            try:
+                self._sockets.connect(replica, endpoint)
+            except LimitReached:  # it stays missing, and is looked for again
+                return
+            self.session.news.append(News(INFO, "%s is a node now", replica))
+            self.session.add_replica(replica, now)
+
+    def _start_over(self, now: Nanoseconds) -> None:
+        """Another cluster is in the place of ours."""
+        self.session.news.append(News(WARNING, "the cluster was removed, and another one made in its place"))
+        for replica in self.session.nodes.known:
+            self._sockets.remove(replica)
+        self._sockets.use(self._lookup.security)
+        self.session.begin_anew(self._lookup.spec.cluster_id)
+        self._connect(self._lookup.endpoints, now)
+        self._flush(now)
+
+
+class Slot:
+    """Where one caller's result is put."""
+
+    __slots__ = ("done", "value")
+
+    def __init__(self) -> None:
+        self.done = False
+        self.value: Any = None
+
+    def is_done(self) -> bool:
+        return self.done
+
+
+class ThreadConnection(Connection):
+    """For the threads of one process, over a Channel, which decides who of them drives the sockets."""
+
+    def __init__(self, spec: ClusterSpec, frames_in_flight: int) -> None:
+        super().__init__(spec, frames_in_flight)
+        self.channel = Channel(
+            {},  # connected below: callbacks come as soon as there is one, and they need the channel
+            self._lookup.security,
+            self._on_message,
+            self._on_deadline,
+            self.session.next_deadline,
+            on_writable=self._on_writable,
+            probe=True,
+        )
+        self._open(self.channel)
+        with self.channel.lock:
+            self._flush(_monotonic_ns())
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+    def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
+        return self._call(lambda slot, until: self.session.write(op, slot, until, size_bytes), timeout)
+
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
+        code, bound_ms = consistency_code(consistency)
+        return self._call(lambda slot, until: self.session.read(op, slot, until, code, bound_ms), timeout)
+
+    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> Any:
+        if only_reads(ops):
+            return self._call(lambda slot, until: self.session.read_all(ops, slot, until), timeout)
+        return self._call(lambda slot, until: self.session.write_all(ops, slot, until, size_bytes), timeout)
+
+    def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
+        with Shield():
+            with self.channel.lock:
+                now = _monotonic_ns()
+                action(self.session, now)
+                self._flush(now)
+            self.channel.kick()
+
+    def _call(self, queue: Callable[[Slot, Nanoseconds], None], timeout: float) -> Any:
+        """Put an operation into the session with `queue`, and wait for its result."""
+        span_ns, slot = timeout_ns(timeout), Slot()
+        with Shield():  # an operation is queued as a whole or not at all
+            with self.channel.lock:
+                now = _monotonic_ns()
+                queue(slot, now + span_ns)
+                self._flush(now)
+            self.channel.kick()
+        return self._wait(slot, timeout)
+
+    def _wait(self, slot: Slot, timeout: float) -> Any:
+        try:
+            self.channel.wait(slot.is_done, min(timeout, 1e8) + GRACE_S)
+        except Closed:
+            if not slot.done:
+                raise
+        if not slot.done:
+            raise Unknown("the client's own threads did not get to run in time: the outcome is not known")
+        if isinstance(slot.value, Exception):
+            raise slot.value
+        return slot.value
+
+    def call_soon(self, function: Callable[..., object], *arguments: Any) -> None:
+        self.channel.after(function, *arguments)
+
+    def close(self) -> None:
+        with self.channel.lock:
+            self.session.close()
+            self._deliver_results()
+            self._deliver_notices()
+        self.channel.kick(recheck=True)
+        self.channel.close()
+
+    # -- with the channel's lock held ---------------------------------------------------------------------------------
+    def _on_message(self, replica: int, parts: list[bytes], now: Nanoseconds) -> None:
+        self._received(replica, parts, now)
+        self._flush(now)
+
+    def _on_deadline(self, now: Nanoseconds) -> None:
+        self.session.deadline(now)
+        self._carry_out(now)
+
+    def _on_writable(self, replica: int) -> None:
+        now = _monotonic_ns()
+        self.session.news.append(News(INFO, "%s is connected", replica))
+        self.session.connected(replica, now)
+        self._flush(now)
+
+    def _deliver_results(self) -> None:
+        results, self.session.results = self.session.results, []
+        for slot, value in results:
+            slot.value = value
+            slot.done = True

@@ -1,0 +1,100 @@
+"""The interface between the store's facades (`KV`, `AsyncKV`) and the system that holds the data.
+
+A facade checks arguments, builds operations and decodes results. A backend executes the operations. It receives them
+as `zcluster.wire` defines them, `(code, *arguments)`, and returns results in the wire's form too.
+
+    kv.cluster, kv.cluster_aio      a zcluster cluster
+    adapters.etcd                   an etcd cluster
+    testing.clients                 records the calls, and passes them on to another backend
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Any
+
+from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
+from zcluster.client.requests import AtReplica, Consistency, Op, Ops
+from zcluster.config import Settings
+
+if TYPE_CHECKING:
+    from asyncio import Future
+
+    from zcluster.client.kv.watch import AsyncWatch, Feed, Watch
+
+
+class BaseBackend(ABC):
+    """The members that never wait, and so are the same for threads and event loops.
+
+    Attributes:
+        settings: The limits on keys, values and transactions, which the facade checks before it sends anything.
+        queued_waiters_max: The number of waiters of one lock that may hold a lease at a time, if renewals are
+            expensive. None leaves the choice to `zcluster.coordination`.
+    """
+
+    settings: Settings
+    queued_waiters_max: int | None = None
+
+    @abstractmethod
+    def keep_alive(self, lease: HeldLease) -> None:
+        """Renew a granted lease in the background, holding it weakly. Call `lease.receive(None)` if it is lost."""
+
+    @abstractmethod
+    def new_feed(self) -> Feed:
+        """Return the source of changes for one new watch."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Disconnect. Pending calls raise Closed, or Unknown if they may have been applied. Idempotent."""
+
+
+class Backend(BaseBackend):
+    """A backend whose calls block. Implementations must be thread-safe.
+
+    `size_bytes` is an estimate of the encoded operations, for batching. `timeout` is in seconds.
+    """
+
+    @abstractmethod
+    def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
+        """Apply one operation at most once. Return its result, or raise its error."""
+
+    @abstractmethod
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
+        """Run one read-only operation. Return its result, or raise its error."""
+
+    @abstractmethod
+    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
+        """Run operations in order, and return their results. The error of an operation takes its result's place."""
+
+    def new_lease(self, ttl: float) -> Lease:
+        """Return a lease that has not been granted yet."""
+        return Lease(self, ttl)
+
+    def watch(self, prefix: str, since: int, previous: bool) -> Watch:
+        """Start watching the keys with this prefix after the revision `since`."""
+        from zcluster.client.kv.watch import Watch  # imports asyncio, which blocking programs rarely need
+
+        return Watch(self.new_feed(), prefix, since, previous)
+
+
+class AsyncBackend(BaseBackend):
+    """A backend for event loops. The methods are those of `Backend`, and use the running loop."""
+
+    @abstractmethod
+    def write(self, op: Op, size_bytes: int, timeout: float) -> Awaitable[Any]: ...
+
+    @abstractmethod
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Awaitable[Any]: ...
+
+    @abstractmethod
+    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> Awaitable[list[Any]]: ...
+
+    def new_lease(self, ttl: float, timeout: float = 10) -> AsyncLease:
+        return AsyncLease(self, ttl, timeout)
+
+    def watch(self, prefix: str, since: int | Future[Any], previous: bool) -> AsyncWatch:
+        """Start watching. `since` may be a pending read of OP_INDEX, which supplies the revision."""
+        from zcluster.client.kv.watch import AsyncWatch
+
+        return AsyncWatch(self.new_feed(), prefix, since, previous)

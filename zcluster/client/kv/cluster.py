@@ -1,0 +1,176 @@
+"""The blocking backend of a zcluster cluster, and the rules about cluster versions that the async one shares.
+
+A new cluster starts at version 1 and raises it within its first moments. Until then it refuses newer operations, so
+the backends retry them briefly. After that they raise NotSupported and name the nodes that run older code.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from zcluster import wire
+from zcluster.client.connection import ThreadConnection
+from zcluster.client.kv.backend import Backend, BaseBackend
+from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.standing import SessionFeed, keep_alive
+from zcluster.client.requests import AtReplica, Consistency, Op, Ops, first_version, only_reads, timeout_ns
+from zcluster.client.session import CLOSED
+from zcluster.config import ClusterSpec
+from zcluster.errors import Closed, NotSupported
+from zcluster.transport import liveness
+from zcluster.types import MS, Nanoseconds
+
+VERSION_WAIT_NS: Final = 1_000 * MS
+"""Retry an operation this long while the cluster does not know it."""
+VERSION_RETRY_S: Final = 0.02
+VERSION_PROBE: Final = (wire.OP_GET_META, "")
+"""A harmless read that succeeds once a new cluster has raised its version."""
+
+
+def no_advice(spec: ClusterSpec, version: int) -> str:
+    return "restart them"
+
+
+def version_deadline(op: Op, timeout: float) -> Nanoseconds:
+    """Return the time until which to retry an operation that the cluster does not know."""
+    if op[0] == wire.OP_SCAN and op[-1]:  # a listing of values falls back to plain pages at once
+        return 0
+    return time.monotonic_ns() + min(timeout_ns(timeout), VERSION_WAIT_NS)
+
+
+def version_needed(op: Op) -> int:
+    """Return the cluster version that an operation needs, including the parts of a transaction."""
+    if op[0] != wire.OP_TRANSACT:
+        return first_version(op[0])
+    _, then, otherwise = wire.decode(op[1])
+    # Listings inside transactions were introduced together with scans.
+    codes = [wire.OP_SCAN if code == wire.OP_LIST else code for code, *_ in then + otherwise]
+    return max(map(first_version, (wire.OP_TRANSACT, *codes)))
+
+
+def lists_and_writes(ops: Ops) -> bool:
+    """Return whether a pipeline puts a listing into the log, which can crash nodes of cluster versions 1 and 2."""
+    return any(op[0] == wire.OP_LIST for op in ops) and not only_reads(ops)
+
+
+def only_result(results: list[Any]) -> Any:
+    """Return the result of a pipeline of one operation, or raise its error."""
+    if isinstance(results[0], Exception):
+        raise results[0]
+    return results[0]
+
+
+class BaseClusterBackend(BaseBackend):
+    """The state that the blocking and the async backend have in common. See `KV` for the arguments."""
+
+    def __init__(self, spec: ClusterSpec, frames_in_flight: int, outdated: Callable[[ClusterSpec, int], str]) -> None:
+        self.spec = spec
+        self.settings = spec.settings
+        self._frames_in_flight = frames_in_flight
+        self._outdated = outdated
+        self._closed = False
+        self._probe_succeeded: bool | None = None  # None until VERSION_PROBE was sent
+
+    def _needs_probe(self, ops: Ops) -> bool:
+        """Return whether to wait for the cluster's version before sending a pipeline, which cannot be retried."""
+        if self._probe_succeeded:
+            return False
+        return lists_and_writes(ops) or (self._probe_succeeded is None and any(first_version(op[0]) > 1 for op in ops))
+
+    def _advise(self, error: NotSupported, version: int) -> NotSupported:
+        """Add to an error the nodes that do not know this cluster version. Blocks, because it asks them."""
+        return NotSupported(f"{error}: {self._outdated(self.spec, version)}")
+
+
+class ClusterBackend(BaseClusterBackend, Backend):
+    """Connects at the first call, and again in a forked child."""
+
+    def __init__(self, spec: ClusterSpec, frames_in_flight: int, outdated: Callable[[ClusterSpec, int], str]) -> None:
+        super().__init__(spec, frames_in_flight, outdated)
+        self._connections: dict[int, ThreadConnection] = {}  # by `liveness.forks`; a child leaves its parent's alone
+
+    def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
+        connection = self._connected()
+        send = self._write_alone if op[0] == wire.OP_DELETE_PREFIX else connection.write
+        try:
+            return send(op, size_bytes, timeout)
+        except NotSupported as error:
+            return self._retry_unknown(op, error, partial(send, op, size_bytes, timeout), timeout)
+
+    def _write_alone(self, op: Op, size_bytes: int, timeout: float) -> Any:
+        """Send an operation in a frame of its own, so that replicas may spread it over several turns."""
+        return only_result(self._connected().run_all([op], size_bytes, timeout))
+
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
+        connection = self._connected()
+        try:
+            return connection.read(op, consistency, timeout)
+        except NotSupported as error:
+            return self._retry_unknown(op, error, partial(connection.read, op, consistency, timeout), timeout)
+
+    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
+        if self._needs_probe(ops):
+            try:
+                self.read(VERSION_PROBE, "linearizable", timeout)
+                self._probe_succeeded = True
+            except NotSupported:
+                self._probe_succeeded = False
+                if lists_and_writes(ops):
+                    raise
+        results: list[Any] = self._connected().run_all(ops, size_bytes, timeout)
+        for i, result in enumerate(results):
+            if type(result) is NotSupported:
+                results[i] = self._advise(result, first_version(ops[i][0]))
+        return results
+
+    def _retry_unknown(self, op: Op, error: NotSupported, send: Callable[[], Any], timeout: float) -> Any:
+        """Repeat `send` while a new cluster may still be raising its version. Raises: NotSupported."""
+        deadline = version_deadline(op, timeout)
+        if not deadline:
+            raise error
+        while time.monotonic_ns() < deadline:
+            time.sleep(VERSION_RETRY_S)
+            with suppress(NotSupported):
+                return send()
+        raise self._advise(error, version_needed(op)) from None
+
+    def keep_alive(self, lease: HeldLease) -> None:
+        connection = self._connected()
+        lease.call_soon = connection.call_soon
+        connection.with_session(lambda session, _: keep_alive(session, lease))
+
+    def new_feed(self) -> SessionFeed:
+        return SessionFeed(self._connected().with_session, self._advise)
+
+    def _connected(self) -> ThreadConnection:
+        forks = liveness.forks
+        connection = self._connections.get(forks)
+        if connection is not None:
+            return connection
+        if self._closed:
+            raise Closed(CLOSED)
+        # If two threads get here at once, one connection is kept. A lock would not do: it could be held across a fork.
+        created = ThreadConnection(self.spec, self._frames_in_flight)
+        kept = self._connections.setdefault(forks, created)
+        if kept is not created:
+            created.close()
+        return kept
+
+    def close(self) -> None:
+        self._closed = True
+        connection = self._connections.pop(liveness.forks, None)
+        if connection is not None:
+            connection.close()
+
+    def __del__(self) -> None:
+        """Close a dropped client. Its background thread does that, since this can run at any point of any thread."""
+        if not liveness:  # the interpreter is shutting down and has cleared this module
+            return
+        connection = getattr(self, "_connections", {}).get(liveness.forks)
+        if connection is not None:
+            with connection.channel.lock:  # only the background thread can hold it, and it never waits for this one
+                connection.channel.after(connection.close)

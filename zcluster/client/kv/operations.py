@@ -1,0 +1,206 @@
+"""Build the store's operations from a caller's arguments, and decode their results.
+
+Everything that can be rejected without asking the cluster is rejected here, using the cluster's own limits. The
+facades, pipelines and transactions all go through `OperationBuilder` and `decode`. An operation's version, read-only
+flag and result decoder come from its row in the table of operations (`machines.kv.operations`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from zcluster import wire
+from zcluster.client.kv.lease import HeldLease, live_lease_id, ttl_ms
+from zcluster.client.requests import OP_BYTES, Op, text
+from zcluster.config import Settings
+from zcluster.errors import InvalidInput, TooLarge, WrongType
+from zcluster.machines.kv.operations import Versioned
+from zcluster.operations import TABLE, Operation
+from zcluster.wire import COUNTER_MAX, LIST_COUNT_MAX
+
+__all__ = [
+    "OperationBuilder",
+    "Versioned",
+    "build_call",
+    "checked_range",
+    "checked_revision",
+    "checked_watch",
+    "decode",
+    "list_page",
+    "take_page",
+]
+
+
+class OperationBuilder:
+    """Checks keys and values against a cluster's settings, and makes operations of them."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._key_bytes_max = settings.key_bytes_max
+        self._short_key = settings.key_bytes_max // 4  # a character has at most four bytes
+        self._value_bytes_max = settings.value_bytes_max
+        self.transaction_ops_max = settings.transaction_ops_max
+
+    def key(self, key: Any) -> str:
+        """`key` as plain str. Raises: WrongType, InvalidInput, TooLarge."""
+        if type(key) is str and len(key) <= self._short_key and key.isascii():
+            return key
+        plain = text(key, "a key")
+        size_bytes = len(plain.encode())
+        if size_bytes > self._key_bytes_max:
+            raise TooLarge(f"the key has {size_bytes} bytes; key_bytes_max is {self._key_bytes_max}")
+        return plain
+
+    def value(self, value: Any, what: str = "a value") -> bytes:
+        """`value` as plain bytes. Raises: WrongType, TooLarge."""
+        if type(value) is not bytes:
+            if not isinstance(value, bytes):
+                raise WrongType(f"{what} must be bytes, not {type(value).__name__}")
+            value = bytes(value)
+        if len(value) > self._value_bytes_max:
+            raise TooLarge(f"{what} has {len(value)} bytes; value_bytes_max is {self._value_bytes_max}")
+        plain: bytes = value
+        return plain
+
+    # Each returns (operation, its size on the wire in bytes, about). The most frequent ones spare themselves calls.
+    def put(self, key: str, value: bytes) -> tuple[Op, int]:
+        if type(key) is not str or len(key) > self._short_key or not key.isascii():
+            key = self.key(key)
+        if type(value) is not bytes or len(value) > self._value_bytes_max:
+            value = self.value(value)
+        return (wire.OP_PUT, key, value), len(key) + len(value) + OP_BYTES
+
+    def put_expiring(
+        self,
+        key: str,
+        value: bytes,
+        ttl: float | None,
+        lease: HeldLease | None,
+        being_granted: Collection[HeldLease] = (),
+    ) -> tuple[Op, int]:
+        """A `put` whose key goes by itself: after `ttl` seconds, or with the lease. Raises also: LeaseExpired.
+
+        being_granted: leases that the cluster will have granted by then.
+        """
+        key, value = self.key(key), self.value(value)
+        size_bytes = len(key) + len(value) + 2 * OP_BYTES
+        if lease is None:
+            assert ttl is not None
+            return (wire.OP_PUT_TTL, key, value, ttl_ms(ttl)), size_bytes
+        if ttl is not None:
+            raise InvalidInput("put: a ttl or a lease, not both: a lease has a ttl of its own")
+        return (wire.OP_PUT_LEASE, key, value, lease.id if lease in being_granted else live_lease_id(lease)), size_bytes
+
+    def get(self, key: str) -> tuple[Op, int]:
+        if type(key) is not str or len(key) > self._short_key or not key.isascii():
+            key = self.key(key)
+        return (wire.OP_GET, key), len(key) + OP_BYTES
+
+    def get_meta(self, key: str) -> tuple[Op, int]:
+        key = self.key(key)
+        return (wire.OP_GET_META, key), len(key) + OP_BYTES
+
+    def delete(self, key: str) -> tuple[Op, int]:
+        key = self.key(key)
+        return (wire.OP_DELETE, key), len(key) + OP_BYTES
+
+    def cas(self, key: str, expected: bytes | None, new: bytes | None) -> tuple[Op, int]:
+        key = self.key(key)
+        expected = None if expected is None else self.value(expected, "the expected value")
+        new = None if new is None else self.value(new, "the new value")
+        return (wire.OP_CAS, key, expected, new), len(key) + len(expected or b"") + len(new or b"") + OP_BYTES
+
+    def append(self, key: str, data: bytes) -> tuple[Op, int]:
+        key, data = self.key(key), self.value(data, "the appended data")
+        return (wire.OP_APPEND, key, data), len(key) + len(data) + OP_BYTES
+
+    def increment(self, key: str, by: int, ttl: float | None = None) -> tuple[Op, int]:
+        if type(key) is not str or len(key) > self._short_key or not key.isascii():
+            key = self.key(key)
+        if type(by) is not int:
+            if isinstance(by, bool) or not isinstance(by, int):
+                raise WrongType(f"by must be a whole number, not {type(by).__name__}")
+            by = int(by)
+        if abs(by) > COUNTER_MAX:
+            raise InvalidInput(f"by: {by} is too far from 0; at most {COUNTER_MAX}")
+        if ttl is not None:
+            return (wire.OP_INCREMENT_TTL, key, by, ttl_ms(ttl)), len(key) + 2 * OP_BYTES
+        return (wire.OP_INCREMENT, key, by), len(key) + OP_BYTES
+
+    def ttl(self, key: str) -> tuple[Op, int]:
+        key = self.key(key)
+        return (wire.OP_TTL, key), len(key) + OP_BYTES
+
+    def renew(self, key: str, ttl: float | None) -> tuple[Op, int]:
+        key = self.key(key)
+        return (wire.OP_RENEW, key, None if ttl is None else ttl_ms(ttl)), len(key) + OP_BYTES
+
+    def count(self, prefix: str) -> tuple[Op, int]:
+        prefix = text(prefix, "a prefix")
+        return (wire.OP_COUNT, prefix), len(prefix) + OP_BYTES
+
+    def delete_prefix(self, prefix: str) -> tuple[Op, int]:
+        prefix = text(prefix, "a prefix")
+        return (wire.OP_DELETE_PREFIX, prefix), len(prefix) + OP_BYTES
+
+
+def build_call(operation: Operation, arguments: tuple[object, ...]) -> tuple[Op, int]:
+    """Build an operation of any service, and return it with its size. Raises: WrongType, InvalidInput, TooLarge."""
+    if not isinstance(operation, Operation):
+        raise WrongType(f"call() takes a zcluster.operations.Operation, not {type(operation).__name__}")
+    if TABLE.get(operation.code) != operation:
+        raise InvalidInput(f"{operation.name!r} is not in the table of operations; add it with operations.declare()")
+    if operation.by_leader:
+        raise InvalidInput(f"only the cluster's leader may propose {operation.name!r}")
+    try:
+        # The round trip copies mutable arguments, and a bad one fails here instead of in a frame shared with others.
+        encoded = wire.encode((operation.code, *arguments))
+        op: Op = wire.decode(encoded)
+    except (TypeError, ValueError, OverflowError, *wire.DecodeError) as error:
+        raise WrongType(f"the arguments of {operation.name!r} cannot be sent as MessagePack: {error}") from None
+    if len(encoded) > wire.FRAME_BYTES_MAX // 2:
+        raise TooLarge(f"{operation.name!r} has {len(encoded)} bytes; the limit is {wire.FRAME_BYTES_MAX // 2}")
+    return op, len(encoded)
+
+
+def decode(op: Op, result: Any) -> Any:
+    """Convert an operation's successful result into the value that its caller gets."""
+    decoder = TABLE[op[0]].decode
+    return result if decoder is None else decoder(result)
+
+
+def checked_revision(revision: Any) -> int:
+    """Raises: InvalidInput."""
+    if type(revision) is not int or not 0 <= revision < 1 << 63:
+        raise InvalidInput(f"a revision is a whole number from 0 on, not {revision!r}")
+    return revision
+
+
+def checked_watch(prefix: Any, since: Any, previous: Any) -> tuple[str, int | None, bool]:
+    """Check the arguments of a watch. Raises: WrongType, InvalidInput."""
+    if type(previous) is not bool:
+        raise WrongType(f"previous must be True or False, not {previous!r}")
+    return text(prefix, "a prefix"), None if since is None else checked_revision(since), previous
+
+
+def checked_range(prefix: Any, after: Any, limit: Any) -> tuple[str, str | None, int | None]:
+    """The arguments of a listing. Raises: WrongType, InvalidInput."""
+    if limit is not None:
+        if isinstance(limit, bool) or not isinstance(limit, int):
+            raise WrongType(f"limit must be a whole number or None, not {type(limit).__name__}")
+        if limit < 0:
+            raise InvalidInput(f"limit: a number of keys from 0 on, or None for all, not {limit}")
+        limit = min(int(limit), COUNTER_MAX)
+    return text(prefix, "a prefix"), None if after is None else text(after, "after"), limit
+
+
+def list_page(prefix: str, after: str | None, limit: int | None = None) -> Op:
+    """One page of a listing; the cluster cuts it at about 1 MiB."""
+    return (wire.OP_LIST, prefix, after, LIST_COUNT_MAX if limit is None else max(1, min(limit, LIST_COUNT_MAX)))
+
+
+def take_page(listed: dict[str, bytes], page: list[Any]) -> str | None:
+    """Add a page [[key, value, ...], more] to `listed`. Returns: the key to go on after, None at the end."""
+    pairs, more = page
+    listed.update(zip(pairs[::2], pairs[1::2], strict=True))
+    return pairs[-2] if more and pairs else None

@@ -1,0 +1,254 @@
+"""The connection for the tasks of one event loop.
+
+    a task calls       write / read   ->  session.write, a future; the first call of a turn schedules a flush
+    the turn ends      flush          ->  one frame for all of them, or one for every TURN_OPS  ->  send
+    a socket is ready  receive        ->  session.received  ->  futures
+
+It uses raw sockets instead of zmq.asyncio, and one timer for the loop instead of one for each operation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import weakref
+from collections.abc import AsyncGenerator, Callable
+from logging import INFO
+from typing import Any, Final
+
+from zcluster.client.channel import SocketSet, close_at_exit
+from zcluster.client.connection import Connection
+from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
+from zcluster.client.session import ClientSession, News
+from zcluster.config import ClusterSpec
+from zcluster.transport import liveness
+from zcluster.types import NEVER, Nanoseconds, ReplicaId
+
+TURN_OPS: Final = 128
+"""Flush after this many operations without waiting for the end of the turn, so that the cluster works on them while
+the loop's other tasks produce more. Smaller frames cost the nodes more than they gain."""
+
+_monotonic_ns = time.monotonic_ns
+
+
+class LoopConnection(Connection):
+    """For the tasks of one event loop. Used in that loop's thread only."""
+
+    def __init__(self, spec: ClusterSpec, loop: asyncio.AbstractEventLoop, frames_in_flight: int) -> None:
+        super().__init__(spec, frames_in_flight)
+        self.loop = loop
+        self.forks = liveness.forks
+        self.closed = False
+        self._flush_due = False
+        self._queued = 0  # in this turn, and not flushed
+        self._receive_due = False
+        self._timeout: float = 10  # of the last call: most have the same, which is checked once
+        self._timeout_ns = timeout_ns(self._timeout)
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at: Nanoseconds = NEVER
+        self.sockets = SocketSet(self, self._lookup.security, probe=True)
+        self._open(self.sockets)
+        self._guard = _close_with_loop(weakref.ref(self))
+        _start(self._guard)
+        _connections.add(self)
+        self._flush(_monotonic_ns())
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+    def write(self, op: Op, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
+        if timeout is not self._timeout:
+            self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
+        future: asyncio.Future[Any] = self.loop.create_future()
+        self.session.write(op, future, _monotonic_ns() + self._timeout_ns, size_bytes)
+        self._queued += 1
+        if not self._flush_due:
+            self._flush_due = True
+            self.loop.call_soon(self._end_turn)
+        elif self._queued >= TURN_OPS:
+            self._queued = 0
+            self._flush(_monotonic_ns())
+        return future
+
+    def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
+        now = _monotonic_ns()
+        action(self.session, now)
+        self._flush(now)
+
+    def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> asyncio.Future[Any]:
+        code, bound_ms = consistency_code(consistency)
+        if timeout is not self._timeout:
+            self._timeout, self._timeout_ns = timeout, timeout_ns(timeout)
+        future: asyncio.Future[Any] = self.loop.create_future()
+        self.session.read(op, future, _monotonic_ns() + self._timeout_ns, code, bound_ms)
+        self._queued += 1
+        if not self._flush_due:
+            self._flush_due = True
+            self.loop.call_soon(self._end_turn)
+        elif self._queued >= TURN_OPS:
+            self._queued = 0
+            self._flush(_monotonic_ns())
+        return future
+
+    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> asyncio.Future[Any]:
+        future: asyncio.Future[Any] = self.loop.create_future()
+        deadline = _monotonic_ns() + timeout_ns(timeout)
+        if only_reads(ops):
+            self.session.read_all(ops, future, deadline)
+        else:
+            self.session.write_all(ops, future, deadline, size_bytes)
+        if not self._flush_due:
+            self._flush_due = True
+            self.loop.call_soon(self._end_turn)
+        return future
+
+    def call_soon(self, function: Callable[..., object], *arguments: Any) -> None:
+        self.loop.call_soon(function, *arguments)
+
+    # -- the loop as the poller of the sockets ------------------------------------------------------------------------
+    def register(self, descriptor: int, _: int) -> None:
+        self.loop.add_reader(descriptor, self._on_readable, descriptor)
+
+    def unregister(self, descriptor: int) -> None:
+        if not self.loop.is_closed():
+            self.loop.remove_reader(descriptor)
+
+    # -- what the loop calls ------------------------------------------------------------------------------------------
+    def _end_turn(self) -> None:
+        self._flush_due, self._queued = False, 0
+        if not self.closed:
+            self._flush(_monotonic_ns())
+
+    def _on_readable(self, descriptor: int) -> None:
+        self.sockets.announced(descriptor)
+        self._receive()
+
+    def _receive(self) -> None:
+        """Take what has arrived, of each socket at most MESSAGES_PER_TURN before others get their turn."""
+        self._receive_due = False
+        if self.closed:
+            return
+        sockets, session = self.sockets, self.session
+        news = False
+        for key in sockets.take_unread():
+            messages = sockets.receive(key)
+            now = _monotonic_ns()
+            for message in messages:
+                self._received(key, message, now)
+            freed = sockets.is_freed(key)
+            if freed:
+                session.news.append(News(INFO, "%s is connected", ReplicaId(key)))
+                session.connected(key, now)
+            news = news or freed or bool(messages)
+        if news:
+            self._flush(_monotonic_ns())
+        elif sockets.unread:
+            self._receive_soon()
+
+    def _receive_soon(self) -> None:
+        """Of sockets that are unread whatever their descriptors say."""
+        if not self._receive_due:
+            self._receive_due = True
+            self.loop.call_soon(self._receive)
+
+    def _on_timer(self) -> None:
+        self._timer, self._timer_at = None, NEVER
+        if self.closed:
+            return
+        now = _monotonic_ns()
+        if self.session.next_deadline() <= now:
+            self.session.deadline(now)
+        self._carry_out(now)
+
+    def _carry_out(self, now: Nanoseconds) -> None:
+        super()._carry_out(now)
+        if self.sockets.unread:
+            self._receive_soon()
+        due = self.session.next_deadline()
+        if due < self._timer_at:  # one timer, moved only when it would ring too late
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_at = due
+            self._timer = self.loop.call_later(max(0, due - now) / 1e9, self._on_timer)
+
+    def _deliver_results(self) -> None:
+        results, self.session.results = self.session.results, []
+        for future, value in results:
+            if future.done():  # its task was cancelled
+                continue
+            if isinstance(value, Exception):
+                future.set_exception(value)
+            else:
+                future.set_result(value)
+
+    # -- the end ------------------------------------------------------------------------------------------------------
+    def close(self) -> None:
+        """Close the sockets; those who wait get Closed or Unknown. In the loop's thread, or after the loop is closed;
+        in a forked child nothing of the parent's is touched."""
+        if self.closed:
+            return
+        self.closed = True
+        if self.forks != liveness.forks:
+            _inherited.append(self)
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self.session.close()
+        if not self.loop.is_closed():
+            self._deliver_results()
+            self._deliver_notices()
+        self.session.results = []
+        self.sockets.close()
+        _finish(self._guard)
+
+    def close_from_anywhere(self) -> None:
+        """Close, in the loop's own thread if it still runs."""
+        if self.closed:
+            return
+        try:
+            running = asyncio.get_running_loop()
+        except RuntimeError:
+            running = None
+        if running is self.loop or not self.loop.is_running() or self.forks != liveness.forks:
+            self.close()
+            return
+        try:
+            self.loop.call_soon_threadsafe(self.close)
+        except RuntimeError:  # closed at this moment
+            self.close()
+
+
+async def _close_with_loop(connection: weakref.ref[LoopConnection]) -> AsyncGenerator[None, None]:
+    """Never produces anything: its only purpose is that loops close their asynchronous generators when they end."""
+    try:
+        yield
+    finally:
+        found = connection()
+        if found is not None:
+            found.close()
+
+
+def _start(generator: AsyncGenerator[None, None]) -> None:
+    """Run to its `yield`, which takes no event loop's help but makes it known to the running one."""
+    try:
+        generator.__anext__().send(None)
+    except StopIteration:
+        pass
+
+
+def _finish(generator: AsyncGenerator[None, None]) -> None:
+    """Run to its end; nothing happens if it is just running."""
+    try:
+        generator.aclose().send(None)
+    except (StopIteration, RuntimeError):
+        pass
+
+
+_connections: weakref.WeakSet[LoopConnection] = weakref.WeakSet()
+_inherited: list[LoopConnection] = []
+"""Connections of a parent process, kept as they are."""
+
+
+@close_at_exit
+def _close_all() -> None:
+    for connection in list(_connections):
+        if connection.forks == liveness.forks:
+            connection.close()
