@@ -22,6 +22,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from zcluster import wire
 from zcluster.errors import Busy, Error, InvalidInput, WrongType
+from zcluster.machines.kv.operations import Versioned as Versioned
 from zcluster.operations import TABLE
 from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
 from zcluster.wire import BOUND_MS_MAX
@@ -537,3 +538,13 @@ class RequestQueues:
         self.reads.clear()
         self.registration = None
         return tokens
+
+
+def versioned(answer: list[Any]) -> Versioned:
+    return Versioned(answer[1], answer[0])
+
+
+def take_page(listed: dict[str, bytes], page: list[Any]) -> str | None:
+    pairs, more = page
+    listed.update(zip(pairs[::2], pairs[1::2], strict=True))
+    return pairs[-2] if more and pairs else None

@@ -48,6 +48,9 @@ class AsyncKV:
         kv._attach(backend)
         return kv
 
+    def _connected(self) -> None:
+        pass
+
     def _attach(self, backend: AsyncBackend) -> None:
         self.backend = backend
         self._builder = OperationBuilder(backend.settings)
