@@ -9,7 +9,7 @@ import pytest
 
 from zcluster import wire
 from zcluster.client.kv.lease import HeldLease
-from zcluster.client.standing import LongPoll, StandingRequests
+from zcluster.client.kv.standing import LongPoll
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
 from zcluster.coordination.queue import Queue, Ticket
@@ -116,16 +116,16 @@ def believes_too_long(patch: Patch) -> None:
 
 def told_twice(patch: Patch) -> None:
     """A watch goes on from where it asked, not from where the answer ended."""
-    changed = StandingRequests.changed
+    changed = LongPoll.handle_answer
 
-    def forgets(self: StandingRequests, poll: LongPoll, up_to: int, changes: Any, now: int) -> LongPoll | None:
+    def forgets(poll: LongPoll, answer: Any, number: int, now: int) -> LongPoll | None:
         before = None if poll.reader is None else poll.reader.revision
-        again = changed(self, poll, up_to, changes, now)
-        if changes and poll.reader is not None and before is not None:
+        again = changed(poll, answer, number, now)
+        if answer[1] and poll.reader is not None and before is not None:
             poll.reader.revision = before
         return again
 
-    patch.setattr(StandingRequests, "changed", forgets)
+    patch.setattr(LongPoll, "handle_answer", forgets)
 
 
 def missed(patch: Patch) -> None:
