@@ -90,7 +90,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 FRESH: Final = "fresh"  # joins later than the first ones; its store may still have to be made
 JOINING: Final = "joining"  # its store was made; it has not been seen as a voter
 MEMBER: Final = "member"
-LEAVING: Final = "leaving"  # on its way out, for good: whoever has its name next has another replica id
+LEAVING: Final = "leaving"  # being removed for good: the next node with this name gets another replica id
 
 
 class NodeSpec(msgspec.Struct, frozen=True):
@@ -125,7 +125,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def leader_word(self) -> str:
-        """What the one that leads is called, by the engine's own word."""
+        """The engine's own word for the leader."""
         return words.leader_word(self.settings.engine)
 
     def data_directory(self, node: str) -> Path:
@@ -148,7 +148,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
         return next((n.name for n in self.nodes if n.replica_id == replica_id), None)
 
     def preferred_replica(self) -> int:
-        """Replica id of the preferred leader. 0: nobody is preferred, or it is no node any more."""
+        """The replica id of the preferred leader; 0 if there is none, or that node was removed."""
         return next((n.replica_id for n in self.nodes if n.name == self.settings.preferred_leader), 0)
 
     def worker_names(self, node: str) -> list[str]:
@@ -301,7 +301,7 @@ def cluster_directory(name: str) -> Path:
 
 
 def place_of(directory: Path | str) -> str:
-    """What a directory is by, whatever it is called: "DEVICE:INODE". Empty: it is not there."""
+    """Identify a directory regardless of its name, as "DEVICE:INODE"; empty if it does not exist."""
     try:
         info = os.stat(directory)
     except OSError:
@@ -312,7 +312,7 @@ def place_of(directory: Path | str) -> str:
 def socket_directory(cluster_directory: Path) -> Path:
     """A short private directory for the sockets of one cluster; created 0700.
 
-    Raises: PathTooLong, InvalidInput (what is there is somebody else's), OSError.
+    Raises: PathTooLong, InvalidInput (it belongs to another user), OSError.
     """
     refusals: list[Exception] = []
     for path in _socket_directories(cluster_directory):
@@ -327,10 +327,11 @@ def socket_directory(cluster_directory: Path) -> Path:
 
 
 def _socket_directories(cluster_directory: Path) -> list[Path]:
-    """Where its sockets may lie, the best place first.
+    """Return the candidate directories for a cluster's sockets, best first.
 
-    Not below XDG_RUNTIME_DIR, which ends with the user's last session, nor TMPDIR, which may end with a shell: clusters
-    outlive both. Cleaners of /tmp leave alone what somebody listens on.
+    XDG_RUNTIME_DIR ends with the user's last session and TMPDIR may end with a shell, and clusters outlive both, so
+    neither
+    is used. Cleaners of /tmp spare sockets that have a listener.
     """
     own = _digest(place_of(cluster_directory) or cluster_directory.absolute())
     if explicit := os.environ.get(SOCKETS_VARIABLE):
@@ -366,7 +367,7 @@ def owns_sockets(cluster_directory: Path, sockets: Path | str) -> bool:
 
 
 def make_private(directory: Path) -> None:
-    """Make a directory for sockets and the one above it, 0700. Raises: InvalidInput, if they are somebody else's."""
+    """Create a socket directory and its parent with mode 0700. Raises: InvalidInput, if another user owns them."""
     for part in (directory.parent, directory):
         part.mkdir(mode=0o700, parents=True, exist_ok=True)
         info = part.stat()

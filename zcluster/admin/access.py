@@ -64,7 +64,7 @@ class Control:
         return Process.adopt(identity) if identity is not None else None
 
     def _find_supervisor(self) -> Process | None:
-        """The one that holds the lock although its run file is gone or damaged; the file is written anew."""
+        """Find the supervisor that holds the lock although its run file is missing or damaged, and rewrite the file."""
         for pid, marks in system.find_processes(self.directory):
             if marks.get("ZCLUSTER_PROCESS") == "supervisor":
                 identity = system.identify(pid, "supervisor", marks["ZCLUSTER_RUN_ID"])
@@ -136,7 +136,7 @@ class Control:
         """Start a cluster of which nothing runs, with new values of changeable settings if any were given.
 
         One command at a time may do that, and no supervisor runs while its description changes: so what runs is what
-        the description says, whoever else starts it at the same moment.
+        the description says, even if another process starts it at the same moment.
 
         Returns: False, if another command has started it meanwhile. Raises: NotRunning (it has been removed meanwhile),
             Conflict (a setting that cannot change), InvalidInput, Error.
@@ -203,13 +203,13 @@ class Control:
         progress: Callable[[tuple[ChangeStep, ...]], None] | None = None,
         **arguments: Any,
     ) -> dict[str, Any]:
-        """Ask and wait for the answer.
+        """Send a request and wait for the response.
 
         Args:
-            timeout: seconds, for the whole; anew from each word that the supervisor says meanwhile. Verbs that wait get
+            timeout: seconds; restarts with each progress message from the supervisor. Requests that wait get
                 their own limit in `arguments`.
-            progress: called with what is waited for.
-        Raises: NotRunning, Timeout, and what the supervisor answers.
+            progress: called with a description of the current step.
+        Raises: NotRunning, Timeout, and the supervisor's errors.
         """
         give_up = time.monotonic() + timeout
         body = wire.encode([verb, arguments])
@@ -226,7 +226,7 @@ class Control:
             supervisor = self.ensure()
             try:
                 spec = load_spec(self.directory)
-                if self._is_cut_off(spec):  # nobody can reach it: the next one makes a new socket
+                if self._is_cut_off(spec):  # it is unreachable: its successor creates a new socket
                     self._replace(supervisor)
                     continue
                 answer = self._exchange(spec, supervisor, body, give_up, heard)
@@ -317,7 +317,7 @@ class Seen(NamedTuple):
 
 
 class Access:
-    """What is so of the cluster in `directory`. Raises: NotRunning (there is none), FormatTooNew, InvalidInput."""
+    """Read access to the cluster in `directory`. Raises: NotRunning (there is none), FormatTooNew, InvalidInput."""
 
     def __init__(self, directory: Path | str) -> None:
         self.directory = Path(directory).absolute()
@@ -377,7 +377,7 @@ class Access:
             raise Conflict(f"{node} cannot {what}: {text(why, config.command(self.directory))}").because(why)
 
     def conditions(self) -> dict[str, str]:
-        """What the system knows of each node's replica: "up", "paused" or "down"."""
+        """Return the process state of each node's replica: "up", "paused" or "down"."""
         return {name: seen.condition for name, seen in self.replicas().items()}
 
     def replicas(self) -> dict[str, Seen]:
@@ -393,7 +393,7 @@ class Access:
         return found
 
     def ask_status(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
-        """What replicas and the router say of themselves; who dies meanwhile is waited for no longer."""
+        """Query the status of the replicas and the router. Does not wait for a process that dies meanwhile."""
         return ask_status(self.spec, names, timeout_s=ANSWER_S, still=self.control.survivors())
 
     def leader_name(self) -> str | None:
@@ -432,9 +432,9 @@ class Access:
 
 
 def find_leader(spec: ClusterSpec, answers: Mapping[str, dict[str, Any]]) -> tuple[str | None, int]:
-    """(name of the node that leads in the highest term anybody has a leader for, that term).
+    """Return (name, term) of the leader in the highest term for which any node knows a leader.
 
-    None when that leader is not among those that answer: it is dead, paused, or has not noticed yet.
+    Returns None if that leader is not among the responses: it is dead, paused, or does not know it leads yet.
     """
     claims = [(a["term"], a["leader"]) for n, a in answers.items() if n != "router" and a.get("leader")]
     if not claims:
@@ -461,11 +461,11 @@ def listening(spec: ClusterSpec, nodes: Iterable[str], *, router: bool = False) 
 
 
 def ask_leader(access: Access, kind: int, body: bytes, give_up: float, *, otherwise: str) -> Any:
-    """The decoded RESULT of a request that only a leader with a majority answers; it must be harmless to repeat.
+    """Send an idempotent request that only a leader with a majority answers, and return the decoded RESULT.
 
     Args:
-        give_up: when, in seconds of `time.monotonic`.
-        otherwise: what to say if nobody has answered by then.
+        give_up: the deadline, in `time.monotonic`.
+        otherwise: the error message if there is no response by then.
     Raises: NoQuorum.
     """
     while (left_s := give_up - time.monotonic()) > 0:

@@ -104,7 +104,7 @@ def _write_checkpoint(access: Access, node: str | None, covering: Index, give_up
     still = access.still_answering()
     if node is not None:
         candidates = [node]
-    else:  # a follower: it has time, the last one most, since commits wait for the first; the leader if nobody else is
+    else:  # prefer the last follower, since commits wait for the first; use the leader only if there is none
         leader = access.leader_name()
         candidates = still()[::-1]
         candidates.sort(key=lambda name: name == leader)
@@ -125,8 +125,10 @@ def _write_checkpoint(access: Access, node: str | None, covering: Index, give_up
 
 
 def _while_written(checkpoints: Path, patience_s: float, still: Callable[[], list[str]]) -> Callable[[], list[str]]:
-    """`still`, but nobody once nothing was written there for so long: a node that gets on is not given up for another,
-    which would begin anew."""
+    """Like `still`, but empty once the node has stopped writing for the time limit.
+
+    A node that makes progress is not abandoned for another one, which would have to start over.
+    """
     seen, changed_at = 0, time.monotonic()
 
     def working() -> list[str]:

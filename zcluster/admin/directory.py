@@ -35,7 +35,7 @@ CHANGEABLE: Final = frozenset(
         "quota_bytes",
     }
 )
-"""Settings that a stopped cluster may get anew; the others are part of what its data mean, or of who may vote."""
+"""Settings that can change while a cluster is stopped. The others define the meaning of its data, or its voters."""
 
 _PARTS: Final = ("run", "logs", "data", "keys")
 LEFTOVER_AGE_S: Final = 5
@@ -174,7 +174,7 @@ def check_preferred(settings: Settings, nodes: tuple[NodeSpec, ...]) -> None:
 
 
 def _make_keys(path: Path) -> None:
-    """Two lines, Z85: public, secret. Every process of the cluster has both; nobody else can read them."""
+    """Create the key pair as two Z85 lines: public, secret. Only the cluster's processes can read it."""
     import zmq
 
     public, secret = zmq.curve_keypair()

@@ -5,7 +5,7 @@
 
 A *link* is (from, to), names of nodes: one direction. Both of its ends keep a cut, so one of them is enough if the
 other is paused and cannot be told. A node that is down needs none: it starts with a whole network, and what the others
-held against it ends with its process. Every rule carries its end, so nobody has to be there when it is over.
+held against it ends with its process. Every rule carries its end, so it expires without a command.
 
 Clients still reach every node. What a rule does to messages is the replica's business (`transport.faults`).
 """
@@ -42,8 +42,8 @@ def links_of_partition(
 
     Args:
         nodes: all nodes; those on no side form one of their own.
-        bridge: in touch with everybody.
-        direction: of two sides, cut only what the first one sends (out) or hears (in).
+        bridge: connected to all nodes.
+        direction: of two sides, cut only what the first one sends (out) or receives (in).
     Raises: InvalidInput.
 
     >>> sorted(links_of_partition(["n1", "n2", "n3"], [["n1"], ["n2", "n3"]], direction="out"))
@@ -288,7 +288,7 @@ def in_touch(names: Collection[str], cuts: Iterable[Sequence[str]], of: Collecti
 
 
 def find_problems(network: Mapping[str, Any], names: Sequence[str]) -> list[Problem]:
-    """Who does not hear whom, who is slow, who is flaky. Nodes of which the same is true share a problem.
+    """Describe the cut, slow and flaky links. Nodes with the same fault share one problem.
 
     >>> cuts = [["n1", "n2"], ["n2", "n1"], ["n3", "n1"]]
     >>> for problem in find_problems({"cuts": cuts, "slow": {"n2": 50}, "flaky": {}}, ["n1", "n2", "n3"]):
@@ -325,7 +325,7 @@ def _shares_text(loss: float, duplicate: float) -> str:
 
 
 def _alike(facts: Mapping[str, _Fact]) -> list[tuple[_Fact, list[str]]]:
-    """Who shares a fact, in the order of the names."""
+    """Group the nodes that share a fact, in name order."""
     found: dict[_Fact, list[str]] = {}
     for name, fact in facts.items():
         found.setdefault(fact, []).append(name)

@@ -2,7 +2,7 @@
 
 Files are only read: nothing is locked, repaired, cut or renamed, so this may be done to a node that runs, hangs or has
 failed, and to what a crash has left. The log itself is read from end to end only while the node is down, for then
-nobody can be asked; of one that runs, its own answer counts.
+no process can be asked; of one that runs, its own answer counts.
 
 States are compared at one index: a mark goes through the log, and every replica digests its state where the mark is
 applied. One that was writing a checkpoint at that moment made no digest: then another mark is tried.
@@ -82,10 +82,10 @@ def inspect(access: Access, name: str) -> Map:
 
 
 def read_files(directory: Path, cluster_id: str, *, whole: bool) -> Map:
-    """What a node's data directory holds.
+    """Describe the contents of a node's data directory.
 
     Args:
-        whole: read the log and the checkpoints from end to end too; only while nobody writes there.
+        whole: read the log and the checkpoints from end to end too; only while the node is down.
     Returns: `log`, `checkpoints` (newest first; `sound` None: not looked at), `hard_state` (None: not readable),
         `set_aside`, `unreadable`.
     """
@@ -166,7 +166,7 @@ def _read_log(wal: Path, cluster_id: str, found: Map, whole: bool) -> None:
 
 
 def tasks(access: Access, count: int) -> Map:
-    """What the router knows: its status, with what each worker runs and the first `count` tasks of the queue.
+    """Return the router's status, with each worker's running task and the first `count` queued tasks.
 
     Raises: Degraded (the router does not answer).
     """
@@ -174,10 +174,9 @@ def tasks(access: Access, count: int) -> Map:
 
 
 def work(access: Access) -> Map:
-    """What the router knows, with what each worker runs, and the `functions` that take the time, which an older router
-    does not tell (see `tasks.router.accounts`).
+    """Return the router's status, with each worker's running task and the busiest `functions`.
 
-    Raises: Degraded (the router does not answer).
+    An older router does not report `functions`. Raises: Degraded (the router does not answer).
     """
     return _ask_router(access, STATUS_QUESTION.pack(1, 0) + ACCOUNTS_QUESTION)
 
@@ -210,7 +209,7 @@ def revision(access: Access, node: str) -> int | None:
 
 
 PAUSE_S: Final = 0.2
-"""Before another mark, when somebody was busy at the last one."""
+"""The pause before another mark, if a replica was busy at the last one."""
 
 
 def verify(cluster: Access, timeout: float) -> dict[str, Any]:

@@ -1,8 +1,8 @@
-"""Acting on clusters by name: up, down, ls.
+"""Operations on clusters by name: up, down, ls.
 
-A `Cluster` is a handle on one whose description can be read. The functions here also do for a name that nobody uses
-yet, for half a creation, and for a cluster whose `cluster.json` is damaged or was written by a newer zcluster: such a
-one can always be seen, stopped and removed.
+A `Cluster` handle needs a readable `cluster.json`. These functions also work for an unused name, for a half-created
+cluster, and for one whose `cluster.json` is damaged or from a newer zcluster. Such a cluster can always be listed,
+stopped and removed.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def up(
             progress("found" if found else "started", {"created": created})
         cluster = Cluster(directory)
         changed = _bring_back(cluster) if found else {}
-    except NotRunning:  # somebody else has stopped or removed it at this very moment
+    except NotRunning:  # another process has just stopped or removed it
         return up(name, settings_given, wait_s, progress)
     status = cluster.wait_healthy(wait_s, progress)
     report = up_report(status, seconds=time.monotonic() - began, found=found, created=created)
@@ -97,7 +97,7 @@ def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
 
 
 def up_report(status: dict[str, Any], *, seconds: float, found: bool, created: bool) -> dict[str, Any]:
-    """What `up --json` prints."""
+    """Return the object that `up --json` prints."""
     kept = (
         "cluster",
         "leader",
@@ -176,9 +176,9 @@ def _end_undescribed(directory: Path, timeout: float) -> bool:
 
 
 def clusters() -> list[dict[str, Any]]:
-    """All clusters under the home directory, running, stopped or damaged; quick: nobody is asked.
+    """List all clusters in the home directory, running, stopped or damaged, without querying any process.
 
-    What cannot be known of a damaged one is None, and `problem` says what is wrong and what to do.
+    For a damaged cluster, unknown fields are None, and `problem` says what is wrong and what to do.
     """
     found = []
     for name, spec in find():

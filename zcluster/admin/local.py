@@ -152,7 +152,7 @@ class LocalCluster(Cluster):
             try:
                 ended = self.control.down(0 if self.spec.ephemeral else STOP_S)
             except (Error, OSError):
-                pass  # `force_cleanup` does not ask anybody
+                pass  # `force_cleanup` sends no requests
             if not ended:
                 force_cleanup(self.spec)
             collect_supervisors()

@@ -1,6 +1,6 @@
-"""What is done with a running cluster as a whole: look at it, choose among its nodes, wait for it, let another lead.
+"""Operations on a whole running cluster: get its status, select nodes, wait for it, transfer the leadership.
 
-Not here: what the supervisor does on request (`Cluster` asks it).
+Requests to the supervisor are in `Cluster`.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Steps:
         return all(reached.values())
 
     def finish(self, status: dict[str, Any]) -> None:
-        """The cluster is ready: report the steps that nobody has announced to us."""
+        """Report the steps that were not announced before the cluster became ready."""
         while self._todo:
             self._report(status["leader"], status["term"])
 
@@ -183,7 +183,7 @@ def resolve(access: Access, selector: str, *, chooser: random.Random | None = No
 
 
 def _leaderless(access: Access) -> NoQuorum:
-    """What helps depends on why: nodes are down or paused, or the network is cut."""
+    """Build the error for a missing leader. The fix depends on whether nodes are down, paused or cut off."""
     status, role = ClusterStatus.read(look(access, measured=False)), access.spec.leader_word
     if not status.fixes:  # nothing is wrong but that
         status = msgspec.structs.replace(status, problems=(), fixes=(Fix("wait", ("--for", role)),))

@@ -4,7 +4,7 @@
     force_new    the state of one node -> a new cluster of that node alone, made beside the old one
                  -> the old directory, untouched, is renamed to <name>.before-<time> -> the new one gets the name
 
-What the other nodes had and this one had not is lost, acknowledged or not: nobody can know. What may be in this node's
+Writes that only the other nodes had are lost, and may have been acknowledged. What may be in this node's
 log without having been committed is kept, as far as it can be applied in order: in Paxos a value may be chosen, and be
 here, before one of an earlier slot is.
 
@@ -49,7 +49,7 @@ _NOT_COPIED: Final = shutil.ignore_patterns("lock", "*.damaged", "*.spare", "*.t
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
-    """What one node's data hold.
+    """The state of one node's data.
 
     state: "sound"; "damaged" (some of it cannot be read); "suspect" (weak durability and a power cut: its end may be
         missing); "missing"; "unreadable". `problem` says more.
@@ -172,7 +172,7 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None]:
 
 
 def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list[str]:
-    """What recovering from `node` means, in sentences: what is kept, what may be lost, what would be better.
+    """Explain a recovery from `node`: the writes that are kept, those that may be lost, and better options.
 
     Args:
         settings: of the cluster.
@@ -208,7 +208,7 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
 
 
 def advise(findings: dict[str, Finding], spec: ClusterSpec) -> str:
-    """What to do next, in one line, after a look at all nodes' data."""
+    """Return one line of advice, based on the data of all nodes."""
     command = config.command(spec.path)
     if enough := _sound_and_enough(findings, spec.settings):
         return (
@@ -225,7 +225,7 @@ def advise(findings: dict[str, Finding], spec: ClusterSpec) -> str:
 
 
 def _sound_and_enough(findings: dict[str, Finding], settings: Settings) -> list[str]:
-    """The nodes whose data are sound, if they can serve without the others; else nobody."""
+    """Return the nodes with intact data if they can serve without the others; else an empty list."""
     sound = [f.node for f in findings.values() if f.state == SOUND]
     return sound if len(sound) >= service_quorum_size(len(findings), settings.accept_quorum) else []
 

@@ -193,10 +193,11 @@ def describe_quorums(voters: int, accept_quorum: int) -> Map:
 
 
 def judge_quorums(report: Map) -> tuple[bool, bool]:
-    """(whether there is service, now or as soon as somebody leads; whether somebody else could be elected).
+    """Return (whether the cluster serves, or will once it has a leader; whether another leader could be elected).
 
-    With majorities both are the same. With a smaller accept quorum a leader may go on although too few are left to
-    elect one.
+    With majorities the two are equal. With a smaller accept quorum, a leader may continue although too few nodes are
+    left
+    to elect one.
     """
     quorums, cuts = report["quorums"], report["network"]["cuts"]
     able = [n["name"] for n in report["nodes"] if n["voter"] and n["responsive"] and not n["repair"]]
@@ -207,7 +208,7 @@ def judge_quorums(report: Map) -> tuple[bool, bool]:
 
 
 def find_voters(spec: ClusterSpec, answers: Mapping[str, Map]) -> list[int]:
-    """Replica ids of those that vote, as the latest configuration has it that anybody answers with; else all."""
+    """Return the voters' replica ids from the latest configuration that any node reports; else all replicas."""
     known = [(a["configuration_index"], a["voters"]) for a in answers.values() if a.get("voters")]
     return list(max(known)[1]) if known else [n.replica_id for n in spec.nodes]
 
@@ -243,7 +244,7 @@ def _process(process: Map) -> Map:
 
 
 def _usage(process: Map) -> Map:
-    """What a living process has used. `cpu_percent` is the mean since its start."""
+    """Return the resource usage of a live process. `cpu_percent` is the mean since its start."""
     cpu_s, rss_bytes = system.read_usage(process["pid"])
     age_s = max(0.1, process["uptime_seconds"])
     return {"cpu_seconds": round(cpu_s, 2), "cpu_percent": round(100 * cpu_s / age_s, 1), "rss_bytes": rss_bytes}
@@ -314,7 +315,7 @@ def _is_changing(report: Map) -> bool:
 
 
 def explain(report: Map) -> tuple[list[Problem], list[Fix]]:
-    """What is wrong, and what helps."""
+    """Return the cluster's problems and their fixes."""
     if report["state"] == STOPPED:
         return [Problem("stopped")], [Fix("up")]
     problems: list[Problem] = []
@@ -401,7 +402,7 @@ _FIRST: Final = {
     OUT_OF_MEMORY: "free_memory",
     "": "see_log",
 }
-"""What has to be done before a node that has failed is started again; else its data have to come back."""
+"""Choose the step that must precede the restart of a failed node; by default, restoring its data."""
 
 
 def _start_fixes(nodes: Sequence[Map], report: Map) -> list[Fix]:
@@ -445,7 +446,7 @@ def _election(nodes: Sequence[Map]) -> tuple[list[Problem], list[Fix]]:
 
 
 def _quorum_problems(report: Map) -> list[Problem]:
-    """What flexible quorums do not bear any more; of majorities the headline says enough."""
+    """Return the problems specific to flexible quorums. For majorities the headline is enough."""
     if not report["accept_quorum"] or report["electable"]:
         return []
     takes = {"needed": report["quorums"]["leader"], "voters": report["quorums"]["voters"]}
@@ -481,9 +482,9 @@ _KEPT: Final = ("term", "commit_index", "last_applied", "checkpoint_index")
 
 
 def _seen(spec: ClusterSpec, answers: Mapping[str, Map]) -> dict[str, Map]:
-    """The numbers last seen of each node, this time's included; kept in a file for the next time.
+    """Return the last known numbers of each node, updated with this status, and save them for the next one.
 
-    There by replica id: whoever had a node's name before it was removed, or wiped, is somebody else.
+    The file is keyed by replica id, because a removed or wiped node's name may be reused by a different replica.
     """
     path = spec.path / "run" / "seen"
     ids = {n.name: str(n.replica_id) for n in spec.nodes}

@@ -107,7 +107,7 @@ def seed_from_backup(
 
 
 def _known(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Those of a backup's settings that this zcluster has; a newer one may know more."""
+    """Return the backup's settings that this zcluster knows; a newer one may have written more."""
     return {key: value for key, value in settings.items() if key in Settings.__struct_fields__}
 
 
@@ -165,8 +165,10 @@ def _move(made: Path, directory: Path, aside: Path | None) -> None:
 
 
 def _take_place(made: Path, directory: Path, aside: Path) -> None:
-    """At any moment there is a cluster in `directory`, the old one or the new one, and the old one is kept: if we die
-    before it has its new name, whoever removes our staging directory gives it that."""
+    """Swap the new cluster in, so that `directory` always holds the old or the new one, and the old one is kept.
+
+    If this process dies before renaming the old cluster, the process that removes the staging directory renames it.
+    """
     note = Aside(aside.name, config.load_spec(directory).cluster_id)
     run_files.write_file(made.parent / ASIDE, msgspec.json.encode(note))
     try:

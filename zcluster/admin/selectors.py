@@ -21,7 +21,7 @@ FOLLOWERS = ("followers", "acceptors")
 
 
 def known(nodes: Sequence[str], engine: str) -> list[str]:
-    """What may be offered: every word but the workers' names, and of two words for the same that of the engine."""
+    """Return the selectors to suggest: all except worker names, in the engine's own terms."""
     return [*nodes, *words.selectors(engine), "random", "all", "router"]
 
 
@@ -34,14 +34,14 @@ def resolve(
     runs: Callable[[str], bool],
     choose: Callable[[Sequence[str]], str],
 ) -> list[str]:
-    """Names that a selector stands for, without repetition, in its order.
+    """Return the names that a selector matches, in its order and without duplicates.
 
     Args:
-        leader: the node that leads. Raises: NoQuorum, and says what helps.
+        leader: the node that leads. Raises: NoQuorum, with the fix.
         answering: nodes that are neither down nor paused.
         runs: whether a node's replica lives.
         choose: for `random`.
-    Raises: InvalidInput, WrongType, NoQuorum (nobody leads), NotRunning (`random` or `followers`, none runs).
+    Raises: InvalidInput, WrongType, NoQuorum (no leader), NotRunning (`random` or `followers`, none runs).
     """
     if not isinstance(selector, str):
         raise WrongType(f'a selector must be a str, such as "n1", "leader" or "n1,n2", not {selector!r}')

@@ -6,7 +6,7 @@
     workload      what a cluster is asked for by them: `run_kv`, `run_tasks`
     report        a result as text, as JSON, and judged against service-level objectives
     comparison    measurements side by side: ratios, and whether one is worse
-    failover      how long nobody is served after a blow under load
+    failover      the length of the outage after a fault under load
     engines       both engines on private clusters, taking turns
     sweep         a throughput-latency curve, step by step, and its picture
 

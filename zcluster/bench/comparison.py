@@ -80,7 +80,7 @@ class Pair(NamedTuple):
 
 
 def run_of(result: Result) -> Run:
-    """What `read_runs` would find of it, but for rounding."""
+    """Return the run as `read_runs` would read it, apart from rounding."""
     return Run(
         kind=result.kind,
         mode=result.mode,
@@ -144,7 +144,7 @@ def differences(pairs: Sequence[Pair]) -> dict[str, tuple[Any, Any]]:
 
 
 def difference_lines(found: dict[str, tuple[Any, Any]]) -> list[str]:
-    """What a reader has to know before the ratios; nothing where nothing differs."""
+    """Describe the settings that differ, to be shown before the ratios; empty if none does."""
 
     def named(names: list[str]) -> str:
         return ", ".join(

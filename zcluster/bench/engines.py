@@ -35,7 +35,7 @@ NODES_TO_LOSE_ONE: Final = 3
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What is to be measured. `settings`: of every cluster, but for the engine. `kills`: of the leader, a round."""
+    """A benchmark plan. `settings`: for every cluster, apart from the engine. `kills`: leader kills per round."""
 
     engines: tuple[str, ...]
     settings: Settings
@@ -66,7 +66,7 @@ def make_plan(engine: str, given: dict[str, Any], **rest: Any) -> Plan:
 
 
 class Measured:
-    """What the rounds of one engine have brought so far."""
+    """The results of one engine's rounds so far."""
 
     def __init__(self) -> None:
         self.results: list[Result] = []
@@ -127,7 +127,7 @@ class Watcher(Protocol):
 
 
 def order_of(engines: tuple[str, ...], number: int) -> tuple[str, ...]:
-    """Who takes its turn when in round `number`, from 1.
+    """Return the order of the engines in round `number`, counted from 1.
 
     >>> order_of(("raft", "paxos"), 1), order_of(("raft", "paxos"), 2)
     (('raft', 'paxos'), ('paxos', 'raft'))
@@ -185,9 +185,13 @@ def to_json_of(measured: Measured) -> dict[str, Any]:
 
 
 def both_to_json(plan: Plan, measured: Mapping[str, Measured]) -> dict[str, Any]:
-    """`engines`: each as by `to_json_of`. `ratio`: the last engine's figures over the first one's; null where there is
-    none. On top of these the keys of every `bench --json`, for programs that know no others: all of one engine, the
-    first that was measured, for a mixture would be nobody's figures. `settings.engine` says which.
+    """Return the JSON result for several engines.
+
+    `engines` has each engine's `to_json_of`. `ratio` has the last engine's figures divided by the first one's, or null.
+    The
+    top level has the usual keys of `bench --json`, for programs that know no others. They all come from the first
+    engine
+    measured, which `settings.engine` names.
     """
     first = to_json(next(iter(measured.values())).result())
     return {
@@ -210,7 +214,7 @@ def engine_ratios(engines: tuple[str, ...], measured: Mapping[str, Measured]) ->
 
 
 def conditions_line(plan: Plan, measured: Mapping[str, Measured]) -> str:
-    """What a reader needs to judge the table, and what was not complete."""
+    """Describe the conditions of the measurement, and any incomplete rounds."""
     results = [result for each in measured.values() for result in each.results]
     engines = " and ".join(engine for engine, each in measured.items() if each.results)
     seconds = f"{plan.load.duration_s:g}s"

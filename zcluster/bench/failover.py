@@ -1,10 +1,10 @@
-"""How long nobody is served when whoever leads is struck: a load runs, the blow falls, the load tells.
+"""Measure the outage after a fault on the leader: a load runs, the fault strikes, and the load reports its gap.
 
     load     ...put..put..put              put..put..put..put ...
                           |<-- outage -->|
-                          blow, timed just before the signal
+                          fault, timed just before the signal
 
-Not here: what is struck and how it is healed again; that is the caller's (`strike`).
+The caller supplies the fault and its repair (`strike`).
 """
 
 from __future__ import annotations

@@ -29,9 +29,9 @@ from zcluster.errors import Error, InvalidInput
 CALLERS_MAX: Final = 100_000
 PAUSE_AFTER_ERROR_S: Final = 0.01
 ANSWER_S: Final = 30.0
-"""A request without an answer so long after the run has failed: a task has no time limit of its own."""
+"""A request that has no response this long after the run has failed; tasks have no time limit of their own."""
 DRAIN_S: Final = 5.0
-"""An interrupted run waits so long for the requests in flight, so that none is applied after the clean-up."""
+"""An interrupted run waits this long for requests in flight, so that none is applied after the clean-up."""
 _TICK_S: Final = 0.05
 _PROGRESS_NS: Final = 1_000_000_000
 _PROGRESS_SAMPLES: Final = 1000
@@ -85,8 +85,11 @@ OnProgress = Callable[[Progress], None]
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True):
-    """How hard, and for how long. `rate` (requests a second) makes the loop an open one. `gap_ms`: report stretches
-    without a success at least so long; 0 reports none.
+    """The intensity and duration of a load.
+
+    `rate` (requests per second) makes the loop open. `gap_ms`: report stretches without a success that last at least
+    this
+    long; 0 reports none.
     """
 
     callers: int = 16
@@ -159,7 +162,7 @@ class _Run:
         operations = len(self.latency)
         unsent = self._count_unsent()
         if now - self.last_success >= self.gap_ns:
-            self.gaps.append((self.last_success, now))  # not over yet: it lasted at least so long
+            self.gaps.append((self.last_success, now))  # not over yet: this is a lower bound
         seconds = max(1, now - self.begin) / 1e9
         return Result(
             kind=kind,

@@ -25,7 +25,7 @@ PROMISED: Final = (
     "latency_us",
     "settings",
 )
-"""What every `bench --json` has; programs rely on it."""
+"""The keys that every `bench --json` result has; programs rely on them."""
 
 _UNITS_US: Final = {"us": 1.0, "µs": 1.0, "ms": 1e3, "s": 1e6}
 
@@ -66,7 +66,7 @@ def check_objectives(result: Result, objectives: list[Objective]) -> list[str]:
 
 
 def subject(known: Mapping[str, Any], engine: str = "") -> str:
-    """What was measured: the cluster and the work. Arguments as for `header`."""
+    """Describe the measured cluster and workload. The arguments are those of `header`."""
     parts = []
     if "engine" in known:
         parts.append(

@@ -1,7 +1,7 @@
 """A throughput-latency curve: closed loops of 1, 2, 4, … callers until throughput no longer grows, and its picture.
 
 Closed, because each step is then a state that the system can be in for good: N requests are under way, never more. An
-open loop would need rates that nobody knows beforehand, and above what the system can do its latency only tells how
+open loop would need rates that are not known beforehand, and above what the system can do its latency only tells how
 long it was measured. The price: a stall is paid once by each caller, not by all who would have come meanwhile.
 
 The *knee* is the step with the most throughput per latency (Kleinrock's "power"): as far as there, doubling the callers
@@ -97,7 +97,7 @@ def step_line(step: Result) -> str:
 
 
 def knee_line(steps: Sequence[Result]) -> str:
-    """What the curve says: where to stay, and what more would cost."""
+    """Summarize the curve: its knee, and the cost of the peak throughput."""
     knee, best = find_knee(steps), max(steps, key=lambda step: step.throughput_per_s)
     lines = [f"knee  {_figures(knee)}"]
     if best is not knee:

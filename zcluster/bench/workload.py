@@ -1,4 +1,4 @@
-"""What a cluster is asked for under load: requests to its key-value store, or tasks that do nothing.
+r"""Benchmark workloads: requests to the key-value store, or no-op tasks.
 
     KvWork --plan, value--> kv_operation --\
                                             +--> `loops`, over a client --> Result, with the settings that it depends on
@@ -32,7 +32,7 @@ FILL_OVERHEAD_BYTES: Final = 1024
 
 
 class KvWork(msgspec.Struct, frozen=True, kw_only=True):
-    """What is asked of the key-value store: random keys of `key_space`, one random value, all from `seed`."""
+    """A key-value workload: random keys from `key_space` and one random value, all drawn from `seed`."""
 
     read_ratio: float = 0.0
     value_size: int = 256
@@ -51,7 +51,7 @@ class KvWork(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def plan_length(self) -> int:
-        """The plan repeats after so many requests."""
+        """The number of requests after which the plan repeats."""
         return max(self.key_space, 10_000)
 
     def plan(self, prefix: str = "bench/") -> Iterator[tuple[str, bool]]:
@@ -69,7 +69,7 @@ class KvWork(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AsyncKv(Protocol):
-    """What the workload needs of `client.aio.kv`."""
+    """The part of `client.aio.kv` that the workload needs."""
 
     def put(self, key: str, value: bytes, /) -> Awaitable[object]: ...
 
@@ -107,7 +107,7 @@ def prepared_operation(client: Any, work: KvWork) -> Iterator[Operation]:
 
 
 def kv_settings(client: Any, load: Load, work: KvWork) -> dict[str, Any]:
-    """What has to be known to judge the figures of `run_kv`; they are in its result. Raises: InvalidInput."""
+    """Return the settings that the figures of `run_kv` depend on, for its result. Raises: InvalidInput."""
     known = getattr(getattr(client, "spec", None), "settings", None)
     if known is not None:
         check_fits(known, work)

@@ -151,7 +151,7 @@ class Chaos:
     """The faults of one run; see `run_chaos`."""
 
     reads: Sequence[Strong] = ("linearizable", "lease")
-    """What the callers ask for. Only the test that shows that a verdict can be bad changes it."""
+    """The read consistencies that callers use. Only the test that provokes a bad verdict changes this."""
 
     def __init__(
         self,
@@ -356,7 +356,7 @@ class Chaos:
             raise _TakenDown
 
     def _sleep_until(self, at_s: float, traffic: Traffic, now: str) -> None:
-        """Until so many seconds after the beginning; shows meanwhile how it goes."""
+        """Sleep until this many seconds after the start, showing the progress."""
         pause = threading.Event()
         while True:
             if self._asked_to_end.is_set():
@@ -372,7 +372,7 @@ class Chaos:
 
 LEADER_S: Final = 2.0
 LEFT_ALONE_S: Final = 5.0
-"""So much longer than planned a fault of the network lasts at most if nobody ends it."""
+"""If no command ends a network fault, it expires this long after its planned end."""
 
 
 class FaultInjector:

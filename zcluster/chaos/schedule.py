@@ -92,8 +92,12 @@ def parse_kinds(text: str) -> tuple[str, ...]:
 
 
 def usable_kinds(kinds: Sequence[str], nodes: int) -> tuple[str, ...]:
-    """Of `kinds`, those that so many nodes can have. One or two nodes lose their majority with any of them, so there a
-    kill or pause stops the service while it lasts; two have no minority that could be cut off. Raises: InvalidInput."""
+    """Return the `kinds` that a cluster of this size supports. Raises: InvalidInput.
+
+    With one or two nodes, any kill or pause removes the majority and stops the service while it lasts. Two nodes have
+    no
+    minority that could be cut off.
+    """
     usable = tuple(k for k in kinds if nodes > 2 or k in OF_PROCESSES or (nodes == 2 and k in ("slow", "flaky")))
     if not usable:
         raise InvalidInput(

@@ -1,7 +1,7 @@
-"""`App`: what every verb is handed. The values of the global options, the cluster they choose, and how to speak.
+"""`App`: the state that every command receives: the global options, the chosen cluster, and the output methods.
 
-Invariant: with --json exactly one object reaches standard output, through `emit`, which `main` checks for errors too.
-All text for people is escaped on its way out (`zcluster.escaping`); only `styled` can add colours.
+Invariant: with --json exactly one object reaches standard output, through `emit`; `main` uses it for errors too. All
+human-readable text is escaped on output (`zcluster.escaping`); only `styled` can add colours.
 """
 
 from __future__ import annotations
@@ -26,20 +26,22 @@ if TYPE_CHECKING:
     from zcluster.api import Client
 
 VERSION: Final = 1
-"""Of every object that --json prints. It grows when a field goes or changes its meaning, not when one is added."""
+"""The version of every --json object. It grows when a field is removed or changes its meaning, not when one is
+added.
+"""
 
 # Exit codes beside those of the errors (`Error.exit_code`).
 DEGRADED: Final = 4
 NOT_SWAPPED: Final = 6
 UNDECIDED: Final = 7
 CHECK_FAILED: Final = 8
-"""Of everything that judges: an objective missed, a state that differs, a history that is not linearizable."""
+"""The exit code of a failed check: a missed objective, differing states, a history that is not linearizable."""
 NOT_FOUND: Final = 9
 TASK_RAISED: Final = 10
 INTERRUPTED: Final = 130
 
 NOTICE_S: Final = 0.2
-"""What takes longer than this is said on a terminal."""
+"""A wait that takes longer than this is announced on a terminal."""
 
 
 class Styled(str):
@@ -170,7 +172,7 @@ class App:
         self.tell(styled("error:", "red", bold=True) + f" {text}\n", color=self.color)
 
     def tell(self, text: str, *, color: bool | None = None) -> None:
-        """On standard error. Nobody may hear it any more, and a message is no reason to leave things half done."""
+        """Write to standard error, ignoring failures: a closed stream must not interrupt the command's work."""
         with suppress(OSError):
             click.echo(_printable(text), err=True, nl=False, color=color)
 
@@ -228,7 +230,7 @@ class App:
             self.tell(_ERASE_LINE)
 
     def _call_off_notice(self) -> None:
-        """It has been drawn, or never will be."""
+        """Cancel the pending notice. On return it has either been drawn or never will be."""
         if self._notice is not None:
             self._notice.cancel()
             self._notice.join()
@@ -265,13 +267,13 @@ def _columns() -> int:
 pass_app = click.make_pass_decorator(App)
 
 
-# -- is anybody still reading? ----------------------------------------------------------------------------------------
+# -- detecting a closed output ----------------------------------------------------------------------------------------
 def pause(seconds: float) -> None:
-    """Wait so long. Raises: BrokenPipeError, as soon as nobody can read standard output any more: the other end of the
-    pipe or socket is closed, or the terminal.
+    """Sleep for this many seconds. Raises: BrokenPipeError, as soon as the pipe, socket or terminal of stdout closes.
 
-    `logs -f | grep -q WORD` has its word, and `grep` is gone; but a writer is only told so when it writes again, which
-    may take for ever. So what follows or refreshes waits here.
+    In `logs -f | grep -q WORD`, grep exits at the first match, but a writer learns that only at its next write, which
+    may
+    never come. Commands that follow or refresh therefore sleep here.
     """
     try:
         output = sys.stdout.fileno()

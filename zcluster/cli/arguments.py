@@ -1,4 +1,4 @@
-"""What the words of a command line mean: spans of time, sizes, shares, processes, files that results are written to."""
+"""Argument types: durations, sizes, fractions, selectors and result files."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Verbs that measure: bench kv, tasks, sweep, compare. A thin shell over `zcluster.bench`.
+"""The `bench` commands: kv, tasks, sweep, compare. A thin layer over `zcluster.bench`.
 
-What was measured is shown however it ends: complete rounds and steps count, the one that was interrupted does not.
+Results are shown however a run ends: completed rounds and steps count, and an interrupted one does not.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def _measure(app: App, given: dict[str, Any], work: KvWork | None) -> int:
 
 
 def _understood(given: dict[str, Any]) -> tuple[Load, list[Objective]]:
-    """What the options of every load mean. Raises: InvalidInput, for everything that can be wrong with them."""
+    """Parse the options that all loads share. Raises: InvalidInput, for any invalid option."""
     from zcluster.bench import parse_objective
     from zcluster.bench.loops import Load
 

@@ -1,4 +1,4 @@
-"""Verbs that start, stop and change clusters: up, down, stop, start, restart, scale, transfer, ls, wait."""
+"""Commands that start, stop and change clusters: up, down, stop, start, restart, scale, transfer, ls, wait."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def _start(app: App, given: dict[str, Any], wait_s: float) -> Cluster:
 
 
 def _settings(app: App, flags: dict[str, Any], config_file: Path | None) -> dict[str, Any]:
-    """What `lifecycle.up` is to be given: everything for a new cluster, only what was explicit for one that exists."""
+    """Return the settings for `lifecycle.up`: all of them for a new cluster, only explicit ones for an existing one."""
     from zcluster.api import find_directory
     from zcluster.cli.settings import gather
 
@@ -152,7 +152,7 @@ class StepReporter:
 
 
 def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: float) -> None:
-    """What was done and what to do with it; everything in it can be copied and pasted."""
+    """Print the summary of `up`, with next steps that can be pasted."""
     app.clear_transient()
     if app.quiet:
         return

@@ -40,7 +40,7 @@ timeout_option = click.option(
 
 
 def value_bytes(text: str) -> bytes:
-    """What a VALUE on the command line stands for. `-` is standard input; what was not valid text stays what it was."""
+    """Return the bytes of a VALUE argument. `-` is standard input; bytes that are not valid text are preserved."""
     if text != "-":
         return os.fsencode(text)
     if sys.stdin is None:
@@ -96,7 +96,7 @@ def put(app: App, key: str, value: str | None, ttl: float | None, timeout: float
 
 
 def parse_consistency(text: str) -> Any:
-    """What `kv.get` takes, from `linearizable`, `lease`, `eventual` or `bounded:50ms`. Raises: InvalidInput."""
+    """Parse `linearizable`, `lease`, `eventual` or `bounded:50ms` for `kv.get`. Raises: InvalidInput."""
     from zcluster.errors import InvalidInput
 
     if text in ("linearizable", "lease", "eventual"):
@@ -153,7 +153,7 @@ def get(app: App, key: str, consistency: str, meta: bool, timeout: float) -> Non
 
 
 def _why_late(app: App, late: Timeout) -> Error:
-    """A client cannot know why nobody answers its read; the cluster's own status may. Returns: NoQuorum, or `late`."""
+    """Explain a read's timeout from the cluster's status, which the client lacks. Returns: NoQuorum, or `late`."""
     from zcluster.admin.report import NO_QUORUM
     from zcluster.errors import Error, NoQuorum
 

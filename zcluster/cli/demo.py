@@ -36,7 +36,7 @@ _NOT_COUNTED: Final = frozenset({"site-packages", "dist-packages", "test", "test
 
 @dataclass
 class Story:
-    """What happened, as it goes into the summary and into --json."""
+    """The demo's measurements, for the summary and for --json."""
 
     nodes: int
     workers: int

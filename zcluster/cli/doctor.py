@@ -1,4 +1,4 @@
-"""`doctor`: can zcluster run here, and how well? Each check does what it tells about; none guesses."""
+"""The `doctor` command: checks whether zcluster can run on this machine, by trying each thing that it reports on."""
 
 from __future__ import annotations
 

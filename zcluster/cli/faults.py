@@ -1,4 +1,4 @@
-"""Verbs that break things on purpose: kill, pause, resume; partition, slow, flaky, heal. (`chaos` is in `proof`.)"""
+"""Commands that inject faults: kill, pause, resume; partition, slow, flaky, heal. (`chaos` is in `proof`.)"""
 
 from __future__ import annotations
 

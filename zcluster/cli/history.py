@@ -1,13 +1,13 @@
-"""Verbs that tell what happened: events, logs.
+"""The `events` and `logs` commands.
 
     2026-11-24 16:47:44.356     +0.004  n2        leads term 2 after n1; at most 31.1 ms without service
 
-An event that is not known here, or whose facts are not what they should be, is told as it is.
+An unknown or malformed event is printed with its raw fields.
 
 Many logs are shown as one. Lines that start with a time (`2026-01-31T12:00:00.123`) are ordered by it; a line without
 one belongs to the one above it, as in a traceback; in a log without any it belongs to the file's last change. Files are
 read from their ends, so that a log of any size costs what is shown. Following notices that a file was emptied (logs are
-rotated by copying and emptying), replaced, or made anew.
+rotated by copying and emptying), replaced, or recreated.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def events(app: App, follow: bool, count: int) -> None:
         try:
             for batch in follower.lines():
                 _show_event(app, [event for line in batch if (event := parse(line.text)) is not None], teller)
-        except KeyboardInterrupt:  # that is how it ends; whoever reads objects gets no error among the events
+        except KeyboardInterrupt:  # the normal way to stop: a JSON reader must not get an error among the events
             sys.exit(INTERRUPTED)
 
 
@@ -88,8 +88,10 @@ def who(event: Event) -> str:
 
 
 def sentence(event: Event, engine: str = words.RAFT) -> str:
-    """What happened, without when and who: `leads term 5 after n1; at most 12.9 ms without service`; of Paxos:
-    `proposes under ballot 7.2 after n1`."""
+    """Describe an event, without its time and subject: `leads term 5 after n1; at most 12.9 ms without service`.
+
+    With Paxos: `proposes under ballot 7.2 after n1`.
+    """
     known = _SENTENCES.get(event["event"])
     if known is not None:
         with suppress(KeyError, TypeError, ValueError, AttributeError):  # a newer or a foreign line: show what there is
@@ -426,10 +428,10 @@ def _last_written(path: Path) -> bytes:
 
 
 class Follower:
-    """What is added to files from now on.
+    """Follows the lines that are appended to files.
 
     Args:
-        files: process -> path; they need not exist yet.
+        files: process -> path; the files need not exist yet.
     """
 
     def __init__(self, files: Mapping[str, Path]) -> None:
@@ -462,10 +464,10 @@ class Follower:
         return added
 
     def lines(self, wait: Callable[[float], None] = pause) -> Iterator[list[Line]]:
-        """Batches for ever, an empty one whenever nothing was added: the caller decides when to end.
+        """Yield batches of new lines forever, an empty one if there are none, so that the caller can stop.
 
         Args:
-            wait: for so many seconds; by default it raises BrokenPipeError when nobody reads standard output any more.
+            wait: sleeps for a number of seconds; the default raises BrokenPipeError when standard output has no reader.
         """
         while True:
             added = self.poll()

@@ -95,7 +95,7 @@ def _last(engine: str, events: list[Event]) -> list[str]:
 
 
 def describe(found: Map) -> list[str]:
-    """What `admin.inspect.inspect` gives, a line a subject."""
+    """Format the result of `admin.inspect.inspect`, one line per topic."""
     engine = found["engine"]
     state = words.role_word(engine, found["role"])
     since = f"up {age_text(found.get('uptime_seconds'))}" if found["state"] == "up" else found.get("down_text")

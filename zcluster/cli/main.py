@@ -298,7 +298,7 @@ def report_error(app: App, error: BaseException) -> int:
     if app.json:
         try:
             app.emit({"error": {"type": kind, "message": text, **_codes(error)}})
-        except OSError:  # nobody reads it, or the disk behind it is full
+        except OSError:  # the output has no reader, or its disk is full
             _discard_output()
         return code
     if text:
@@ -309,7 +309,7 @@ def report_error(app: App, error: BaseException) -> int:
 
 
 def _codes(error: BaseException) -> dict[str, Any]:
-    """What was wrong with the cluster, as in a status, where that is the reason."""
+    """Return the cluster's problems and fixes, as in a status, if they caused the error."""
     status = getattr(error, "status", None)
     if status is None:
         return {}
@@ -451,7 +451,7 @@ def _void() -> io.TextIOWrapper:
 
 def main() -> NoReturn:
     """The console script."""
-    if sys.stdout is None:  # closed by whoever called us: nobody wants to read it
+    if sys.stdout is None:  # the caller closed it: discard the output
         sys.stdout = _void()
     if sys.stderr is None:
         sys.stderr = _void()

@@ -1,6 +1,6 @@
-"""What a shell's completion offers for options that take one of a few words, and for files.
+"""Shell completion for options that take one of a few words, and for files.
 
-By the option's name, which means the same wherever it stands; `main` gives each such option its type.
+Completions are chosen by the option's name, which has one meaning in all commands. `main` assigns the types.
 """
 
 from __future__ import annotations

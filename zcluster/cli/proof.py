@@ -1,4 +1,4 @@
-"""Verbs that put the cluster to the proof: sim, in a simulated world; check, of a recorded history; chaos, live."""
+"""Commands that check correctness: sim (simulated), check (a recorded history), chaos (a running cluster)."""
 
 from __future__ import annotations
 
@@ -475,7 +475,7 @@ def chaos(
 
 
 def _exit_code(outcome: ChaosOutcome, *, unread: bool) -> int:
-    """What was wrong counts most; that nobody reads on is no error."""
+    """Return the exit code of a chaos run. A violation takes precedence; a closed output is not an error."""
     from zcluster.chaos.run import INTERRUPTED, TAKEN_DOWN
     from zcluster.errors import NotRunning
 
@@ -492,7 +492,7 @@ class _Watcher:
         self._app = app
         self._span = span
         self.unread = False
-        """Whether the run was ended because nobody will read what it finds."""
+        """Whether the run was ended because its output has no reader."""
 
     def begins(self, schedule: Sequence[Fault]) -> None:
         pass

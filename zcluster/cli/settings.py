@@ -51,11 +51,11 @@ def gather(
     environment: Mapping[str, str] | None = None,
     directory: Path | None = None,
 ) -> dict[str, Sourced]:
-    """What was given anywhere, by the rules of precedence; settings nobody gave are absent.
+    """Merge the settings from all sources by precedence. Settings that no source has are omitted.
 
     Args:
-        flags: of the command line; None means not given.
-        config_file: takes the place of ./zcluster.toml; it must exist.
+        flags: from the command line; None means not given.
+        config_file: replaces ./zcluster.toml; it must exist.
         environment, directory: default to the process's own.
     Raises: InvalidInput, naming the file or variable and the key.
     """

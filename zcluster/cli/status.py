@@ -86,7 +86,7 @@ def draw_live(console: Console, frame: Callable[[], Any], pause_s: float) -> Non
 
 @contextmanager
 def _keys() -> Iterator[Callable[[float], str]]:
-    """A function that waits so many seconds for a key, "" if none came. Ctrl-C goes on to interrupt."""
+    """Provide a function that waits a number of seconds for a key, and returns "" if none came. Ctrl-C still works."""
     if not sys.stdin.isatty():
 
         def no_key(seconds: float) -> str:
@@ -211,8 +211,7 @@ def _role(node: Map, engine: str) -> str:
 
 
 def footer(status: Map, command: str) -> list[str]:
-    """What follows the table: the router, what the durability means, what is wrong, what helps. `command`: see
-    `status.text`."""
+    """Return the lines below the table: router, durability, problems and fixes. `command`: see `status.text`."""
     if status["state"] == "stopped":
         return _advice(status, command)
     lines = []
@@ -248,7 +247,7 @@ def footer(status: Map, command: str) -> list[str]:
 
 
 def quorum_lines(status: Map) -> list[str]:
-    """What survives, where that is not what majorities make of it."""
+    """Describe how many failures the quorums tolerate, unless they are majorities."""
     if not status["accept_quorum"]:
         return []
     found = status["quorums"]
@@ -257,7 +256,7 @@ def quorum_lines(status: Map) -> list[str]:
 
 
 def network_lines(status: Map) -> list[str]:
-    """The faults that somebody has put into the network."""
+    """Describe the injected network faults."""
     broken = [problem for problem in ClusterStatus.read(status).problems if problem.code.startswith("network_")]
     left = status["network"]["seconds_left"] if broken else None
     ends = f" ({left:.0f}s left)" if left is not None else ""
@@ -294,7 +293,7 @@ def fitting(rows: list[list[str]], columns: int, engine: str = words.RAFT) -> li
 
 
 def colored(status: Map, columns: int, command: str = "zcluster") -> Group:
-    """The same for a terminal of so many columns."""
+    """Like `plain`, in colour and fitted to the terminal's width."""
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
@@ -357,7 +356,7 @@ def dashboard(app: App, port: int, no_open: bool) -> None:
 
 @contextmanager
 def open_browser(url: str) -> Iterator[None]:
-    """By way of a file that only this user can read: everybody can read the arguments of a browser's process."""
+    """Open the URL through a file that only this user can read, since process arguments are visible to all users."""
     import webbrowser
     from tempfile import NamedTemporaryFile
 

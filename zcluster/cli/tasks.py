@@ -153,7 +153,7 @@ def _show_result(app: App, function: str, result: Any) -> None:
 
 
 def _exit_code(error: BaseException) -> int:
-    """What the task raised is 10; what zcluster found wrong with the task has its own code (WorkerDied: 10 too)."""
+    """Return 10 for an exception of the task, and a zcluster error's own code otherwise (WorkerDied: also 10)."""
     from zcluster.errors import Error
 
     ours = isinstance(error, Error) and not _is_remote(error)

@@ -114,7 +114,7 @@ class Meter:
         }
 
     def _work(self) -> dict[str, Any]:
-        """What the router knows; nothing, if it has died this very moment: it is restarted."""
+        """Return the router's report, or nothing if the router has just died and is restarting."""
         from zcluster.admin import inspect as replicas
         from zcluster.errors import Degraded
 
@@ -164,7 +164,7 @@ def _line(text: str, is_head: bool) -> Any:
 
 
 def activity(found: Map) -> list[str]:
-    """What `top` adds to a status, where there is no end to the room."""
+    """Return the lines that `top` adds to a status, for output without a height limit."""
     lines = [line for table in tables(found) for line in table[: ROWS + 1]]
     return [*summary(found), *lines, *told(found)]
 
@@ -182,7 +182,7 @@ def summary(found: Map) -> list[str]:
 
 
 def tables(found: Map) -> list[list[str]]:
-    """What runs, the longest first, and the functions that take the time; each with its head, or not at all."""
+    """Return the tables of running tasks (longest first) and of the busiest functions. Empty tables are omitted."""
     running = [
         [
             name,

@@ -1,4 +1,4 @@
-"""The verb that shows changes of keys as they happen: watch."""
+"""The `watch` command."""
 
 from __future__ import annotations
 

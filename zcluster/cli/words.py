@@ -1,4 +1,4 @@
-"""The demo's piece of work; a module of its own, because workers import it and need nothing else from here."""
+"""The demo's task. It has its own module so that workers import nothing else from the command line."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""A client that never stops asking, so that the page can show what clients feel: how many writes there are, and how
-long an answer takes.
+"""A client that polls continuously, so that the page can show the write rate and the response time.
 
-It reads the store's revision, linearizably; a difference of two is the number of writes in between, whoever made them.
-When it is to write, it writes one key instead, whose answer is the revision too.
+It reads the store's revision linearizably; the difference between two reads is the number of writes by all clients.
+When "Send writes" is on, it writes one key instead, which also returns the revision.
 """
 
 from __future__ import annotations
@@ -64,7 +63,9 @@ class Pulse(threading.Thread):
         self._disconnect()
 
     def _sample(self) -> dict[str, Any]:
-        """What the calls of one window saw, one at least. One without an answer spoils it."""
+        """Summarize the calls of one window, of which there is at least one. A call without a response
+        invalidates it.
+        """
         took_ms: list[float] = []
         ends = time.monotonic() + WINDOW_S
         revision = 0

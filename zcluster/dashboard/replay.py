@@ -60,7 +60,7 @@ class Past:
         }
 
     def apply(self, event: Event) -> None:
-        """What is no longer understood changes nothing."""
+        """Apply one event. An event that is not understood changes nothing."""
         kind, name = event["event"], _node(event)
         if kind in ("partition", "slow", "flaky", "heal", "network_over"):
             self._apply_to_network(kind, name, event)
@@ -140,7 +140,7 @@ def replay(events: Sequence[Event], now: Map, engine: str, language: Language) -
     for event, told in zip(events, tell(events, engine, language), strict=True):
         try:
             past.apply(event)
-        except (TypeError, ValueError, KeyError, AttributeError):  # a foreign line: anybody may write into the file
+        except (TypeError, ValueError, KeyError, AttributeError):  # a foreign line: any program may write to the file
             pass
         steps.append(told | {"then": past.describe()})
     return steps

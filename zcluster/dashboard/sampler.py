@@ -1,9 +1,10 @@
-"""What a page shows of tasks and logs, asked of the router and the replicas while a page is open.
+"""Poll the router and the replicas for the tasks and logs that the page shows.
 
     page  --GET /tasks?after=N-->  TaskSampler  --STATUS, TIMELINE_QUESTION-->  router
     page  --GET /log----------->  LogSampler   --STATUS, LOG_QUESTION------->  replicas
 
-Nobody is asked unless a page asks; several pages share an answer. A router or a replica that is older than the question
+Polling happens only on a page's request, and pages share responses. A router or a replica that is older than the
+question
 answers without what was asked for: the page says so, and shows the rest.
 """
 
@@ -40,7 +41,7 @@ Map = dict[str, Any]
 Ask = Callable[..., dict[str, tuple[int, bytes]]]
 
 FRESH_S: Final = 0.1
-"""So long one answer serves all pages."""
+"""One response serves all pages for this long."""
 ANSWER_S: Final = 0.5
 BARS_MAX: Final = 50_000
 PAGE_BARS_MAX: Final = 20_000
@@ -63,7 +64,7 @@ BY_ITSELF: Final = "run for a program that has borrowed the worker"
 
 
 class TaskSampler:
-    """What workers have run in the last KEPT_NS, as far as a page was open.
+    """The task runs of the last KEPT_NS, for the time during which a page was open.
 
     Args:
         asking: for tests; else `system.ask.ask`.
@@ -161,7 +162,7 @@ class TaskSampler:
         }
 
     def _program(self, pid: int) -> str:
-        """What people know it by: `report.py (4711)`."""
+        """Return a program's display name: `report.py (4711)`."""
         if pid not in self._programs:
             if len(self._programs) > 1000:
                 self._programs.clear()
@@ -222,7 +223,7 @@ class LogSampler:
     """The end of each node's log.
 
     Args:
-        answering: names of the nodes that can answer; nobody waits for others.
+        answering: names of the nodes that can answer; the others are not waited for.
     """
 
     def __init__(self, directory: Path, answering: Callable[[], list[str]], asking: Ask = ask) -> None:

@@ -43,9 +43,9 @@ WORK: Final = "work"
 WRITE_COMMAND: Final = "bench kv --callers 1 --rate 100"
 WORK_COMMAND: Final = "submit zcluster.dashboard.work:fetch 0.5"
 FRESH_S: Final = 0.2
-"""So long one look at the cluster serves all pages."""
+"""One status serves all pages for this long."""
 LEFT_S: Final = 90.0
-"""A page asks again within this time, also one in a tab that nobody sees."""
+"""An open page polls within this time, even in a background tab."""
 EVENTS: Final = 100
 REPLAYED: Final = 300
 BODY_BYTES_MAX: Final = 4096
@@ -59,8 +59,10 @@ _POLICY: Final = (
 
 
 def assemble_page() -> str:
-    """One document with its style and scripts, so that whoever has the page needs nothing else, and nobody gets a part
-    of it without the token. Every `{nonce}` in it is to be replaced: what did not come with the page is never run."""
+    """Build the page as one document with its style and scripts, so that no part is served without the token.
+
+    The caller must replace every `{nonce}`, which keeps scripts that did not come with the page from running.
+    """
     parts = files("zcluster.dashboard").joinpath("page")
     scripts = "\n".join(parts.joinpath(f"{name}.js").read_text(encoding="utf-8") for name in SCRIPTS)
     page = parts.joinpath("index.html").read_text(encoding="utf-8")
@@ -113,7 +115,7 @@ class Dashboard(ThreadingHTTPServer):
         """A page that was closed while it was answered is no error; all others are in the answers."""
 
     def service_actions(self) -> None:
-        """Again and again while we serve: what somebody has let us send ends when no page is open any more."""
+        """Called periodically while serving: stop the sample writes and tasks once no page is open."""
         if time.monotonic() - self._asked > LEFT_S and (self.pulse.writing or self.work.active):
             self.pulse.writing = False
             self.work.stop()
@@ -196,7 +198,7 @@ ANSWERS: Final[Mapping[str, Callable[[Dashboard, int], Map]]] = {
     "/log": lambda server, after: server.logs.look(),
     "/replay": lambda server, after: server.replay(),
 }
-"""What the page asks for again and again, as JSON; by path. `after`: a number from the address, 0 if there is none."""
+"""Return the JSON for one of the paths that the page polls. `after`: a number from the URL, or 0."""
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -287,7 +289,7 @@ class Handler(BaseHTTPRequestHandler):
         return (verb, selector) if isinstance(verb, str) and isinstance(selector, str) else None
 
     def _refuse(self, status: HTTPStatus, text: str) -> None:
-        self.close_connection = True  # a body may follow that nobody has read
+        self.close_connection = True  # an unread body may follow
         self._answer(status, f"{text}\n".encode(), "text/plain; charset=utf-8")
 
     def _answer_json(self, status: HTTPStatus, found: Map) -> None:

@@ -1,4 +1,4 @@
-"""What the page shows, from a status (see `admin.report`) and events; and what its buttons do. Pure."""
+"""Turn a status (see `admin.report`) and events into the page's data, and define its buttons. This module is pure."""
 
 from __future__ import annotations
 

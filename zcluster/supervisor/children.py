@@ -56,7 +56,7 @@ class Down(msgspec.Struct, frozen=True):
 
 
 class DesiredState(msgspec.Struct, kw_only=True):
-    """What the user wants, where it differs from "everything runs"."""
+    """The user's exceptions to the default that every process runs."""
 
     boot_id: str = ""
     down: dict[str, Down] = {}
@@ -108,7 +108,7 @@ class Child:
         self.disk_full = False  # that ended it, and it waits for room
 
     def forget_failure(self) -> None:
-        """It may start at once, whatever ended it."""
+        """Allow an immediate start, whatever ended the process."""
         self.failure = self.restart_at = None
         self.disk_full = False
 
@@ -130,7 +130,7 @@ class Fleet:
     """All children of a cluster, living or not.
 
     Args:
-        owner: "PID:STARTTICKS" of the process that the cluster belongs to; children watch it too. None: nobody.
+        owner: "PID:STARTTICKS" of the process that the cluster belongs to; children watch it too. None: no owner.
         commands: see `control.COMMANDS`.
     """
 
@@ -287,7 +287,7 @@ class Fleet:
     def end_strays(self, run_ids: set[str]) -> None:
         """Kill processes of this cluster that no run file names; they would share its sockets and data with ours.
 
-        A supervisor that was killed between starting a child and writing it down leaves one; somebody who removes the
+        A supervisor that was killed between starting a child and writing it down leaves one; a user who removes the
         directory of a running cluster leaves all, the old supervisor included (a young one may just wait for our lock).
         What a worker has started is not meant: it carries the worker's run id; nor is the supervisor whose successor we
         are: it waits until we are ready.
@@ -353,7 +353,7 @@ class Fleet:
         return started
 
     def _look_for_room(self, now: int) -> None:
-        """What a full disk has ended may start again once there is room for all of it."""
+        """Allow the processes that a full disk stopped to start again once there is room for all of them."""
         waiting = [c for c in self.children.values() if c.process is None and c.disk_full and self._is_desired(c)]
         due = [c for c in waiting if (c.restart_at or 0) <= now]
         if not due:
@@ -404,7 +404,7 @@ class Fleet:
         return min(moments, default=None)
 
     def mend_run_files(self) -> None:
-        """Write anew what somebody has damaged or removed, and what a full disk had no room for."""
+        """Rewrite run files that were damaged or removed, or that did not fit on a full disk."""
         if self.displaced:
             return
         for child in self.living():
@@ -418,7 +418,7 @@ class Fleet:
         return self.spec.path / "run" / f"{node}.error"
 
     def error_text(self, node: str) -> str | None:
-        """What it has left there; empty where it had no room for it, None where it did not try."""
+        """Return the content of the error file: empty if the disk was full, None if the process wrote none."""
         try:
             return self.error_path(node).read_text(errors="replace").strip()
         except OSError:

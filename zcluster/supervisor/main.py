@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from zcluster.supervisor.requests import Requests
 
 RENEWAL_S: Final = 10
-"""A worker that is replaced has so long to give back its tasks."""
+"""A worker that is being replaced has this long to return its tasks."""
 
 
 class Supervisor:
@@ -127,8 +127,12 @@ class Supervisor:
         self.fleet.stop_all(0)
 
     def check_place(self) -> None:
-        """Somebody renamed our directory: every process knows it by its old name, so all start again under the new one.
-        Or removed it, and may have made another cluster there: end, and touch nothing of that."""
+        """React if the cluster's directory was renamed or removed.
+
+        After a rename, restart all processes, since they use the old name. After a removal, exit without touching the
+        path,
+        which may hold another cluster.
+        """
         if not self.fleet.displaced and not run_files.is_same(self.spec.path / "lock", self._lock):
             self.fleet.displaced = True
             if not self.owned and not self.fleet.closing:
@@ -138,7 +142,7 @@ class Supervisor:
             self.fleet.stop_all(0)
 
     def mend_sockets(self) -> None:
-        """Start again whom nobody can connect to any more since a cleaner of /tmp was there; ourselves last."""
+        """Restart the processes whose sockets a cleaner of /tmp has removed, the supervisor last."""
         if self.spec.settings.transport != "ipc" or self.fleet.closing:
             return
         removed = {name.rpartition(".")[0] for name in system.removed_sockets(self.spec.socket_directory)}
@@ -164,11 +168,11 @@ class Supervisor:
     def clean(self) -> None:
         """After the last child: remove what means nothing without processes; of an ephemeral cluster, everything."""
         if not self.fleet.displaced:
-            run_files.remove_run_file(self.spec.path, "supervisor")  # first: nobody is to wait for us any more
+            run_files.remove_run_file(self.spec.path, "supervisor")  # first, so that no client keeps waiting
         if self.spec.ephemeral:
             for pid, _ in system.find_processes(self.spec.directory):
                 system.kill_pid(pid)  # what a task has started in a session of its own
-        with suppress(StorageError):  # nobody is left to be told
+        with suppress(StorageError):  # no client is left to notify
             if self.fleet.displaced:
                 if self.spec.place:  # no other directory has had these sockets while we work in this one
                     run_files.remove_sockets(self.spec.path, self.spec.socket_directory)
@@ -453,7 +457,9 @@ class RequestHandlers:
         self.requests.wait_until(client, timeout_s + 5, "stop", _gone(stopped))
 
     def start(self, client: bytes, targets: list[str], timeout_s: float = 10) -> None:
-        """What is being stopped right now is started once it is gone; a paused node with a living replica stays so."""
+        """Start processes. One that is stopping starts after its exit; a paused node with a live replica stays
+        paused.
+        """
         children = self._that_stay(targets)
         self.fleet.want_up(c.name for c in children if c.kind == "replica")
         stalled = [c.name for c in children if c.process is None and c.name in self.fleet.desired.paused]
@@ -525,7 +531,7 @@ class RequestHandlers:
 
 
 def _why_missing(children: list[Child]) -> Callable[[], str]:
-    """What is known of those that do not run."""
+    """Describe why processes are not running."""
 
     def why() -> str:
         reasons = dict.fromkeys(c.exit_text for c in children if c.process is None and c.exit_text)

@@ -4,17 +4,17 @@
     truth         the committed configuration, in the log
     in between    processes and data directories, which follow the truth one step at a time
 
-Every step can be repeated, and after each the plan is made anew from what is so then. So it does not matter who was
-killed when: whoever plans next goes on from there, forwards or, if the desired state has changed, back.
+Every step can be repeated, and after each the plan is recomputed from the current state. So it does not matter who was
+killed when: the next planner continues from there, forwards or, if the desired state has changed, back.
 
     a node that is to be    Create (FRESH) -> its process answers (JOINING) -> ADD_LEARNER -> PROMOTE (MEMBER)
     a node that is not      LEAVING -> REMOVE -> Drop: workers drain, the replica ends, the data go, the name is free
     a disk to be wiped      LEAVING, so all of the second line; then the name is missing, so all of the first
 
-Order. Dead members go before anybody comes: that never takes a majority away (of 3 voters with one dead, and of the 2
+Order. Dead members go before any node joins: that never takes a majority away (of 3 voters with one dead, and of the 2
 that stay, both living ones are needed), while a fourth voter beside a dead one would ask for 3 of 4. And a disk is
 erased only when its replica is no member any more: where no majority can agree to that, nothing is lost. Living members
-go when nobody is ready to come. And whoever was refused waits behind the others: a learner that hangs, or is cut off,
+go when no node is ready to join. A refused node waits behind the others: a learner that hangs, or is cut off,
 must hold up neither those that have caught up nor those that go.
 
 Does not live here: carrying out (`reconcile`), whether a learner has caught up (`consensus.leader`).
@@ -55,7 +55,7 @@ class Propose(NamedTuple):
 
 
 class Drop(NamedTuple):
-    """It is no member (any more): end its processes, erase its data, forget it."""
+    """The node is not a member: stop its processes, erase its data, and forget it."""
 
     name: str
 
@@ -96,7 +96,9 @@ def plan(
     members = {*configuration.voters, *configuration.learners}
     staying = sorted((n for n in spec.nodes if n.phase != LEAVING), key=number)
     steps: list[Step] = []
-    if any(n.replica_id in configuration.voters for n in staying[: spec.settings.nodes]):  # else nobody would be left
+    if any(
+        n.replica_id in configuration.voters for n in staying[: spec.settings.nodes]
+    ):  # otherwise no member would be left
         steps += [Enter(n.name, LEAVING) for n in staying[spec.settings.nodes :]]
     steps += _creations(spec)
     steps += [Enter(n.name, JOINING) for n in staying if n.phase == FRESH and n.name in answering]
@@ -138,7 +140,7 @@ def _next_change(
     outside = [n for n in ready if n.replica_id not in members]
     if dead:
         return _removal(dead[0], going), [*waits, ChangeStep("removing", (going[dead[0]],))]
-    if outside:  # before anybody is promoted: all of them catch up at the same time
+    if outside:  # before any promotion, so that all of them catch up at the same time
         change = Propose(ConfigChange(ADD_LEARNER, outside[0].replica_id), outside[0].name)
         return change, [*waits, ChangeStep("adding", (outside[0].name,))]
     changes = [Propose(ConfigChange(PROMOTE, n.replica_id), n.name) for n in ready]

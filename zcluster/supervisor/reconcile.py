@@ -11,7 +11,7 @@ Those who asked (`PendingChange`) are told how far it is, and when they have wai
 
     asked --begin, once a majority has answered--> written down --done--> answered
       |                                                 |
-      +--too long, or nobody leads: nothing changed     +--too long: it goes on without them, and they are told so
+      +--too long, or no leader: nothing changed     +--too long: it goes on without them, and they are told so
 
 The workers of a node that goes for good take nothing new and finish what they run (`drain`):
 
@@ -52,7 +52,7 @@ ANSWER_NS: Final = 3 * SECOND
 AGAIN_NS: Final = 20 * MS
 AGAIN_SLOWLY_NS: Final = 250 * MS
 QUORUM_NS: Final = 5 * SECOND
-"""Without a leader for so long, a request that has not begun is refused."""
+"""A request that has not started is refused after this long without a leader."""
 DRAIN_NS: Final = 30_000 * MS
 STOP_NS: Final = 10_000 * MS
 """From SIGTERM to SIGKILL, as for `stop`."""
@@ -123,14 +123,14 @@ class Reconciler:
             return
         old = spec.node(node)
         self._check_down(node)
-        begun = old.phase == LEAVING  # asked for once more, by somebody whose supervisor was killed, say
+        begun = old.phase == LEAVING  # a repeated request, for example after the supervisor was killed
         if not begun and sum(n.phase != LEAVING for n in spec.nodes) <= 2:
             raise NoQuorum(_too_few(spec, node, config.command(spec.path)))
         self._refuse_another(what)
 
         def begin() -> None:
             if old in self.fleet.spec.nodes:
-                self._check_down(node)  # somebody may have started it while nobody led
+                self._check_down(node)  # the node may have been started while there was no leader
                 self._save(membership.after(self.fleet.spec, Enter(node, LEAVING)))
                 if node not in self.fleet.desired.down:  # its replica refuses to start: it is not to be tried again
                     self.fleet.want_down([node], "wiped")
@@ -154,7 +154,7 @@ class Reconciler:
         return {"nodes": [n.name for n in nodes], "changed": changed, "absent": absent}
 
     def _refuse_another(self, what: str) -> None:
-        """Raises: Conflict, while somebody waits for another change. One that nobody waits for is superseded."""
+        """Raise Conflict if a client is waiting for another change. A change without a waiting client is superseded."""
         self._tell()
         for pending in self._pending:
             if pending.what != what:
@@ -204,7 +204,7 @@ class Reconciler:
 
     @property
     def steps(self) -> list[ChangeStep]:
-        """What is waited for."""
+        """Return the steps that the change is waiting for."""
         return [self.problem] if self.problem else [*self.waits] or [ChangeStep("beginning")]
 
     def describe_waits(self) -> str:
@@ -250,8 +250,10 @@ class Reconciler:
         self._pending.expire(now, heard_at, self.describe_waits(), self.fleet.spec)
 
     def _is_lost(self, asked: Asked) -> bool:
-        """Whether whom we have asked has died, or somebody leads in a later term: there may be no answer, and what
-        became of the request is looked up."""
+        """Whether the queried replica has died, or a later term has a leader.
+
+        The response may then never come, so the request's outcome is looked up instead.
+        """
         assert self._links is not None
         child = self.fleet.children.get(asked.leader)
         later = any(leader and term > asked.term for leader, term in self._links.announced.values())
@@ -287,7 +289,7 @@ class Reconciler:
                 self._drop(step, now)
             else:
                 self._write(step)
-                self._next_at = now  # and plan anew
+                self._next_at = now  # and plan again
         self._pending.answer_done(now, lambda: self._outcome(changed=True))
         if not plan.steps and not self._pending and not any(self._may_come(node) for node in self.fleet.spec.nodes):
             self._rest()
@@ -312,7 +314,7 @@ class Reconciler:
         return node.phase != config.MEMBER and self.fleet.wanted(self.fleet.children[node.name])
 
     def _rest(self) -> None:
-        """Nothing to do, or nothing can be done before somebody acts."""
+        """Become idle: there is nothing to do, or nothing can be done without the user."""
         if self._links is not None:
             self._links.close()
         self._links, self._asked, self._configuration, self._next_at = None, None, None, NEVER
@@ -416,7 +418,7 @@ class Reconciler:
 
 
 def _told(whom: str, answer: list[Any]) -> ChangeStep:
-    """What a leader says that is asked too early: [text], or [text, code, nodes, facts]."""
+    """Parse a leader's refusal of a premature request: [text], or [text, code, nodes, facts]."""
     if len(answer) < 4:
         return ChangeStep("reported", (whom,), {"reason": str(answer[0])})
     return ChangeStep(answer[1], tuple(answer[2]), answer[3])
@@ -437,11 +439,11 @@ def _too_few(spec: ClusterSpec, node: str, command: str) -> str:
 
 # -- those who asked --------------------------------------------------------------------------------------------------
 class PendingChange:
-    """A change that somebody has asked for and waits for.
+    """A membership change that a client has requested and is waiting for.
 
     Args:
-        begin: writes down what is to be; called once a majority has answered, then None.
-        done: whether it is so; an Error says that it cannot be.
+        begin: records the desired state; called once a majority has answered, then None.
+        done: whether the change is complete; an Error means that it cannot be.
         timeout_s: from now; None: see CHANGE_S.
     """
 
@@ -492,13 +494,13 @@ class PendingChanges:
         self._changes = there
 
     def grant_time(self, now: int) -> None:
-        """Tasks are being finished: the time of those who have set no limit begins anew."""
+        """Restart the default time limits while tasks are being finished."""
         for change in self._changes:
             if change.patient:
                 change.deadline = now + int(CHANGE_S * SECOND)
 
     def begin(self) -> None:
-        """What is new is written down; who asks for what cannot be is refused."""
+        """Record the new changes, and refuse impossible ones."""
         for change in list(self._changes):
             if change.begin is not None:
                 try:
@@ -509,7 +511,7 @@ class PendingChanges:
                 change.begin = None
 
     def answer_done(self, now: int, outcome: Callable[[], dict[str, Any]]) -> None:
-        """Those whose change is made hear its `outcome`, those whose change cannot be made, why."""
+        """Send the `outcome` for completed changes, and the error for impossible ones."""
         for change in list(self._changes):
             try:
                 if not change.done():

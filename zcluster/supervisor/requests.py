@@ -44,9 +44,9 @@ class PendingReply:
 
 
 class Requests:
-    """The bound socket, and who still waits for an answer. Raises: Error (it cannot be bound), InvalidInput.
+    """The bound socket, and the clients that wait for a response. Raises: Error (it cannot be bound), InvalidInput.
 
-    `sockets_were_gone`: the directory of all sockets had to be made anew; a cleaner of /tmp may have taken it.
+    `sockets_were_gone`: the directory of all sockets had to be recreated; a cleaner of /tmp may have taken it.
     """
 
     def __init__(self, spec: ClusterSpec) -> None:

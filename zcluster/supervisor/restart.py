@@ -124,7 +124,7 @@ def gives_up(kind: str, code: int | None, error_text: str | None) -> bool:
 
 
 def known_exit(kind: str, code: int | None) -> str | None:
-    """What an exit code says by agreement; of use where a full disk has no room for a log.
+    """Return the agreed meaning of an exit code, which helps when a full disk has no room for a log.
 
     >>> known_exit("worker", EXIT_CANNOT_WRITE), known_exit("worker", 1)
     ('it cannot write to the run directory (exit 73); is the disk full?', None)

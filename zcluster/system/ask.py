@@ -1,7 +1,7 @@
-"""Asking replicas and the router how they are, all at once and in bounded time.
+"""Query replicas and the router in parallel, with a time limit.
 
-`Connections` stay open while somebody waits for something; `ask` is one question to each. A silent process (paused,
-starting, dead) costs the caller its timeout and nothing else. Threads: each object belongs to the thread that made it.
+`Connections` stay open for the duration of a wait; `ask` sends one request to each process. A silent process (paused,
+starting, dead) costs the caller only its timeout. Threads: each object belongs to the thread that created it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Reply = tuple[int, bytes]
 
 
 def _open(context: zmq.Context[zmq.Socket[bytes]], spec: ClusterSpec, name: str) -> zmq.Socket[bytes]:
-    """A DEALER that tries again every few milliseconds for as long as nobody listens (somebody waits for this)."""
+    """Open a DEALER that reconnects every few milliseconds until there is a listener, since a caller is waiting."""
     socket = make_socket(context, zmq.DEALER, security=Security.load(spec))
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, 0)
@@ -144,7 +144,7 @@ class Connections:
 
     @property
     def next_greeting(self) -> float:
-        """time.monotonic() of when somebody is to be greeted again; who is overdue cannot be reached yet."""
+        """Return the time.monotonic() of the next greeting. An overdue process cannot be reached yet."""
         now = time.monotonic()
         return min((due for name in self._sockets if (due := self._due(name)) > now), default=now + 1)
 
@@ -182,12 +182,13 @@ def ask(
     timeout_s: float,
     still: Callable[[], Collection[str]] | None = None,
 ) -> dict[str, Reply]:
-    """One question to several processes at once; `body` may differ by name.
+    """Send one request to several processes in parallel; `body` may differ by name.
 
     Args:
-        still: for questions that take long: who can still answer, looked at again and again; nobody waits for others.
+        still: for slow requests: returns the processes that can still respond. It is polled, and the others are not
+            waited for.
     Returns:
-        Who answered within `timeout_s`: name -> (kind, body).
+        The responses that came within `timeout_s`: name -> (kind, body).
     """
     answers: dict[str, Reply] = {}
     context = open_context()
@@ -239,7 +240,7 @@ def outdated(spec: ClusterSpec, version: int) -> str:
 def ask_status(
     spec: ClusterSpec, names: Iterable[str], *, timeout_s: float, still: Callable[[], Collection[str]] | None = None
 ) -> dict[str, dict[str, Any]]:
-    """What replicas (or the router) say about themselves: name -> status map, of those that answered in time.
+    """Return name -> status for the replicas (or the router) that respond in time.
 
     `still`: see `ask`.
     """

@@ -2,7 +2,7 @@
 
 `python -m zcluster.system.cleanup CLUSTER_DIRECTORY` is the last line of defence: a child of a private cluster turns
 into it (exec) when it finds that the owner is gone and the supervisor has not ended it in time. The first one to get
-the cluster's lock ends everybody else, stopped processes included, and removes the files; the others just exit.
+the cluster's lock ends all the others, stopped processes included, and removes the files; the others just exit.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def force_cleanup(spec: ClusterSpec, *, spare: int | None = None) -> None:
     `spare`: a pid left alone.
     """
     end_processes(spec.path, spare=spare, strays=spec.ephemeral)
-    with suppress(StorageError):  # a disk that has become read-only, say: nobody is here to be told
+    with suppress(StorageError):  # for example a read-only disk; there is no client to notify
         run_files.remove_traces(spec.path, spec.socket_directory, everything=spec.ephemeral)
 
 
@@ -63,7 +63,7 @@ def main(arguments: list[str]) -> int:
         owner = system.open_owner((directory / "run" / "owner").read_text())
         spec = load_spec(directory)
     except (OSError, ValueError, Error):
-        return 0  # somebody has been faster
+        return 0  # another process was faster
     if owner is not None:
         return 0  # the owner lives: nothing to do here
     try:

@@ -1,8 +1,8 @@
-"""The supervisor's process, as both sides of its control socket know it: how it is started, and what errors are there.
+"""The supervisor's process as both sides of its control socket see it: how it starts, and which errors it reports.
 
-    whoever needs one --spawn_supervisor--> `python -m zcluster.supervisor.main` --report_ready--> it can be asked
+    caller --spawn_supervisor--> `python -m zcluster.supervisor.main` --report_ready--> it accepts requests
 
-Not here: the requests (`supervisor.requests` and whoever asks). Cheap to import: a supervisor starts with this.
+The requests are in `supervisor.requests`. This module must stay cheap to import, since a supervisor starts with it.
 """
 
 from __future__ import annotations
@@ -32,12 +32,11 @@ DEFAULT_COMMANDS: Final[Commands] = {
 CLEANUP: Final = "zcluster.system.cleanup"
 """The module that a child of a private cluster turns into when its owner and its supervisor are gone."""
 COMMANDS: Commands = DEFAULT_COMMANDS
-"""What supervisors started by this process use. Tests put small stand-ins here."""
+"""The commands that supervisors started by this process use. Tests put small stand-ins here."""
 
 START_TIMEOUT_S: Final = 30.0
 CHANGE_S: Final = 60.0
-"""A change of the nodes may take so long if its asker has set no limit. The time in which tasks of a node that goes are
-finished does not count."""
+"""The default time limit of a membership change. Time spent finishing the tasks of a leaving node does not count."""
 
 _started: list[Process] = []
 """Supervisors that this process has started: collected when they have ended, so that they are no zombies of ours."""
@@ -115,7 +114,7 @@ def typed_error(name: str, text: str) -> Error:
 
 
 def report_ready(descriptor: int, text: str = "ready") -> None:
-    """Tell whoever started us, if they gave a pipe: "ready", or "ErrorClass: text"."""
+    """Send "ready" or "ErrorClass: text" to the parent process, if it passed a pipe."""
     if descriptor >= 0:
         with suppress(OSError):
             os.write(descriptor, text.encode()[:4000])

@@ -47,8 +47,10 @@ def add(spec: ClusterSpec, node: str) -> dict[str, int]:
 
 
 def _candidates() -> Iterator[int]:
-    """Candidates, one after the other. They lie outside the range from which the system serves outgoing connections,
-    so that nobody is given one of them by chance while a replica is down. Raises: Error, in place of ending."""
+    """Yield candidate ports. Raises: Error, when none is left.
+
+    They lie outside the range for outgoing connections, so that no other socket gets a replica's port while it is down.
+    """
     try:
         low, high = (int(part) for part in _EPHEMERAL.read_text().split())
     except (OSError, ValueError):

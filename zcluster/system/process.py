@@ -6,7 +6,7 @@ session and a process group of its own, so a signal to the group reaches what th
 ones too.
 
 Linux only (pidfds, /proc); `require_linux` says so in one line. Threads: functions are safe from any; a `Process`
-belongs to whoever made it.
+belongs to its creator.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from zcluster.transport.liveness import DEAD_STATES, NO_PROCESS, read_stat_field
 _CLOCK_TICKS: Final = os.sysconf("SC_CLK_TCK") if hasattr(os, "sysconf") else 100
 _SO_ACCEPTCON: Final = 1 << 16  # in /proc/net/unix: it listens
 SETTLE_S: Final = 3.0
-"""What the system does with a process at once may take so long where there is no processor or disk to spare."""
+"""The time limit for normally instant process operations, on a machine whose CPU or disk is saturated."""
 
 
 def require_linux() -> None:
@@ -110,7 +110,7 @@ def boot_id() -> str:
 
 
 def read_stat(pid: int) -> Stat | None:
-    """What the system says of a pid; None when there is no such process. A zombie still has one: see `Stat.dead`."""
+    """Read a pid's /proc status; None if there is no such process. A zombie still has one: see `Stat.dead`."""
     fields = read_stat_fields(pid)
     if fields is None:
         return None
@@ -312,7 +312,9 @@ class Process:
             stat is None or stat.start_ticks == self.identity.start_ticks
         ):  # else: an adopted one, its pid reused already
             with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.pid, signal.SIGKILL)  # before collecting it: until then nobody else can have this group
+                os.killpg(
+                    self.pid, signal.SIGKILL
+                )  # before reaping it: until then no other process can get this group id
         code: int | None = None
         if self.own:
             with suppress(ChildProcessError):
@@ -390,8 +392,10 @@ def lacks_interpreter(pid: int) -> bool:
 
 
 def removed_sockets(directory: Path | str) -> set[str]:
-    """Names of sockets in a directory that somebody listens on although their files were removed: nobody can connect to
-    them any more. Empty where the system does not tell."""
+    """Return the sockets in a directory that have a listener but no file, and so are unreachable.
+
+    Empty if the system does not provide this information.
+    """
     try:
         lines = Path("/proc/net/unix").read_text(errors="surrogateescape").splitlines()
     except OSError:

@@ -23,10 +23,10 @@ LOG_BYTES_MAX: Final = 8 << 20
 """A log above this is copied to `<name>.log.1` (at most this much of its end) and emptied."""
 
 CREATION_LOCK: Final = ".create"
-"""Held by whoever makes a cluster in a directory, or removes one."""
+"""The lock that a process holds while it creates or removes a cluster in a directory."""
 
 REMNANT: Final = ".removed"
-"""What the description of a cluster is called that is being removed: from then on there is no cluster."""
+"""The name that `cluster.json` gets when removal starts. From then on the cluster does not exist."""
 
 
 def write_file(path: Path, data: bytes) -> None:
@@ -41,7 +41,9 @@ def write_file(path: Path, data: bytes) -> None:
 
 
 def write_run_file(directory: Path, identity: Identity) -> None:
-    """Also on a full disk, if there is one of an earlier run: or nobody could stop what runs there."""
+    """Write a run file. This works on a full disk if an earlier one exists; without it the process cannot be
+    stopped.
+    """
     path, data = directory / "run" / f"{identity.name}.json", msgspec.json.encode(identity)
     try:
         write_file(path, data)
@@ -55,10 +57,11 @@ def write_run_file(directory: Path, identity: Identity) -> None:
 
 
 def read_run_file(directory: Path, name: str) -> Identity | None:
-    """The last known run of a process, dead or alive; None when there is none.
+    """Return the last known run of a process, dead or alive, or None.
 
-    That of a copied directory may name a living process of the original, which is nobody here: whoever asked that one
-    for something, or ended it, would do so to another cluster.
+    A run file in a copied directory may name a live process of the original cluster. It is ignored, since a request or
+    a
+    signal would reach the wrong cluster.
     """
     try:
         identity = msgspec.json.decode((directory / "run" / f"{name}.json").read_bytes(), type=Identity)
@@ -78,7 +81,7 @@ def read_run_files(directory: Path) -> dict[str, Identity]:
 
 
 def remove_run_file(directory: Path, name: str) -> None:
-    """Where that cannot be (a disk that has become read-only, say) it stays: that of a dead process harms nobody."""
+    """Remove a run file if possible. On a read-only disk it stays, which is harmless once the process is dead."""
     with suppress(OSError):
         (directory / "run" / f"{name}.json").unlink()
 
@@ -105,7 +108,7 @@ def unlock(descriptor: int) -> None:
 
 
 def is_same(path: Path, descriptor: int) -> bool:
-    """Whether `path` still names the open file `descriptor`; not so once its directory was removed, or made anew."""
+    """Whether `path` still names the open file `descriptor`; false once its directory was removed or recreated."""
     try:
         return os.path.samestat(path.stat(), os.fstat(descriptor))
     except OSError:
@@ -161,8 +164,10 @@ def remove_tree(path: Path | str) -> None:
 
 
 def remove_cluster(directory: Path) -> None:
-    """Remove a cluster's directory. Cut off at any moment it leaves a cluster that is whole, or a remnant (`REMNANT`):
-    what is in the way of nobody, and can be removed again. Raises: StorageError."""
+    """Remove a cluster's directory. Raises: StorageError.
+
+    An interruption leaves either a complete cluster or a harmless remnant (`REMNANT`) that can be removed again.
+    """
     held = None
     with suppress(OSError):
         held = lock(directory / CREATION_LOCK, wait=True)
@@ -199,7 +204,7 @@ def remove_traces(directory: Path, sockets: Path | str, *, everything: bool) -> 
 
     Args:
         sockets: left alone if they are another cluster's: this one is a copy of it, or was set aside (`recover`).
-    Raises: StorageError; without `everything` what cannot be removed stays, and harms nobody.
+    Raises: StorageError; without `everything` what cannot be removed stays, which is harmless.
     """
     ours = config.old_socket_directories(directory)
     if config.owns_sockets(directory, sockets):
@@ -230,8 +235,10 @@ SHARE: Final = 16
 
 
 def has_room(directory: Path, nodes: int = 1) -> bool:
-    """Whether so many nodes, that a full disk has stopped, could go on with their data in `directory`. True as well
-    where nobody can tell. A start that finds no room again would cost a process and help nobody."""
+    """Whether `directory` has room for this many nodes that a full disk stopped. Also true if that is unknown.
+
+    This avoids starting a process that would only fail again.
+    """
     try:
         found = os.statvfs(directory)
     except OSError:
@@ -259,7 +266,7 @@ def _may_take(directory: Path, size_bytes: int) -> bool:
 
 
 def unwritable(path: Path, error: OSError) -> InvalidInput:
-    """What to tell somebody whose home directory is read-only, full, or somebody else's."""
+    """Build the error for a home directory that is read-only, full, or owned by another user."""
     return InvalidInput(
         f"cannot write {error.filename or path}: {error.strerror or error}; free some space or fix the permissions, "
         f"or set ZCLUSTER_HOME to another directory ({config.program()} doctor checks it)"
