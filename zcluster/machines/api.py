@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, Protocol
 
-from zcluster.machines.kv.history import History
-from zcluster.machines.kv.leases import Leases
+from zcluster.machines.service import Service
 
 
 class Snapshot(Protocol):
@@ -35,21 +34,6 @@ class Figures(NamedTuple):
     sessions: int
 
 
-class Usage(Protocol):
-    """The size of the stored data as the quota counts it, and the quota in force (0: none)."""
-
-    @property
-    def size_bytes(self) -> int: ...
-
-    @property
-    def quota_bytes(self) -> int: ...
-
-
-class Unfinished(Exception):
-    """`Machine.apply` has done one slice of a long entry. Call it again with the same entry; until it returns, the
-    machine answers no query and must not be captured."""
-
-
 class Machine(Protocol):
     def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
         """Apply one log entry. Returns one encoded result body per frame (see zcluster.wire). Never raises for bad
@@ -63,16 +47,8 @@ class Machine(Protocol):
         """Apply what that version knows from now on; with an older one than that in force, nothing changes."""
 
     @property
-    def leases(self) -> Leases:
-        """What goes when its time is over, which a leader counts; another object after `restore`."""
-
-    @property
-    def usage(self) -> Usage:
-        """How full the store is."""
-
-    @property
-    def changes(self) -> History:
-        """The last changes, for those who watch; another object after `restore`."""
+    def services(self) -> Mapping[str, Service]:
+        """The hosted services by name. `restore` replaces them with new objects."""
 
     def query(self, ops: list[Any]) -> bytes | None:
         """Encoded result body of read-only operations on the applied state. None: that would take too long now; ask

@@ -1,63 +1,32 @@
-"""The state machine of a cluster: sessions and keys behind the Machine contract.
+"""The host of services: decodes frames, applies each one exactly once, and routes its operations.
 
-    frame  ->  decode  ->  sessions.admit  ->  apply operations  ->  one encoded body  ->  sessions.record
-                               └─ a known answer, or a refusal, goes straight back
+    frame  ->  decode  ->  sessions.admit  ->  Service.apply  ->  one encoded body  ->  sessions.record
+                               └─ a remembered answer or a refusal goes straight back
 
-All replicas must agree on whether a frame is well-formed, whatever stack they decode it on: arguments of operations are
-plain scalars (no lists, maps, floats), and any other frame is refused as a whole before anything is applied. So a
-nesting deep enough to exhaust one interpreter's stack and not another's is refused by both.
+All replicas must agree on whether a frame is well-formed, however deep their stack is when they decode it. Arguments
+are therefore plain scalars (no lists, maps or floats), and any other frame is refused whole before anything is applied.
+Nesting that would exhaust one interpreter's stack but not another's is refused by both.
 
-What an operation does depends on the cluster version in force (`wire.VERSION`), never on the code that runs: replicas
-of old and of new code come to the same bytes, answers included, until an entry of the log raises it (`upgrade`).
-
-A snapshot is a stream of chunks. Each chunk is
-
-    [ CRC-32 of the rest, 4 bytes little endian ][ MessagePack: [sequence number, kind, content] ]
-
-    kind 0  header    [version, index, log time in ms, revision, registrations]   always first, readable by all versions
-    kind 4  leases    [[lease, ttl in ms, serial], ..., [key, lease], ...]                  (machines.leases)
-    kind 1  pairs     [key, value, key, value, ...]
-    kind 2  sessions  [[session, nonce, last use in ms, floor, [id, result, ...]], ...]    least recently used first
-    kind 5  changes   [revision before them, key, value, key, value, ...]                   the last (machines.history)
-    kind 3  end       [number of pairs, number of sessions]                 always last
-
-Since cluster version 3 there are kinds 4 and 5, and a value begins with the revision that made it
-(`machines.kv.store`).
-Since version 4 the header goes on with [quota in bytes, ttl clock in ms, last serial], and rows of kind 4 may end with
-a deadline.
+The effect of an operation depends on the cluster version in force (`wire.VERSION`), never on the code that runs. Old
+and new replicas produce the same bytes, answers included, until a log entry raises the version (`upgrade`).
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Annotated, Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from zcluster.checksum import crc32
-from zcluster.config import Settings
-from zcluster.errors import FormatTooNew
+from zcluster.machines import snapshot
 from zcluster.machines.api import Figures
-from zcluster.machines.kv.history import BYTES_MAX, BYTES_MIN, History
-from zcluster.machines.kv.leases import Leases
-from zcluster.machines.kv.operations import OPERATIONS
-from zcluster.machines.kv.quota import Quota, total_size
-from zcluster.machines.kv.store import (
-    DEFAULT_LIMITS,
-    QUOTA_SINCE,
-    REVISIONS_SINCE,
-    KvStore,
-    NotNow,
-    Puts,
-    StateLimits,
-    View,
-    new_map,
-    pairs_of,
-)
-from zcluster.machines.sessions import Session, Sessions, refusal, session_rows
+from zcluster.machines.kv.store import DEFAULT_LIMITS, KvStore, StateLimits
+from zcluster.machines.service import CheckedFrame, NotNow, Service
+from zcluster.machines.sessions import Session, Sessions, refusal
+from zcluster.machines.snapshot import FirstService, MachineSnapshot, read_snapshot
 from zcluster.wire import (
     E_BAD_REQUEST,
     FRAME_BYTES_MAX,
@@ -66,57 +35,20 @@ from zcluster.wire import (
     OP_MARK,
     OP_REGISTER,
     OPS_MAX,
-    VERSION,
-    decode,
     encode,
 )
+
+summarize = snapshot.summarize
 
 NEW_IDS: Final = 1 << 24
 """Range of the offset at which the session ids of a restored cluster begin; 200 restores in a row leave room."""
 
-PUTS_BYTES_MIN: Final = 2 << 10
-"""From this size on it pays to try whether a frame holds nothing but puts."""
-
-DIGEST_BYTES: Final = 16
-DIGEST_SLICE: Final = 256
-"""Pairs hashed in one go: a quarter of a millisecond."""
-
-_HEADER: Final = 0
-_PAIRS: Final = 1
-_SESSIONS: Final = 2
-_END: Final = 3
-_LEASES: Final = 4
-_CHANGES: Final = 5
+BULK_BYTES_MIN: Final = 2 << 10
+"""Frames of this size or more are offered to `Service.decode_bulk` first."""
 
 _SCALARS: Final = frozenset({str, bytes, int, bool, type(None)})
-_Op = TypeVar("_Op")
-_Natural = Annotated[int, msgspec.Meta(ge=0)]
 
-
-class _Frame(msgspec.Struct, Generic[_Op], frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """wire.Frame with every bound checked by the decoder."""
-
-    session: Annotated[int, msgspec.Meta(ge=1)]
-    id: _Natural
-    floor: _Natural
-    ops: Annotated[list[_Op], msgspec.Meta(max_length=OPS_MAX)]
-
-
-class _Header(msgspec.Struct, frozen=True, array_like=True):
-    """Content of the first chunk; a newer version may add to it."""
-
-    version: Annotated[int, msgspec.Meta(ge=1)]
-    index: _Natural
-    now_ms: _Natural
-    revision: _Natural
-    registrations: _Natural
-    quota_bytes: _Natural = 0
-    ttl_clock_ms: _Natural = 0
-    ttl_starts: _Natural = 0
-
-
-_decode_frame = msgspec.msgpack.Decoder(_Frame[list[Any]]).decode
-_decode_puts = msgspec.msgpack.Decoder(_Frame[tuple[Literal[10], str, bytes]]).decode  # 10: OP_PUT
+_decode_frame = msgspec.msgpack.Decoder(CheckedFrame[list[Any]]).decode
 _MALFORMED: Final = refusal(
     E_BAD_REQUEST,
     f"not a frame [session, id, floor, operations]: at most {OPS_MAX} operations, their arguments text, bytes, whole "
@@ -129,7 +61,7 @@ _BAD_REGISTRATION: Final = refusal(
 
 
 class SessionMachine:
-    """What every machine does with frames: apply each one once, in the order of the log, and remember its answer.
+    """The base of all machines: applies each frame once, in log order, and remembers its answer.
 
     Args:
         apply_operations: applies the operations of one frame; one result each, in order.
@@ -137,6 +69,7 @@ class SessionMachine:
 
     def __init__(self, apply_operations: Callable[[list[Any]], list[Any]], sessions_max: int) -> None:
         self.sessions = Sessions(sessions_max)
+        self.services: Mapping[str, Service] = {}
         self.index = 0
         self.version = 1
         self._apply_operations = apply_operations
@@ -153,8 +86,8 @@ class SessionMachine:
         self._results = []
         return results
 
-    def _decode(self, data: bytes) -> _Frame[Any] | None:
-        """None: it is malformed. Which of the two checks finds that depends on the stack's depth."""
+    def _decode(self, data: bytes) -> CheckedFrame[Any] | None:
+        """Return None for a malformed frame. The depth of the stack decides which of the two checks catches it."""
         try:
             frame = _decode_frame(data)
         except (ValueError, RecursionError):  # msgspec's errors and UnicodeDecodeError are ValueErrors
@@ -186,8 +119,8 @@ class SessionMachine:
         return body
 
     def _is_by_leader(self, code: Any) -> bool:
-        row = OPERATIONS.rows.get(code)
-        return row is not None and row.by_leader and row.version <= self.version
+        """Return whether a leader may propose this operation without a session."""
+        return False
 
     def upgrade(self, version: int) -> None:
         """See Machine.upgrade."""
@@ -212,338 +145,194 @@ class SessionMachine:
         return marked
 
 
-class ClusterMachine(SessionMachine):
-    """Keys and values. Implements zcluster.machines.api.Machine."""
+class ServiceHost(SessionMachine):
+    """A `Machine` that routes each operation to the service that owns its code.
 
-    def __init__(
-        self, key_bytes_max: int, value_bytes_max: int, sessions_max: int, limits: StateLimits = DEFAULT_LIMITS
-    ) -> None:
-        self.kv = KvStore(key_bytes_max, value_bytes_max, limits)
-        super().__init__(self.kv.apply, sessions_max)
+    Within a frame, each service gets its own operations in one call, in their order. Services share no state, so the
+    order between them cannot be observed.
 
-    def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
-        """See Machine.apply."""
-        if self.kv.scans:
-            self.kv.scans.close_idle(log_time_ms)
-        return super().apply(index, log_time_ms, frames)
+    Args:
+        first: The service that the snapshot format stores inline. It also refuses the codes that no service owns.
+        others: Further services.
 
-    def _decode(self, data: bytes) -> _Frame[Any] | None:
-        if len(data) < PUTS_BYTES_MIN:
-            return super()._decode(data)
-        try:
-            frame = _decode_puts(data)
-        except (ValueError, RecursionError):  # at the first operation that is something else
-            return super()._decode(data)
-        return _Frame(frame.session, frame.id, frame.floor, Puts(frame.ops))
+    Raises:
+        ValueError: Two services have the same name.
+    """
 
-    def figures(self) -> Figures:
-        """See Machine.figures."""
-        return self.kv.figures()._replace(sessions=len(self.sessions))
+    def __init__(self, first: FirstService, others: Sequence[Service], sessions_max: int) -> None:
+        super().__init__(self._apply_shared, sessions_max)
+        self._unfinished = False
+        self._finished_parts: dict[Service, list[Any]] = {}  # results so far of a frame that is `Unfinished`
+        self._host(first, others)
 
-    @property
-    def leases(self) -> Leases:
-        """See Machine.leases."""
-        return self.kv.leases
-
-    @property
-    def usage(self) -> Quota:
-        """See Machine.usage."""
-        return self.kv.usage
-
-    @property
-    def changes(self) -> History:
-        """See Machine.changes."""
-        return self.kv.changes
+    def _host(self, first: FirstService, others: Sequence[Service]) -> None:
+        self.services = {service.name: service for service in (first, *others)}
+        if len(self.services) <= len(others):
+            raise ValueError("a service is registered twice; remove one of the registrations")
+        self.first, self._others, self._all = first, others, (first, *others)
+        self._owners = {code: service for service in others for code in service.operations.rows}
+        self._apply_operations = self._apply_shared if others else first.apply
+        self._begin(self.version)
 
     def _begin(self, version: int) -> None:
         super()._begin(version)
-        self.kv.understand(version)
+        for service in self._all:
+            service.set_version(version)
+
+    def _is_by_leader(self, code: Any) -> bool:
+        row = self._owners.get(code, self.first).operations.rows.get(code)
+        return row is not None and row.by_leader and row.version <= self.version
+
+    def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
+        """See Machine.apply."""
+        for service in self._all:
+            service.begin_entry(log_time_ms)
+        self._unfinished = True
+        results = super().apply(index, log_time_ms, frames)
+        self._unfinished = False
+        return results
+
+    def _decode(self, data: bytes) -> CheckedFrame[Any] | None:
+        if len(data) >= BULK_BYTES_MIN:
+            for service in self._all:
+                if (frame := service.decode_bulk(data)) is not None:
+                    return frame
+        return super()._decode(data)
+
+    def _apply_shared(self, ops: list[Any]) -> list[Any]:
+        finished = self._finished_parts
+
+        def apply_once(service: Service, part: list[Any]) -> list[Any]:
+            if service not in finished:
+                finished[service] = service.apply(part)
+            return finished[service]
+
+        results = self._route(ops, apply_once)
+        finished.clear()
+        return results
+
+    def _route(self, ops: list[Any], run: Callable[[Service, list[Any]], list[Any]]) -> list[Any]:
+        """Call `run` once for each service that has operations in `ops`, and return the results in their order."""
+        first, owner_of = self.first, self._owners.get
+        owners = [
+            owner_of(op[0], first) if type(op) in (list, tuple) and op and type(op[0]) is int else first for op in ops
+        ]
+        services = dict.fromkeys(owners)
+        if len(services) == 1:
+            return run(owners[0], ops)
+        results = {
+            service: iter(run(service, [op for op, owner in zip(ops, owners, strict=True) if owner is service]))
+            for service in services
+        }
+        return [next(results[owner]) for owner in owners]
 
     def query(self, ops: list[Any]) -> bytes | None:
         """See Machine.query."""
         if type(ops) is not list or len(ops) > OPS_MAX:
             return refusal(E_BAD_REQUEST, f"a read is a list of at most {OPS_MAX} operations")
-        if self.kv.deletion is not None:
+        if self._unfinished:
             return None
         try:
-            results = self.kv.query(ops)
+            results = self._route(ops, _query) if self._others else self.first.query(ops)
         except NotNow:
             return None
         if [OP_HASH] in ops:
-            hashed = self._hash_result()  # once, however often it is asked for: it walks the whole state
+            hashed = [self.index, self.first.revision, self.state_hash()]  # once a frame: it walks the whole state
             results = [hashed if op == [OP_HASH] else result for op, result in zip(ops, results, strict=True)]
         if [OP_INDEX] in ops:
-            at = [self.index, self.kv.revision]
+            at = [self.index, self.first.revision]
             results = [at if op == [OP_INDEX] else result for op, result in zip(ops, results, strict=True)]
         return encode(results)
 
-    def _hash_result(self) -> list[Any]:
-        return [self.index, self.kv.revision, self.state_hash()]
+    def figures(self) -> Figures:
+        """See Machine.figures."""
+        applied, queried, keys, _ = self.first.figures()
+        for service in self._others:
+            applied, queried = {**service.applied, **applied}, {**service.queried, **queried}
+        return Figures(applied, queried, keys, len(self.sessions))
 
-    def state_hash(self) -> str:
-        """See Machine.state_hash. Covers all but the last changes, which follow from the rest of the log."""
-        digest = hashlib.blake2b(digest_size=16)
-        digest.update(encode((self.version, self.kv.revision, self.sessions.now_ms, self.sessions.registrations)))
-        if self.version >= QUOTA_SINCE:
-            digest.update(encode(self._header_additions()))
-        for pair in self.kv.items(as_in_checkpoints=True):
-            digest.update(encode(pair))
-        for rows in self.leases.capture():
-            digest.update(encode(rows))
-        self.sessions.hash_into(digest)
-        return digest.hexdigest()
-
-    def _header_additions(self) -> list[int]:
-        return [self.usage.quota_bytes, self.leases.clock_ms, self.leases.starts]
+    def maintain(self) -> bool:
+        """See Machine.maintain."""
+        busy = [service.maintain() for service in self._all]
+        return any(busy)
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
-    def capture(self) -> MachineSnapshot:
-        """See Machine.capture."""
-        header = [self.version, self.index, self.sessions.now_ms, self.kv.revision, self.sessions.registrations]
-        assert self.kv.deletion is None, "captured in the middle of an entry"
-        if self.version >= QUOTA_SINCE:
-            header += self._header_additions()
-        leases: Iterator[list[Any]] = iter(())
-        changes: Iterator[list[Any]] = iter(())
-        if self.version >= REVISIONS_SINCE:
-            leases, changes = self.leases.capture(), self.changes.capture(self.version)
-        return MachineSnapshot(header, self.kv.capture(), self.sessions.capture(), leases, changes)
+    def _others_in_force(self) -> list[Service]:
+        """Leave out the services of later cluster versions, so that older replicas agree on hashes and checkpoints."""
+        return [
+            service
+            for service in self._others
+            if any(row.version <= self.version for row in service.operations.rows.values())
+        ]
+
+    def state_hash(self) -> str:
+        """See Machine.state_hash."""
+        digest = hashlib.blake2b(digest_size=16)
+        digest.update(encode((self.version, self.first.revision, self.sessions.now_ms, self.sessions.registrations)))
+        for service in (self.first, *self._others_in_force()):
+            service.hash_into(digest)
+        self.sessions.hash_into(digest)
+        return digest.hexdigest()
 
     @property
     def is_merging(self) -> bool:
         """See Machine.is_merging."""
-        return self.kv.is_merging
+        return any(service.is_merging for service in self._all)
 
-    def maintain(self) -> bool:
-        """See Machine.maintain."""
-        return self.kv.maintain()
+    def capture(self) -> MachineSnapshot:
+        """See Machine.capture."""
+        assert not self._unfinished, "captured in the middle of an entry"
+        others = {service.name: service.capture() for service in self._others_in_force()}
+        return MachineSnapshot(self.version, self.index, self.sessions, self.first.capture(), others)
 
-    def begin_anew(self, cluster_id: str) -> None:
-        """Make this the first state of another cluster: keys, values, revision, leases and log time stay; all sessions
-        end, and the history begins anew.
+    def restore(self, chunks: Iterator[bytes]) -> None:
+        """See Machine.restore. After an error the state is unchanged."""
+        state = read_snapshot(chunks, self.first, self._others, self.sessions.sessions_max)
+        self.version, self.index, self.sessions = state.version, state.last_index, state.sessions
+        self._results, self._finished_parts, self._unfinished = [], {}, False
+        self._host(state.first, state.others)
+
+    def start_new_cluster(self, cluster_id: str) -> None:
+        """Make this the first state of another cluster: all sessions end, and the services keep their data.
 
         Session ids continue from an offset derived from the new cluster's id: the old cluster, or others restored from
-        the same state, may have given out ids since. A client of theirs whose registration arrives here late must not
+        the same state, may have given out ids since. One of their clients whose registration arrives here late must not
         get its old id back, or frames that were applied there would be applied here once more.
         """
         ended, self.sessions = self.sessions, Sessions(self.sessions.sessions_max)
         self.sessions.now_ms = ended.now_ms
         self.sessions.registrations = ended.registrations + 1 + crc32(cluster_id.encode()) % NEW_IDS
-        self.kv.forget_changes()
-
-    def restore(self, chunks: Iterator[bytes]) -> None:
-        """See Machine.restore. On an error the state is what it was before."""
-        stream = _contents(chunks)
-        header = _read_header(next(stream, None))
-        pairs = new_map()
-        keys: list[list[str]] = []
-        leases, changes = Leases(), self.kv.new_history(header.revision)
-        sessions = Sessions(self.sessions.sessions_max)
-        pair_count = 0
-        ended = False
-        for kind, content in stream:
-            if ended:
-                raise ValueError("snapshot is damaged: it goes on after its end")
-            try:
-                if kind == _PAIRS:
-                    pairs.update(pairs_of(content, header.version))
-                    keys.append(content[::2])
-                    pair_count += len(content) // 2
-                elif kind == _SESSIONS:
-                    sessions.load(content)
-                elif kind == _LEASES:
-                    leases.load(content)
-                elif kind == _CHANGES:
-                    changes.load(content)
-                elif kind == _END:
-                    ended = content == [pair_count, len(sessions)] and pair_count == len(pairs)
-                    if not ended:
-                        raise ValueError(f"it should hold {content} pairs and sessions")
-                else:
-                    raise ValueError(f"unknown kind {kind!r}")
-            except (TypeError, ValueError, KeyError) as error:
-                raise ValueError(f"snapshot is damaged: {error}") from None
-        if not ended or changes.last != header.revision:
-            raise ValueError("snapshot is damaged: its end is missing")
-        sessions.now_ms = header.now_ms
-        sessions.registrations = header.registrations
-        self.index = header.index
-        self._begin(header.version)
-        self.sessions = sessions
-        leases.clock_ms, leases.starts = header.ttl_clock_ms, header.ttl_starts
-        size_bytes = total_size(pairs, pairs.values())
-        self._results = []
-        self.kv.replace(pairs, header.revision, keys, leases, changes, Quota(size_bytes, header.quota_bytes))
+        for service in self._all:
+            service.start_new_cluster()
 
 
-def limits_of(settings: Settings) -> StateLimits:
-    return StateLimits(
-        settings.leases_max,
-        settings.lease_keys_max,
-        settings.transaction_ops_max,
-        settings.history_changes,
-        max(BYTES_MIN, min(BYTES_MAX, settings.checkpoint_bytes)),
-    )
+def _query(service: Service, ops: list[Any]) -> list[Any]:
+    return service.query(ops)
 
 
-def machine_for(settings: Settings) -> ClusterMachine:
-    """One with the limits of that cluster."""
-    limits = limits_of(settings)
-    return ClusterMachine(settings.key_bytes_max, settings.value_bytes_max, settings.sessions_max, limits)
-
-
-class SnapshotSummary(msgspec.Struct, frozen=True):
-    """What a snapshot holds: up to which index, at which revision, how many keys and sessions."""
-
-    index: int
-    revision: int
-    keys: int
-    sessions: int
-
-
-def summarize(chunks: Iterable[bytes]) -> SnapshotSummary:
-    """Read a whole snapshot, keep nothing of it. Raises: FormatTooNew, ValueError (damaged)."""
-    stream = _contents(chunks)
-    first = next(stream, None)
-    return _summary(first, (*deque(stream, maxlen=1), (_HEADER, None))[0])
-
-
-def summary_of(first: bytes, last: bytes) -> SnapshotSummary:
-    """The same from the first and the last chunk alone. Raises: FormatTooNew, ValueError (damaged)."""
-    return _summary(_content(first)[1:], _content(last)[1:])
-
-
-def _summary(first: tuple[int, Any] | None, last: tuple[int, Any]) -> SnapshotSummary:
-    header = _read_header(first)
-    kind, content = last
-    if kind != _END or type(content) is not list or list(map(type, content)) != [int, int]:
-        raise ValueError("snapshot is damaged: its end is missing")
-    return SnapshotSummary(header.index, header.revision, content[0], content[1])
-
-
-class MachineSnapshot:
-    """A frozen view; closed when its chunks were read, when their iterator is closed, or when it is dropped."""
+class ClusterMachine(ServiceHost):
+    """The machine of a cluster: the key-value store, and the other registered services (see `node.features`)."""
 
     def __init__(
         self,
-        header: list[int],
-        view: View,
-        sessions: list[tuple[int, Session]],
-        leases: Iterator[list[Any]],
-        changes: Iterator[list[Any]],
+        key_bytes_max: int,
+        value_bytes_max: int,
+        sessions_max: int,
+        limits: StateLimits = DEFAULT_LIMITS,
+        others: Sequence[Service] = (),
     ) -> None:
-        self._header = header
-        self._view = view
-        self._sessions = sessions
-        self._leases = leases
-        self._changes = changes
+        super().__init__(KvStore(key_bytes_max, value_bytes_max, limits), others, sessions_max)
 
-    def chunks(self) -> Iterator[bytes]:
-        """See Snapshot.chunks. To be called once."""
-        return _Chunks(self)
+    @property
+    def kv(self) -> KvStore:
+        """The store. `restore` replaces it with a new object."""
+        assert isinstance(self.first, KvStore)
+        return self.first
 
-    def digest(self) -> Iterator[str | None]:
-        """See Snapshot.digest. The digests of the pairs are added up, so that their order does not matter."""
-        pairs_sum = 0
-        ordered = hashlib.blake2b(digest_size=DIGEST_BYTES)
-        for kind, content in self.contents():
-            if kind == _CHANGES:
-                continue
-            if kind != _PAIRS:
-                ordered.update(encode((kind, content)))
-                yield None
-                continue
-            for start in range(0, len(content), 2 * DIGEST_SLICE):
-                pairs_sum += _sum_of_digests(content[start : start + 2 * DIGEST_SLICE])
-                yield None
-        self.close()
-        ordered.update((pairs_sum % (1 << 8 * DIGEST_BYTES)).to_bytes(DIGEST_BYTES, "little"))
-        yield ordered.hexdigest()
+    @property
+    def leases(self) -> Any:
+        return self.kv.leases
 
-    def close(self) -> None:
-        self._view.close()
-
-    def __del__(self) -> None:
-        self._view.close()
-
-    def contents(self) -> Iterator[tuple[int, Any]]:
-        """(kind, content) of every chunk in order."""
-        yield _HEADER, self._header
-        for leases in self._leases:
-            yield _LEASES, leases
-        pair_count = 0
-        for pairs in self._view.pairs():
-            pair_count += len(pairs) // 2
-            yield _PAIRS, pairs
-        for rows in session_rows(self._sessions):
-            yield _SESSIONS, rows
-        for changes in self._changes:
-            yield _CHANGES, changes
-        yield _END, [pair_count, len(self._sessions)]
-
-
-def _sum_of_digests(pairs: list[str | bytes]) -> int:
-    """Over [key, value, key, value, ...]."""
-    found = 0
-    for pair in zip(pairs[::2], pairs[1::2], strict=True):
-        found += int.from_bytes(hashlib.blake2b(encode(pair), digest_size=DIGEST_BYTES).digest(), "little")
-    return found
-
-
-class _Chunks:
-    """Iterator over encoded chunks. A class and not a generator: closing a generator that never ran runs nothing."""
-
-    def __init__(self, snapshot: MachineSnapshot) -> None:
-        self._snapshot = snapshot
-        self._contents = enumerate(snapshot.contents())
-
-    def __iter__(self) -> Iterator[bytes]:
-        return self
-
-    def __next__(self) -> bytes:
-        try:
-            sequence, (kind, content) = next(self._contents)
-        except StopIteration:
-            self.close()
-            raise
-        body = encode((sequence, kind, content))
-        return crc32(body).to_bytes(4, "little") + body
-
-    def close(self) -> None:
-        self._contents = enumerate(iter(()))
-        self._snapshot.close()
-
-
-def _contents(chunks: Iterable[bytes]) -> Iterator[tuple[int, Any]]:
-    """(kind, content) of every chunk, checked for damage, gaps and order. Raises: ValueError."""
-    for expected, chunk in enumerate(chunks):
-        sequence, kind, content = _content(chunk)
-        if sequence != expected:
-            raise ValueError(f"snapshot is damaged: chunk {sequence} where {expected} should be")
-        yield kind, content
-
-
-def _content(chunk: bytes) -> tuple[int, int, Any]:
-    """(sequence number, kind, content) of one chunk. Raises: ValueError."""
-    body = memoryview(chunk)[4:]
-    if len(chunk) < 5 or crc32(body) != int.from_bytes(chunk[:4], "little"):
-        raise ValueError("snapshot is damaged: checksum of a chunk")
-    try:
-        sequence, kind, content = decode(body)
-    except (ValueError, TypeError, RecursionError) as error:
-        raise ValueError(f"snapshot is damaged: a chunk: {error}") from None
-    return sequence, kind, content
-
-
-def _read_header(first: tuple[int, Any] | None) -> _Header:
-    if first is None or first[0] != _HEADER:
-        raise ValueError("snapshot is damaged: it does not start with a header")
-    content = first[1]
-    if type(content) is list and content and type(content[0]) is int and content[0] > VERSION:
-        raise FormatTooNew(
-            f"the snapshot has version {content[0]}, this zcluster reads up to {VERSION}; upgrade zcluster on this node"
-        )
-    try:
-        return msgspec.convert(content, _Header)
-    except msgspec.ValidationError as error:
-        raise ValueError(f"snapshot is damaged: header: {error}") from None
+    @property
+    def changes(self) -> Any:
+        return self.kv.changes

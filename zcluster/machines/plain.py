@@ -27,10 +27,7 @@ from typing import Any, Final, Protocol
 
 from zcluster.errors import FormatTooNew
 from zcluster.machines.host import SessionMachine
-from zcluster.machines.kv.history import History
-from zcluster.machines.kv.leases import Leases
-from zcluster.machines.kv.quota import Quota
-from zcluster.machines.kv.store import CHUNK_BYTES
+from zcluster.machines.service import CHUNK_BYTES
 from zcluster.machines.sessions import Session, Sessions, session_rows
 from zcluster.wire import VERSION, decode, encode
 
@@ -56,9 +53,6 @@ class PlainMachine(SessionMachine):
         super().__init__(lambda ops: [self._plain.apply(op) for op in ops], sessions_max)
         self._new = new
         self._plain = new()
-        self.leases = Leases()  # a plain object has none
-        self.changes = History()
-        self.usage = Quota()  # not measured, and not limited
 
     def query(self, ops: list[Any]) -> bytes:
         """See Machine.query."""

@@ -26,7 +26,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any, Final
 
-from zcluster.machines.kv.store import CHUNK_BYTES
+from zcluster.machines.service import CHUNK_BYTES
 from zcluster.wire import E_BAD_REQUEST, E_FULL, E_UNKNOWN_SESSION, E_WINDOW, WINDOW, encode
 
 RESULT_BYTES_MAX: Final = 64 << 20

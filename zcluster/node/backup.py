@@ -23,8 +23,10 @@ import msgspec
 from zcluster import wire
 from zcluster.config import FORMAT, ClusterSpec, Settings
 from zcluster.errors import Corrupt, StorageError
-from zcluster.machines.api import Unfinished
-from zcluster.machines.host import ClusterMachine, SnapshotSummary, machine_for, summary_of
+from zcluster.machines.host import ClusterMachine
+from zcluster.machines.service import Unfinished
+from zcluster.machines.snapshot import SnapshotSummary, summary_of
+from zcluster.node.features import machine_for
 from zcluster.node.replica import Applied
 from zcluster.storage.backup_file import Backup, Manifest
 from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints, read_checkpoint, verify
@@ -176,7 +178,7 @@ def seed_nodes(disk_of: Callable[[str], Disk], spec: ClusterSpec, seed: SeedStat
     Raises: Conflict, StorageError.
     """
     machine, settings = seed.machine, spec.settings
-    machine.begin_anew(spec.cluster_id)
+    machine.start_new_cluster(spec.cluster_id)
     voters = tuple(sorted(node.replica_id for node in spec.nodes))
     configuration = Configuration(voters, accept_quorum=settings.accept_quorum)
     meta = SnapshotMeta(max(1, seed.index), FIRST_EPOCH, configuration, seed.log_time_ms)

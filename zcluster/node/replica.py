@@ -25,24 +25,21 @@ from zcluster import wire
 from zcluster.consensus.api import AnyMessage, AppendReply, Consensus, InstallSnapshot, Ready
 from zcluster.consensus.log import ENTRY_OVERHEAD_BYTES
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader
-from zcluster.machines.api import Machine, Snapshot, Unfinished
-from zcluster.machines.kv.history import PREVIOUS_SINCE
-from zcluster.machines.kv.leases import LeaseId
-from zcluster.machines.kv.store import QUOTA_SINCE
+from zcluster.machines.api import Machine, Snapshot
+from zcluster.machines.service import Unfinished
+from zcluster.node.duty import LeaderDuty, Stage
 from zcluster.node.handover import HandoverPolicy
-from zcluster.node.leases import LeaseClock
-from zcluster.node.quota import QuotaCheck, QuotaOf, no_quota
 from zcluster.node.requests import (
     Backlog,
-    KeepAlive,
     MembershipRequest,
+    Parked,
     Proposal,
     Proposals,
     Read,
     Reads,
+    Reply,
     Waiter,
     check_hello,
-    decode_keep_alive,
     decode_membership,
     decode_number,
     decode_read,
@@ -51,7 +48,6 @@ from zcluster.node.requests import (
     propose_change,
 )
 from zcluster.node.snapshots import CheckpointPolicy, Checkpoints, Digests
-from zcluster.node.watches import Watch, Watches, decode_unwatch, decode_watch
 from zcluster.status import ChangeStep, text
 from zcluster.types import (
     KIND_CONFIG,
@@ -74,10 +70,7 @@ APPLY_BYTES: Final = 1 << 20
 APPLY_DELAY: Final[Nanoseconds] = 20 * MS
 """While entries keep coming, a follower applies them this much later at most, many in one go: that spares it a turn
 for each. A heartbeat that commits more ends the wait, and so does any request of a client."""
-WATCHERS_MAX: Final = 10_000
-WATCHES_SINCE: Final = 3
-"""The cluster version that begins leases and watches."""
-NOBODY: Final[Waiter] = (b"", 0)  # what a replica asks of itself; nobody waits for the answer
+NO_CLIENT: Final[Waiter] = (b"", 0)  # the waiter of a frame that the replica writes itself
 
 Addressed = tuple[ReplicaId, AnyMessage]
 NameOf = Callable[[ReplicaId], str | None]
@@ -328,10 +321,6 @@ def _decode_configuration(entry: Entry) -> Configuration:
     return msgspec.structs.replace(decoded, index=entry.index)
 
 
-def _version_for(watch: Watch) -> int:
-    return PREVIOUS_SINCE if watch.previous else WATCHES_SINCE
-
-
 def _too_new(entry: Entry, what: str) -> FormatTooNew:
     return FormatTooNew(f"entry {entry.index} {what}: written by a newer zcluster; upgrade")
 
@@ -358,15 +347,22 @@ class Replica:
         digest_interval: Nanoseconds = 0,
         name_of: NameOf = unnamed,
         apply_bytes: int = APPLY_BYTES,
-        watchers_max: int = WATCHERS_MAX,
         knows: int = wire.VERSION,
-        quota_of: QuotaOf = no_quota,
+        duties: Sequence[LeaderDuty[Any]] = (),
     ) -> None:
-        """`applied`: what `machine` has already been restored from (index 0: nothing). `verify_death`: asks the system
-        whether that incarnation of a replica has exited; used only when a peer claims so. `handover`: None: it leads
-        for as long as it can. `apply_bytes`: a turn applies committed entries until they are as large as that.
-        `knows`: less than the newest cluster version in simulations of older code. `quota_of`: the quota that it sets
-        as a leader."""
+        """Wrap a consensus core and a machine.
+
+        Args:
+            applied: The checkpoint that `machine` was restored from. Index 0 means none.
+            verify_death: Asks the system whether an incarnation of a replica has exited, when a peer claims so.
+            handover: When to give the leadership away. With None the replica leads for as long as it can.
+            apply_bytes: A turn applies committed entries until their total size reaches this.
+            knows: The newest cluster version that it applies. Simulations of older code lower it.
+            duties: The leader duties of the machine's services. Duties of one stage run in this order.
+
+        Raises:
+            ValueError: Two duties take the same kind of request.
+        """
         self.core = core
         self.cluster_id = cluster_id
         self.applied_total = 0  # frames, in this life
@@ -381,17 +377,17 @@ class Replica:
         self._committed: deque[Entry] = deque()  # to be applied
         self._unfinished = False  # the first of them is applied in part
         self._apply_at: Nanoseconds = 0  # not before
-        self._quota = QuotaCheck(quota_of)
         self._backlog = Backlog()
         self._proposals = Proposals()
         self._reads = Reads()
         self._changes: list[tuple[Waiter, MembershipRequest]] = []  # asked for, to be proposed in this turn
-        self.leases = LeaseClock()
-        self.watches = Watches(watchers_max, machine.changes)
-        self._writes_wait = False  # until the log is quiet, so that leases can end
-        self._led_term: Term = 0
-        self._inherited_index: Index | None = None  # the end of the log when that term began, until it is applied
-        self._now = now  # of the turn
+        self.duties = duties
+        self._duties_at = [[duty for duty in duties if duty.stage == stage] for stage in Stage]
+        self._duty_for = {kind: duty for duty in duties for kind in duty.request_kinds}
+        if len(self._duty_for) < sum(len(duty.request_kinds) for duty in duties):
+            raise ValueError("two leader duties take the same kind of request; give each kind to one duty")
+        self._on_duty = False  # the duties may hold state or requests, so they must be told to step down
+        self.now = now  # of the current turn
         self._after_persist = AfterPersistQueue()
         self._announced: tuple[ReplicaId, Term] = (0, 0)
         self._handover = handover or HandoverPolicy(NO_REPLICA, NO_REPLICA, NEVER)
@@ -419,12 +415,8 @@ class Replica:
                 self._take_transfer(waiter, body, now)
             elif kind == wire.MEMBERSHIP:
                 self._take_membership(waiter, body)
-            elif kind == wire.KEEP_ALIVE:
-                self._take_keep_alive(waiter, body, now)
-            elif kind in (wire.WATCH, wire.WATCH_PREVIOUS):
-                self._take_watch(waiter, kind, body, now)
-            elif kind == wire.UNWATCH:
-                self.watches.close(client, decode_unwatch(body))
+            elif kind in self._duty_for:
+                self._send_for_duty(self._duty_for[kind].take(self, waiter, kind, body, now))
             else:
                 raise InvalidInput(f"unknown request kind {kind}")
         except (NotLeader, Busy, InvalidInput) as error:
@@ -452,7 +444,7 @@ class Replica:
         a leader still waits for a follower, and a follower has answered."""
         ready = self.core.ready()
         if ready is not None:
-            self._now = now
+            self.now = now
             self._take_ready(ready, None, None)
         return ready is not None or (bool(self._committed) and now >= self._apply_at)
 
@@ -520,40 +512,35 @@ class Replica:
         if self._reads.deferred:
             return 0
         due = min(self.core.next_deadline(), self.checkpoints.due, self._apply_at if self._committed else NEVER)
-        if self.watches.active:
-            due = min(due, self.watches.next_deadline())
         if self.core.is_leader:
             due = min(due, self.digests.next_deadline(self.applied_total), self._handover.next_deadline(self.core))
-            if self.leases.due < due and not self._writes_wait:  # else the next commit is awaited
-                due = self.leases.due
-            if self.leases.ttl_clock is not None and not self._writes_wait:
-                due = min(due, self.leases.ttl_clock.due)
+            for duty in self.duties:
+                if (duty_due := duty.next_deadline()) < due:
+                    due = duty_due
         return due
 
     # -- the turn -----------------------------------------------------------------------------------------------------
     def turn(self, now: Nanoseconds, wall_ms: int) -> Effects:
         """Let everything that came in take effect. Call after each batch of inputs."""
-        self._now = now
+        self.now = now
         core, reads, digests = self.core, self._reads, self.digests
         if now >= digests.due and core.is_leader and digests.wants_mark(self.applied_total, now):
-            self._backlog.add(NOBODY, wire.MARK_FRAME)
+            self._backlog.add(NO_CLIENT, wire.MARK_FRAME)
         self._apply_room = self._apply_bytes
         if self._committed and (now >= self._apply_at or core.is_leader):
             self._apply()
         if core.is_leader and self.applied.machine.version < self.applied.knows:
             self._raise_version(now, wall_ms)
-        if core.is_leader and self.applied.machine.version >= QUOTA_SINCE:
-            self._set_quota(now, wall_ms)
+        if core.is_leader:
+            self._run_duties(Stage.BEFORE_WRITES, wall_ms)
         if self._backlog.frames:
             self._propose(now, wall_ms)
         if reads.count:
             self._redirect([waiter for waiter, _ in reads.ask(core, now)])
             reads.retry(self._answer_read)
         self._drain(None, None)
-        if self.applied.machine.leases.ttls or self.leases.counting:
-            self._writes_wait = self._end_leases(now, wall_ms)
-        if core.is_leader and (core.term != self._led_term or self._inherited_index is not None):
-            self._inherit_leases(now)
+        if core.is_leader:
+            self._run_duties(Stage.AFTER_READS, wall_ms)
         while self._backlog.frames and self._propose(now, wall_ms):  # room again: what was applied has left the window
             self._drain(None, None)
         if self._changes and not self._committed:  # they start from the configuration that is committed
@@ -568,11 +555,7 @@ class Replica:
         if digests.waiters:
             for waiter, index, digest in digests.answers(self.applied.index):
                 self._out.result(waiter, [index, digest])
-        self.watches.follow(self.applied.machine.changes, now)
-        if self.watches.active:  # last: the client that made a change hears of it first
-            self._answer_watches()
-        if self.leases.counting:
-            self.leases.expect(max(now, self.next_deadline()))
+        self._finish_duties(wall_ms)
         out, self._out = self._out, Effects(self._name_of)
         return out
 
@@ -581,7 +564,10 @@ class Replica:
         if not self.core.is_leader:
             self._redirect(self._backlog.clear())
             return False
-        if self._writes_wait or self._proposals.window_full(self.core.term, self.applied.index):
+        for duty in self.duties:
+            if duty.holds_writes:
+                return False
+        if self._proposals.window_full(self.core.term, self.applied.index):
             return False
         frames, waiting = self._backlog.take()
         payload = wire.encode_payload(0, wall_ms, frames)
@@ -607,78 +593,12 @@ class Replica:
                 index, term = self.core.propose(wire.encode_version(wall_ms, version), now)
                 self._raising = term, index
 
-    def _set_quota(self, now: Nanoseconds, wall_ms: int) -> None:
-        members = self.applied.configuration
-        replicas = max(1, len(members.voters) + len(members.learners))
-        quota_bytes = self._quota.change(self.applied.machine.usage, replicas, self.core.term, now)
-        if quota_bytes is not None:
-            self._propose_own(wire.leader_frame([[wire.OP_QUOTA, quota_bytes]]), now, wall_ms)
-
     def _propose_own(self, frame: bytes, now: Nanoseconds, wall_ms: int) -> Index | None:
         """Propose a frame that no client waits for. Returns: its index; None: it was refused."""
         try:
             return self.core.propose(wire.encode_payload(0, wall_ms, [frame]), now)[0]
         except (NotLeader, Busy):
             return None
-
-    def _record_time(self, now: Nanoseconds, wall_ms: int) -> None:
-        """Propose a tick of the ttl clock if one is due, and resume the idle leases that are kept alive."""
-        ttl_clock, resumed = self.leases.ttl_clock, self.leases.take_resumed()
-        for start in range(0, len(resumed), wire.OPS_MAX):
-            self._propose_own(wire.leader_frame(resumed[start : start + wire.OPS_MAX]), now, wall_ms)
-        if ttl_clock is not None and now >= ttl_clock.due:
-            frame = wire.leader_frame([ttl_clock.tick(self.applied.machine.leases, now)])
-            if (index := self._propose_own(frame, now, wall_ms)) is not None:
-                ttl_clock.proposed(index)
-        elif not resumed:
-            return
-        self._drain(None, None)
-
-    def _inherit_leases(self, now: Nanoseconds) -> None:
-        if self.core.term != self._led_term:
-            self._led_term, self._inherited_index = self.core.term, self.core.status().last_index
-        if self._inherited_index is not None and self.applied.index >= self._inherited_index:
-            self._inherited_index = None
-            self.leases.inherit(self.applied.machine.leases, now)
-
-    def _counted_ms(self, lease: LeaseId) -> int | None:
-        return self.leases.left_ms(self.applied.machine.leases, lease, self._now)
-
-    def _end_leases(self, now: Nanoseconds, wall_ms: int) -> bool:
-        """Count the leases of a leader, and propose the end of those that are over.
-
-        Returns: whether writes are to wait until everything is committed, so that this can be done (`node.leases`).
-        """
-        if not self.core.is_leader:
-            self.leases.stop()
-            return False
-        leases = self.applied.machine.leases
-        self.leases.update(leases, self.core.term, self.applied.index, now)
-        leases.counted_ms = self._counted_ms
-        if not self.leases.wants_entry(now):
-            self._record_time(now, wall_ms)
-            return False
-        if self.core.commit_index < self.core.status().last_index:
-            return True
-        if self._committed and leases.has_clock:  # one of them may resume an idle lease
-            return True
-        frame = self.leases.end(leases, now)
-        if frame is not None:
-            index = self._propose_own(frame, now, wall_ms)
-            if index is None:
-                self.leases.refused(now)
-            else:
-                self.leases.proposed(index)
-                self._drain(None, None)
-        self._record_time(now, wall_ms)
-        return False
-
-    def _answer_watches(self) -> None:
-        if not self.core.is_leader:
-            self._redirect(self.watches.clear())
-            return
-        for answer in self.watches.answers(self._now):
-            self._out.reply(*answer)
 
     def _propose_changes(self, now: Nanoseconds) -> None:
         changes, self._changes = self._changes, []
@@ -704,12 +624,8 @@ class Replica:
             self._take_ready(ready, machine, installed)
         if self._reads.count:
             self._reads.serve(self.applied.index, self._answer_read)
-            if self._unfinished and self._knows_all_expiries():  # a long deletion must not cost clients their leases
-                self._reads.serve_keep_alives(self._answer_read)
-
-    def _knows_all_expiries(self) -> bool:
-        """Whether every entry that is not applied yet is this leader's own, so that `leases` knows what it ends."""
-        return self.core.is_leader and self.core.term == self._led_term and self._inherited_index is None
+            if self._unfinished:  # a long entry must not delay requests that do not depend on it
+                self._reads.serve_overtaking(self._answer_read)
 
     def _take_ready(self, ready: Ready, machine: Machine | None, installed: SnapshotMeta | None) -> None:
         out = self._out
@@ -730,7 +646,7 @@ class Replica:
             out.messages += self._after_persist.add(ready.seq, ready.messages_after_persist)
         if ready.committed:
             if not self._committed and not self._reads.count:
-                self._apply_at = self._now + APPLY_DELAY
+                self._apply_at = self.now + APPLY_DELAY
             self._committed += ready.committed
             if ready.write is None or self.core.is_leader:  # else later: a leader waits for this write
                 self._apply()
@@ -743,6 +659,8 @@ class Replica:
         """Replace the state by a received checkpoint. A capture of the old state still counts for nothing newer."""
         assert meta.index > self.applied.index, "a checkpoint must not take the state back"
         self.applied.replace(machine, meta)
+        for duty in self.duties:
+            duty.service = machine.services[duty.service.name]
         self._unfinished = False
         self._committed.clear()  # the core takes no checkpoint that is older than what is committed
         self._proposals.forget(meta.index)
@@ -798,10 +716,8 @@ class Replica:
             if body is None:
                 return False
             self._out.reply(waiter, wire.RESULT, body)
-        elif isinstance(asked, KeepAlive):
-            self._keep_alive(waiter, asked)
-        elif isinstance(asked, Watch):
-            self._begin_watch(asked)
+        elif isinstance(asked, Parked):
+            self._send_for_duty(asked.answer())
         elif is_done(asked, self.applied.configuration):
             self._out.reply(waiter, wire.RESULT, encode_configuration(self.applied.configuration))
         else:
@@ -818,7 +734,7 @@ class Replica:
         consistency, bound_ms, ops = decode_read(body)
         self._check_room_for_reads()
         if consistency in (wire.LINEARIZABLE, wire.LEASE):
-            self._check_leader()
+            self.check_leader()
             self._reads.arrive(consistency, (waiter, ops))
         elif consistency == wire.EVENTUAL:
             self._reads.answer_now((waiter, ops), self._answer_read)
@@ -854,60 +770,11 @@ class Replica:
 
     def _take_membership(self, waiter: Waiter, body: bytes) -> None:
         asked = decode_membership(body)
-        self._check_leader()
+        self.check_leader()
         self._check_room_for_reads()
         self._reads.arrive(wire.LINEARIZABLE, (waiter, asked))
 
-    def _take_keep_alive(self, waiter: Waiter, body: bytes, now: Nanoseconds) -> None:
-        try:
-            asked = decode_keep_alive(body)
-        except InvalidInput as error:
-            self._out.fail(waiter, str(error), wire.E_BAD_ARGUMENTS)
-            return
-        self._check_leader()
-        self._check_room_for_reads()
-        self.leases.keep(self.applied.machine.leases, asked.leases, now)  # so that none ends while this waits
-        self._reads.arrive(wire.LINEARIZABLE, (waiter, asked))
-
-    def _keep_alive(self, waiter: Waiter, asked: KeepAlive) -> None:
-        """A leader that was one when this was asked answers."""
-        if not self._knows_watches(waiter):
-            return
-        alive = self.leases.keep(self.applied.machine.leases, asked.leases, self._now)
-        if alive is None:
-            self._out.refuse(waiter, Busy("one of these leases is being ended or resumed; retry"))
-        else:
-            self._out.result(waiter, alive)
-
-    def _take_watch(self, waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> None:
-        """What it asks after may not be applied here yet; a barrier tells."""
-        try:
-            watch = decode_watch(waiter, kind, body, now)
-        except InvalidInput as error:
-            self._out.fail(waiter, str(error), wire.E_BAD_ARGUMENTS)
-            return
-        self._check_leader()
-        machine = self.applied.machine
-        if machine.version >= _version_for(watch) and watch.revision <= machine.changes.last:
-            self._begin_watch(watch)
-        else:
-            self._check_room_for_reads()
-            self._reads.arrive(wire.LINEARIZABLE, (waiter, watch))
-
-    def _begin_watch(self, watch: Watch) -> None:
-        if self._knows_watches(watch.waiter, _version_for(watch)) and not self.watches.ask(watch):
-            count = len(self.watches.asked)
-            text = f"there are {count} watches already; end some, or start the cluster with a higher watchers_max"
-            self._out.fail(watch.waiter, text, wire.E_LIMIT)
-
-    def _knows_watches(self, waiter: Waiter, since: int = WATCHES_SINCE) -> bool:
-        """Whether the cluster has leases and watches, as of version `since`; the client is told if not."""
-        version = self.applied.machine.version
-        if version < since:
-            self._out.fail(waiter, f"unknown in cluster version {version}: some nodes run an older zcluster")
-        return version >= since
-
-    def _check_leader(self) -> None:
+    def check_leader(self) -> None:
         if not self.core.is_leader:
             raise NotLeader(self.core.leader, self.core.term)
 
@@ -919,6 +786,70 @@ class Replica:
     def _check_room_for_reads(self) -> None:
         if self._reads.full:
             raise Busy("too many reads are waiting")
+
+    # -- leader duties, and their view of this replica (`ReplicaView`) ------------------------------------------------
+    def _run_duties(self, stage: Stage, wall_ms: int) -> None:
+        for duty in self._duties_at[stage]:
+            work = duty.turn(self)
+            if work is None:
+                continue
+            for reply in work.replies:
+                self._out.reply(*reply)
+            for frame, done in work.proposals:
+                done(self._propose_own(frame, self.now, wall_ms))
+            if work.proposals and stage != Stage.BEFORE_WRITES:  # else they leave together with the client writes
+                self._drain(None, None)
+
+    def _finish_duties(self, wall_ms: int) -> None:
+        if self.core.is_leader:
+            self._on_duty = True
+            self._run_duties(Stage.LAST, wall_ms)
+        for duty in self.duties:
+            duty.end_turn(self)
+        if self._on_duty and not self.core.is_leader:
+            self._on_duty = False
+            for duty in self.duties:
+                self._redirect(duty.step_down())
+
+    def _send_for_duty(self, reply: Reply | None) -> None:
+        """Send a duty's reply to a request. None means that the duty may have parked the request."""
+        if reply is None:
+            self._on_duty = True
+        else:
+            self._out.reply(*reply)
+
+    def after_barrier(self, waiter: Waiter, parked: Parked) -> None:
+        self.check_leader()
+        self._check_room_for_reads()
+        self._reads.arrive(wire.LINEARIZABLE, (waiter, parked))
+
+    @property
+    def leading_term(self) -> Term | None:
+        return self.core.term if self.core.is_leader else None
+
+    @property
+    def version(self) -> int:
+        return self.applied.machine.version
+
+    @property
+    def member_count(self) -> int:
+        return len(self.applied.configuration.voters) + len(self.applied.configuration.learners)
+
+    @property
+    def applied_index(self) -> Index:
+        return self.applied.index
+
+    @property
+    def commit_index(self) -> Index:
+        return self.core.commit_index
+
+    @property
+    def last_index(self) -> Index:
+        return self.core.status().last_index
+
+    @property
+    def has_unapplied(self) -> bool:
+        return bool(self._committed)
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
     def _checkpoint(self, now: Nanoseconds) -> None:

@@ -263,28 +263,29 @@ class Proposals:
             del self._waiting[covered]
 
 
-# -- leases ------------------------------------------------------------------------------------------------------------
-class KeepAlive(msgspec.Struct, frozen=True, gc=False):
-    """A KEEP_ALIVE request: the leases that its client holds."""
-
-    leases: list[int]
-
-
-_leases = msgspec.msgpack.Decoder(list[int]).decode
-
-
-def decode_keep_alive(body: bytes) -> KeepAlive:
-    """Raises: InvalidInput."""
-    leases = decode(_leases, body, "a list of leases")
-    if len(leases) > wire.OPS_MAX:
-        raise InvalidInput(f"{len(leases)} leases in one request; at most {wire.OPS_MAX} can be kept alive at once")
-    return KeepAlive(leases)
-
-
 # -- reads -------------------------------------------------------------------------------------------------------------
-Read = tuple[Waiter, Any]
-"""Who asks, for which ops (a list); or what else is to be done once a barrier has confirmed who leads: a
-`MembershipRequest`, a `KeepAlive`, a `Watch`."""
+class Reply(NamedTuple):
+    """A message to a client, with its kind and its encoded body."""
+
+    waiter: Waiter
+    kind: int
+    body: bytes
+
+
+class Parked(NamedTuple):
+    """A leader duty's request that waits for a read barrier.
+
+    Attributes:
+        answer: Called after the barrier. Returns the reply, or None if the duty answers later.
+        may_overtake: Returns whether `answer` may run while a long entry before the barrier is still being applied.
+    """
+
+    answer: Callable[[], Reply | None]
+    may_overtake: Callable[[], bool] = lambda: False
+
+
+Read = tuple[Waiter, list[Any] | MembershipRequest | Parked]
+"""A request that waits for a barrier or an index. A list holds the operations of an ordinary read."""
 
 
 class Reads:
@@ -360,15 +361,17 @@ class Reads:
             self.deferred.popleft()
             self.count -= 1
 
-    def serve_keep_alives(self, answer: Callable[[Read], bool]) -> None:
-        """Hand the keep-alives whose barrier is confirmed to `answer`, although their index is not applied yet."""
+    def serve_overtaking(self, answer: Callable[[Read], bool]) -> None:
+        """Pass confirmed requests that may overtake a long entry to `answer`, although their index is not applied."""
         for _, reads in self._indexed:
-            keep_alives = [read for read in reads if type(read[1]) is KeepAlive]
-            if keep_alives:
-                reads[:] = [read for read in reads if type(read[1]) is not KeepAlive]
-                self.count -= len(keep_alives)
-                for read in keep_alives:
+            waiting: list[Read] = []
+            for read in reads:
+                if isinstance(read[1], Parked) and read[1].may_overtake():
+                    self.count -= 1
                     answer(read)
+                else:
+                    waiting.append(read)
+            reads[:] = waiting
 
     def serve(self, last_applied: Index, answer: Callable[[Read], bool]) -> None:
         """Hand every read whose index is applied to `answer`, which tells whether it did; else the read is deferred."""

@@ -51,8 +51,8 @@ LONGEST_MS: Final = 3_600_000
 CATCH_UP_MS: Final = 10
 MAINTAIN_EVERY: Final[Nanoseconds] = 5 * MS
 """So often the machine is asked whether it has work of its own, when it had none."""
-CHECK_PAUSE: Final = 20
-"""After checking which watchers are still connected, the loop lets so many times as long pass."""
+PROBE_PAUSE: Final = 20
+"""The pause after probing clients, as a multiple of the time that the probe took."""
 EVENTS_MAX: Final = 32
 """Of one poll; room for them is allocated each time."""
 
@@ -173,7 +173,7 @@ class Server:
         )
         self._maintain_at: Nanoseconds = 0  # not before; `_maintaining`: and there is something to do
         self._maintaining = False
-        self._check_watchers_at: Nanoseconds = 0
+        self._probe_at: Nanoseconds = 0
         self._persisted_seq = self._submitted_seq = 0
         self._stuck_since: Nanoseconds = NEVER  # nothing submitted has become durable since
         self._stopping = False
@@ -313,8 +313,8 @@ class Server:
             replica.peer_message(envelope.sender, envelope.incarnation, message, now)
         if requests:
             self._meter.asked(requests, now)
-            if replica.watches.asked:
-                self._check_watchers(requests, now)
+            if now >= self._probe_at:
+                self._probe_clients(requests, now)
         for client, kind, request, body in requests:
             if kind == wire.STATUS:
                 found = self.describe(now)
@@ -347,25 +347,24 @@ class Server:
             self._recorder.record("checkpoint_sent", to=self._name_of(to) or to, delivered=ok)
             replica.snapshot_status(to, ok, now)
 
-    def _check_watchers(self, requests: list[ClientRequest], now: Nanoseconds) -> None:
-        """End the watches of clients that have gone, when their number matters: for a status, or at the limit.
+    def _probe_clients(self, requests: list[ClientRequest], now: Nanoseconds) -> None:
+        """Tell the duties which of the clients with parked requests have disconnected.
 
         The socket reports a closed connection only when something is sent to it, so each client gets an empty message.
         """
-        watches, clients = self.replica.watches, self._clients
-        kinds = (wire.STATUS, wire.WATCH, wire.WATCH_PREVIOUS) if watches.full else (wire.STATUS,)
-        if now < self._check_watchers_at or not any(request[1] in kinds for request in requests):
-            return
-        gone: set[bytes] = set()
-        for client in watches.clients():
-            unsent = clients.unsent
-            clients.send(client, wire.pack_head(wire.PROGRESS, 0), self._encode([0, []]))
-            if clients.unsent > unsent and client not in clients.known:
-                gone.add(client)
-        watches.drop_clients(gone)
-        watches.drop_silent(now)
-        ended = monotonic()
-        self._check_watchers_at = ended + CHECK_PAUSE * (ended - now)
+        clients = self._clients
+        for duty in self.replica.duties:
+            if not duty.request_kinds or not (probed := duty.clients_to_probe(requests)):
+                continue
+            gone: set[bytes] = set()
+            for client in probed:
+                unsent = clients.unsent
+                clients.send(client, wire.pack_head(wire.PROGRESS, 0), self._encode([0, []]))
+                if clients.unsent > unsent and client not in clients.known:
+                    gone.add(client)
+            duty.drop_clients(gone, now)
+            ended = monotonic()
+            self._probe_at = ended + PROBE_PAUSE * (ended - now)
 
     def _report_handover(self, code: str, why: str) -> None:
         log(self._node, f"handing leadership over: {why}")

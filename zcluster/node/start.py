@@ -20,9 +20,9 @@ from zcluster.consensus.api import CoreSettings, Recovered
 from zcluster.consensus.log import size_bytes
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
-from zcluster.machines.host import machine_for
+from zcluster.node.features import duties_for, machine_for
 from zcluster.node.handover import HandoverPolicy
-from zcluster.node.quota import QuotaOf, no_quota
+from zcluster.node.kv.quota import QuotaOf, no_quota
 from zcluster.node.replica import NameOf, Replica, unnamed
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.storage.checkpoint import read_checkpoint
@@ -226,9 +226,8 @@ def new_replica(
         digest_interval=spec.settings.verify_seconds * 1000 * MS,
         name_of=name_of,
         apply_bytes=settings.batch_bytes_max,
-        watchers_max=spec.settings.watchers_max,
         knows=knows,
-        quota_of=lambda replicas: spec.settings.quota_bytes or default_quota(replicas),
+        duties=duties_for(machine, spec.settings, default_quota),
     )
 
 

@@ -18,16 +18,15 @@ import copy
 import re
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol, cast
 
 from zcluster import wire
 from zcluster.config import Settings
 from zcluster.errors import InvalidInput, LeaseExpired, LimitReached, NotSupported, TooLarge
-from zcluster.machines.api import Machine, Usage
-from zcluster.machines.kv.history import History
-from zcluster.machines.kv.leases import Leases
+from zcluster.machines.api import Machine
+from zcluster.machines.service import Service
 from zcluster.sim.world import Violation
 from zcluster.types import Index, ReplicaId
 
@@ -190,16 +189,8 @@ class WatchedMachine:
         return self.inner.is_merging
 
     @property
-    def leases(self) -> Leases:
-        return self.inner.leases
-
-    @property
-    def usage(self) -> Usage:
-        return self.inner.usage
-
-    @property
-    def changes(self) -> History:
-        return self.inner.changes
+    def services(self) -> Mapping[str, Service]:
+        return self.inner.services
 
     def upgrade(self, version: int) -> None:
         self.inner.upgrade(version)

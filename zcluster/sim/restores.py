@@ -34,7 +34,8 @@ import msgspec
 from zcluster import wire
 from zcluster.config import ENGINES, ClusterSpec, NodeSpec, Settings, with_fitting_quorum
 from zcluster.errors import StorageError
-from zcluster.machines.host import ClusterMachine, limits_of
+from zcluster.machines.host import ClusterMachine
+from zcluster.machines.kv.store import limits_of
 from zcluster.node.backup import BARRIER, Rebuilt, SeedState, from_backup, manifest_of, open_covering, rebuild
 from zcluster.node.first_revision import EPOCH_MS, first_revision
 from zcluster.sim.applied import Applied, KeyValueModel
@@ -194,11 +195,11 @@ def check_contents(name: str, machine: ClusterMachine, model: KeyValueModel) -> 
         raise Violation(name, f"{differ} hold {[found.get(key) for key in differ]}, not what the log says")
     if machine.kv.revision != model.revision:
         raise Violation(name, f"its revision is {machine.kv.revision}, that of the log {model.revision}")
-    if machine.usage.size_bytes != model.size_bytes:
-        raise Violation(name, f"its size is {machine.usage.size_bytes} bytes, that of the log {model.size_bytes}")
+    if machine.kv.usage.size_bytes != model.size_bytes:
+        raise Violation(name, f"its size is {machine.kv.usage.size_bytes} bytes, that of the log {model.size_bytes}")
     ttls = {lease: (ttl.ms, ttl.serial) for lease, ttl in model.ttls.items()}
-    if (machine.leases.ttls, machine.leases.owner) != (ttls, model.tied):
-        raise Violation(name, f"it has the leases {machine.leases.ttls}, the log {ttls}")
+    if (machine.kv.leases.ttls, machine.kv.leases.owner) != (ttls, model.tied):
+        raise Violation(name, f"it has the leases {machine.kv.leases.ttls}, the log {ttls}")
 
 
 # -- the next cluster -------------------------------------------------------------------------------------------------

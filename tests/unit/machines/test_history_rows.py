@@ -25,7 +25,7 @@ def reloaded(history):
 @pytest.mark.parametrize("changes_max", [40, 100_000])
 def test_replaced_values_survive_a_checkpoint(changes_max):
     store, draw = KvStore(64, 1024, StateLimits(history_changes=changes_max)), Random(1)
-    store.understand(wire.VERSION)
+    store.set_version(wire.VERSION)
     for _ in range(2_500):
         key = f"k{draw.randrange(30)}"
         store.apply([[wire.OP_DELETE, key] if draw.random() < 0.2 else [wire.OP_PUT, key, draw.randbytes(3)[1:]]])
@@ -34,7 +34,7 @@ def test_replaced_values_survive_a_checkpoint(changes_max):
 
 def test_overwritten_values_are_written_once():
     store = KvStore(64, 1024)
-    store.understand(wire.VERSION)
+    store.set_version(wire.VERSION)
     for _ in range(100):
         store.apply([[wire.OP_PUT, "k", bytes(1000)]])
     assert len(wire.encode(list(store.changes.capture(wire.VERSION)))) < 110 * 1000

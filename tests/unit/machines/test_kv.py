@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from zcluster.machines.kv import key_index
 from zcluster.machines.kv import store as kv_module
 from zcluster.machines.kv.store import KvStore, NotNow
 from zcluster.wire import (
@@ -255,7 +256,7 @@ def test_behaves_like_dict_whatever_is_captured_meanwhile(steps: list[Any]) -> N
     for step in steps:
         if step == "capture":
             if view is None:
-                view, frozen = store.capture(), dict(model)
+                view, frozen = store.freeze(), dict(model)
         elif step == "close":
             if view is not None:
                 assert pairs_of(view) == frozen
@@ -284,7 +285,7 @@ def test_behaves_like_dict_whatever_is_captured_meanwhile(steps: list[Any]) -> N
 def test_overlay_is_merged_back_in_bounded_slices() -> None:
     store = make_store()
     store.apply([[OP_PUT, f"old{i}", b"v"] for i in range(5_000)])
-    view = store.capture()
+    view = store.freeze()
     store.apply([[OP_PUT, f"k{i}", b"v"] for i in range(10_000)])
     store.apply([[OP_DELETE, f"old{i}"] for i in range(5_000)])
     while store.maintain():
@@ -306,7 +307,7 @@ def test_capture_does_not_look_at_keys() -> None:
     """O(1): the view shares the dict instead of copying it."""
     store = make_store()
     store.apply([[OP_PUT, f"k{i}", b"v"] for i in range(1000)])
-    view = store.capture()
+    view = store.freeze()
     assert view._base is store._base
     view.close()
 
@@ -418,15 +419,15 @@ def test_few_keys_are_left_to_pass_after_most_were_deleted() -> None:
 def test_index_agrees_with_sorting(steps: list[Any], lag: int) -> None:
     """With tiny buckets and slices, so that a few keys do what many do."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(kv_module, "BUCKET_KEYS_MAX", 2)
-        patch.setattr(kv_module, "TIDY_COST", 1)
+        patch.setattr(key_index, "BUCKET_KEYS_MAX", 2)
+        patch.setattr(key_index, "TIDY_COST", 1)
         for name in ("INDEX_SLICE", "INDEX_LAG_MAX", "MERGE_SLICE"):
             patch.setattr(kv_module, name, lag)
         store, view = make_store(), None
         model: dict[str, bytes] = {}
         for step in steps:
             if step == "capture":
-                view = view or store.capture()
+                view = view or store.freeze()
             elif step == "close":
                 if view is not None:
                     view.close()
@@ -460,7 +461,7 @@ def test_index_agrees_with_sorting(steps: list[Any], lag: int) -> None:
 )
 def test_increment(before: bytes | None, by: int, result: int, after: bytes) -> None:
     store = KvStore(64, 1 << 20)
-    store.understand(2)
+    store.set_version(2)
     if before is not None:
         store.apply([[OP_PUT, "n", before]])
     revision = store.revision

@@ -164,16 +164,16 @@ def test_store_does_what_the_model_says(steps: list[Any]) -> None:
         expected = model.run(list(step))
         assert run(machine, step) == run(other, step) == [expected]
     assert dict(machine.kv.items()) == {key: value for key, (_, value) in model.values.items()}
-    assert list(machine.changes.recent(0)) == list(other.changes.recent(0)) == model.changes
-    assert {lease: ttl for lease, (ttl, _) in machine.leases.ttls.items()} == model.ttls
-    assert machine.changes.last == machine.kv.revision == model.revision
+    assert list(machine.kv.changes.recent(0)) == list(other.kv.changes.recent(0)) == model.changes
+    assert {lease: ttl for lease, (ttl, _) in machine.kv.leases.ttls.items()} == model.ttls
+    assert machine.kv.changes.last == machine.kv.revision == model.revision
     assert digest_of(machine) == digest_of(other) and machine.state_hash() == other.state_hash()
 
 
 def test_expiry_takes_only_what_was_not_put_again() -> None:
     machine = new_machine()
     first, second = run(machine, [wire.OP_PUT_TTL, "k", b"1", 100], [wire.OP_PUT_TTL, "k", b"2", 100])
-    assert machine.leases.since(1) == [("k", 100, second)]
+    assert machine.kv.leases.since(1) == [("k", 100, second)]
 
     def expire(lease: int | str, revision: int) -> Any:
         frame = wire.encode((1, 0, 0, [[wire.OP_EXPIRE, lease, revision]]))

@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 from zcluster import wire
 from zcluster.errors import FormatTooNew
 from zcluster.machines.api import Machine, Snapshot
-from zcluster.machines.host import ClusterMachine, SnapshotSummary, summarize
+from zcluster.machines.host import ClusterMachine
+from zcluster.machines.snapshot import SnapshotSummary, summarize
 
 NONCE = 77
 
@@ -65,7 +66,7 @@ def test_summary_says_what_snapshot_holds_and_finds_damage() -> None:
 
 def test_begin_anew_keeps_keys_and_ends_sessions() -> None:
     machine = filled(pairs=30, sessions=2)
-    machine.begin_anew("new")
+    machine.start_new_cluster("new")
     (late,) = machine.apply(3, 3000, [frame(99, put("k0", b"late"), session=session_id(1))])
     assert wire.decode(late)["code"] == wire.E_UNKNOWN_SESSION
     assert machine.kv.revision == 30
@@ -79,7 +80,7 @@ def test_restored_clusters_give_different_session_ids() -> None:
     for cluster_id in ("", "one", "two"):  # the old cluster goes on; two others began with its state
         machine = filled(pairs=3, sessions=2)
         if cluster_id:
-            machine.begin_anew(cluster_id)
+            machine.start_new_cluster(cluster_id)
         (answer,) = machine.apply(3, 3000, [register(7)])
         given.update(wire.decode(answer))
     assert len(given) == 3
@@ -494,7 +495,7 @@ def test_operations_do_together_what_they_do_one_by_one(frames: list[list[Any]])
         machine.apply(1, 0, [register()])
     view = together.capture()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("zcluster.machines.host.PUTS_BYTES_MIN", 0)
+        patch.setattr("zcluster.machines.host.BULK_BYTES_MIN", 0)
         patch.setattr("zcluster.machines.kv.store.MERGE_SLICE", 1)
         for number, ops in enumerate(frames, 2):
             (body,) = together.apply(number, 0, [frame(number, *ops)])
@@ -502,6 +503,6 @@ def test_operations_do_together_what_they_do_one_by_one(frames: list[list[Any]])
             assert list(together.kv.items(as_in_checkpoints=True)) == list(single.kv.items(as_in_checkpoints=True))
             view.close()
             together.maintain()
-    assert list(together.changes.recent(0)) == list(single.changes.recent(0))
-    assert together.leases.ttls == single.leases.ttls
+    assert list(together.kv.changes.recent(0)) == list(single.kv.changes.recent(0))
+    assert together.kv.leases.ttls == single.kv.leases.ttls
     assert together.figures().applied == single.figures().applied

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from zcluster import wire
-from zcluster.machines.api import Unfinished
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv import scans
 from zcluster.machines.kv.quota import KEY_BYTES
 from zcluster.machines.kv.store import KvStore, Puts, StateLimits
+from zcluster.machines.service import Unfinished
 
 LIMITS = StateLimits(leases_max=3, prefix_keys_max=8, page_keys=3, delete_slice=4)
 SESSION = 1 << 32 | 7
@@ -87,7 +87,7 @@ def test_pages_show_one_revision_and_the_size_is_exact(seed: int) -> None:
     draw, store = random.Random(seed), new_machine().kv
     fill(store, "a", 30)
     for scan_id in range(8):
-        view = store.capture() if draw.random() < 0.5 else None
+        view = store.freeze() if draw.random() < 0.5 else None
         after, limit, with_values = draw.choice([None, "a07"]), draw.choice([None, 7]), draw.random() < 0.7
         expected = [pair for pair in store.items() if pair[0].startswith("a") and pair[0] > (after or "")][:limit]
         pairs: list[Any] = []
@@ -112,7 +112,7 @@ def test_pages_show_one_revision_and_the_size_is_exact(seed: int) -> None:
 
 def test_a_page_is_cut_at_about_a_mebibyte() -> None:
     store = KvStore(64, 1 << 20)
-    store.understand(4)
+    store.set_version(4)
     store.apply([[wire.OP_PUT, key, bytes(600_000)] for key in "abc"])
     pairs, cursor, _ = ask(store, wire.OP_SCAN, "", None, None, 1, None, True)
     assert (pairs[::2], cursor) == (["a", "b"], "b")
@@ -120,7 +120,7 @@ def test_a_page_is_cut_at_about_a_mebibyte() -> None:
 
 def test_writers_do_not_outrun_a_scan() -> None:
     store = KvStore(64, 64, StateLimits(page_keys=100))
-    store.understand(4)
+    store.set_version(4)
     store.apply([[wire.OP_PUT, f"{number:09}", b""] for number in range(500)])
     count, cursor, revision = ask(store, wire.OP_SCAN, "", None, None, 1, None, False)
     for _ in range(3):
@@ -180,7 +180,7 @@ def test_a_long_deletion_is_one_step_for_readers_and_applied_once() -> None:
     assert list(map(wire.decode, answers)) == [[1], [10], [23]]
     assert machine.apply(3, 0, frames) == answers
     assert dict(machine.kv.items()) == {"a00": b"later", "b00": b"v", "n": b"1"}
-    assert list(machine.changes.recent(12))[:10] == [(13 + number, f"a{number:02}", None) for number in range(10)]
+    assert list(machine.kv.changes.recent(12))[:10] == [(13 + number, f"a{number:02}", None) for number in range(10)]
     assert machine.figures().applied[wire.OP_DELETE_PREFIX] == 1
 
 
@@ -203,7 +203,7 @@ def test_ranges_beside_other_operations_are_bounded(code: int) -> None:
 
 def test_one_frame_passes_a_bounded_number_of_keys() -> None:
     store = KvStore(64, 64)
-    store.understand(4)
+    store.set_version(4)
     fill(store, "a", 5_000)
     results = store.apply([[wire.OP_COUNT, "a"]] * 21)
     assert results[:20] == [5_000] * 20
@@ -269,7 +269,7 @@ def test_progress_survives_checkpoints_and_failed_transactions() -> None:
     assert transact(store, [wire.OP_RENEW, "old", None], [wire.OP_RENEW, "new", 0]) == (wire.E_BAD_ARGUMENTS,)
     copy = copy_of(machine)
     assert copy.state_hash() == machine.state_hash()
-    for leases in (machine.leases, copy.leases):
+    for leases in (machine.kv.leases, copy.kv.leases):
         assert [leases.recorded_ms(lease) for lease in ("old", "new", 5, 6)] == [7000, 9000, 7000, 9000]
         assert (set(leases.undated), leases.starts) == ({"new", 6}, 2)
 
@@ -307,9 +307,9 @@ def full() -> ClusterMachine:
     ],
 )
 def test_a_full_store_refuses_growth(full: ClusterMachine, op: list[Any]) -> None:
-    before = full.state_hash(), full.usage.size_bytes
+    before = full.state_hash(), full.kv.usage.size_bytes
     assert run(full.kv, *op) == (wire.E_LIMIT,)
-    assert (full.state_hash(), full.usage.size_bytes) == before
+    assert (full.state_hash(), full.kv.usage.size_bytes) == before
 
 
 def test_a_full_store_takes_what_does_not_grow(full: ClusterMachine) -> None:

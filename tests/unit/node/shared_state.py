@@ -8,7 +8,8 @@ from tests.unit.node.test_replica import META0, ScriptedCore
 from zcluster import wire
 from zcluster.consensus.api import Ready, Status
 from zcluster.machines.host import ClusterMachine
-from zcluster.node.replica import WATCHES_SINCE, Replica
+from zcluster.node.kv.duties import WATCHES_SINCE, store_duties
+from zcluster.node.replica import Replica
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.types import KIND_FRAMES, MS, Entry
 
@@ -58,6 +59,12 @@ class Leader:
         self.core = Core()
         self.machine = ClusterMachine(64, 1 << 20, 100)
         self.machine.upgrade(version)
+        self.watchers_max = watchers_max
+        self.request = 0
+        self.start()
+
+    def start(self) -> None:
+        """Build a new replica around the machine, as a process does after it has restored a checkpoint."""
         self.replica = Replica(
             self.core,
             self.machine,
@@ -66,9 +73,16 @@ class Leader:
             applied=META0,
             now=0,
             verify_death=lambda replica, incarnation: False,
-            watchers_max=watchers_max,
+            duties=store_duties(self.machine.kv, self.watchers_max),
         )
-        self.request = 0
+        _, expiry, _, watching = self.replica.duties
+        self.lease_clock, self.watches = expiry.clock, watching.watches
+
+    def install(self, machine: ClusterMachine) -> None:
+        """Replace the state under the running replica, as a received checkpoint does."""
+        self.machine = self.replica.applied.machine = machine
+        for duty in self.replica.duties:
+            duty.service = machine.kv
 
     def turn(self) -> list[tuple[bytes, int, int, Any]]:
         """Returns: (client, request, kind, content) of each answer."""

@@ -12,7 +12,7 @@ from tests.unit.node.shared_state import SECOND, A, Leader, ended_by
 from zcluster import wire
 from zcluster.errors import Busy
 from zcluster.machines.kv.leases import Leases
-from zcluster.node.leases import ENDED_MAX, PAUSE, TICK, LeaseClock
+from zcluster.node.kv.leases import ENDED_MAX, PAUSE, TICK, LeaseClock
 from zcluster.types import MS, NEVER
 
 LEASE = 17
@@ -44,9 +44,9 @@ def test_lease_ends_by_one_entry_after_its_ttl() -> None:
     assert leader.ended() == [LEASE], "proposed once, while it is under way"
     leader.core.commit_all()
     leader.turn()
-    assert not leader.machine.leases.ttls
+    assert not leader.machine.kv.leases.ttls
     assert leader.machine.kv.apply([[wire.OP_GET, "k"]]) == [None]
-    assert leader.replica.leases.due == NEVER
+    assert leader.lease_clock.due == NEVER
 
 
 def test_key_with_ttl_ends_unless_put_again() -> None:
@@ -117,7 +117,7 @@ def test_many_leases_end_in_several_entries() -> None:
         leader.core.commit_all()
         leader.turn()
     assert counts == [ENDED_MAX, ENDED_MAX, 1]
-    assert not leader.machine.leases.ttls
+    assert not leader.machine.kv.leases.ttls
 
 
 # -- keeping it alive --------------------------------------------------------------------------------------------------

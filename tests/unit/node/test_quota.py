@@ -8,7 +8,7 @@ import pytest
 
 from zcluster.machines.kv.quota import Quota
 from zcluster.node import memory
-from zcluster.node.quota import CHECK_BYTES, CHECK_EVERY, QuotaCheck
+from zcluster.node.kv.quota import CHECK_BYTES, CHECK_EVERY, QuotaCheck
 
 GIB = 1 << 30
 

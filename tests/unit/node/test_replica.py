@@ -23,9 +23,6 @@ from zcluster.consensus.api import (
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, TooLarge
 from zcluster.machines.api import Snapshot
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.kv.history import History
-from zcluster.machines.kv.leases import Leases
-from zcluster.machines.kv.quota import Quota
 from zcluster.node.replica import APPLY_DELAY, AfterPersistQueue, Applied, Effects, Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
 from zcluster.node.snapshots import RETRY_AFTER, WAITERS_MAX, CheckpointPolicy
@@ -43,9 +40,6 @@ class EchoMachine:
         self.marked = False
         self.busy = False
         self.is_merging = False
-        self.leases = Leases()
-        self.usage = Quota()
-        self.changes = History()
 
     def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
         self.applied.append((index, log_time_ms, frames))

@@ -6,8 +6,8 @@ from typing import Any
 
 from tests.unit.node.shared_state import SECOND, A, Leader
 from zcluster import wire
-from zcluster.node.leases import IDLE_AFTER, TICK
-from zcluster.node.ttl_clock import INTERVAL_MAX, INTERVAL_MIN
+from zcluster.node.kv.leases import IDLE_AFTER, TICK
+from zcluster.node.kv.ttl_clock import INTERVAL_MAX, INTERVAL_MIN
 from zcluster.types import MS
 
 LEASE = 17
@@ -28,6 +28,7 @@ def successor(leader: Leader) -> Leader:
     """A leader in another process, with another clock, that has the same state."""
     restarted = Leader(version=4)
     restarted.machine.restore(leader.machine.capture().chunks())
+    restarted.start()
     restarted.now = 10**6 * SECOND
     restarted.turn()
     return restarted

@@ -13,8 +13,8 @@ from zcluster import wire
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.history import History
 from zcluster.machines.kv.store import Puts, StateLimits
-from zcluster.node import feeds, trail, watches
-from zcluster.node.watches import Watch, Watches
+from zcluster.node.kv import feeds, trail, watches
+from zcluster.node.kv.watches import Watches, WatchRequest
 
 
 def put(key: str, value: bytes = b"v") -> list[Any]:
@@ -129,7 +129,7 @@ def small_history(leader: Leader) -> ClusterMachine:
     """Let the leader's history hold few changes: two blocks of 1,000."""
     machine = ClusterMachine(64, 1 << 20, 100, StateLimits(history_changes=1000, history_bytes=1 << 20))
     machine.upgrade(leader.machine.version)
-    leader.machine = leader.replica.applied.machine = machine
+    leader.install(machine)
     leader.turn()
     return machine
 
@@ -142,7 +142,7 @@ def flood(leader: Leader, key: str = "other", value: bytes = b"v") -> None:
 
 def test_quiet_watcher_of_an_older_client_goes_on_before_its_revision_leaves_history() -> None:
     leader = Leader()
-    history = small_history(leader).changes
+    history = small_history(leader).kv.changes
     leader.ask(wire.WATCH, 1, "quiet", 0)
     asked = 0
     for _ in range(500):
@@ -157,7 +157,7 @@ def test_quiet_watcher_of_an_older_client_goes_on_before_its_revision_leaves_his
 
 def test_quiet_watchers_of_a_client_share_one_message_of_progress() -> None:
     leader = Leader(watchers_max=1000)
-    history = small_history(leader).changes
+    history = small_history(leader).kv.changes
     requests = [leader.ask(wire.WATCH, number, f"quiet/{number}", 0, True) for number in range(1000)]
     assert leader.turn() == []
     flood(leader)
@@ -170,15 +170,15 @@ def test_quiet_watchers_of_a_client_share_one_message_of_progress() -> None:
 
 def test_watcher_that_is_too_far_behind_its_own_keys_is_told() -> None:
     leader = Leader()
-    history = small_history(leader).changes
+    history = small_history(leader).kv.changes
     flood(leader, "k")
     assert heard(leader, "k", history.first - 1) == [[history.first, None]]
-    assert not leader.replica.watches.asked
+    assert not leader.watches.asked
 
 
 def test_slow_watcher_costs_no_more_than_the_history() -> None:
     leader = Leader()
-    history = small_history(leader).changes
+    history = small_history(leader).kv.changes
     watch(leader, "k")
     leader.apply(put("k"))
     leader.turn()
@@ -190,7 +190,7 @@ def test_slow_watcher_costs_no_more_than_the_history() -> None:
 @pytest.mark.parametrize("value", [b"v", bytes(1 << 20)], ids=["many", "large"])
 def test_other_keys_do_not_push_changes_out_between_two_requests(value: bytes) -> None:
     leader = Leader()
-    history = small_history(leader).changes
+    history = small_history(leader).kv.changes
     watch(leader, "k")
     leader.apply(put("k"))
     assert contents(leader) == [[1, [1, "k", b"v"]]]
@@ -204,7 +204,7 @@ def test_other_keys_do_not_push_changes_out_between_two_requests(value: bytes) -
 @pytest.mark.parametrize("value", [b"v", bytes(1 << 20)], ids=["many", "large"])
 def test_new_leader_serves_a_revision_that_other_keys_have_pushed_out(value: bytes) -> None:
     leader = Leader()
-    history = small_history(leader).changes
+    history = small_history(leader).kv.changes
     leader.core.is_leader = False
     large = bytes(100_000)
     leader.apply(put("k"), [wire.OP_DELETE, "k"], put("k", large))
@@ -218,7 +218,7 @@ def test_new_leader_serves_a_revision_that_other_keys_have_pushed_out(value: byt
 def test_keys_alone_prove_that_nothing_was_missed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trail, "BLOCKS_BYTES_MAX", 0)
     leader = Leader()
-    history = small_history(leader).changes
+    history = small_history(leader).kv.changes
     leader.apply(put("k", b"lost"), [wire.OP_DELETE, "k"])
     flood(leader)
     assert heard(leader, "k", 0) == [[history.first, None]], "the first value is gone"
@@ -248,7 +248,7 @@ def test_watcher_hears_more_deletions_than_the_history_holds() -> None:
 def test_feeds_of_slow_watchers_are_bounded_together(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "FEEDS_BYTES_MAX", 50_000)
     leader = Leader()
-    history = small_history(leader).changes
+    history = small_history(leader).kv.changes
     watch(leader, "k")
     leader.apply(put("k"), put("k", bytes(100_000)), put("k"))
     leader.turn()
@@ -295,7 +295,7 @@ def restarted(leader: Leader) -> None:
     machine = ClusterMachine(64, 1 << 20, 100)
     machine.restore(leader.machine.capture().chunks())
     machine.upgrade(wire.VERSION)
-    leader.machine = leader.replica.applied.machine = machine
+    leader.install(machine)
 
 
 def test_previous_values_survive_a_restart() -> None:
@@ -320,7 +320,7 @@ def test_previous_value_that_an_older_checkpoint_lacks_is_not_made_up() -> None:
 
 def test_deleted_values_do_not_swell_the_history() -> None:
     leader = Leader(wire.VERSION)
-    history = small_history(leader).changes
+    history = small_history(leader).kv.changes
     leader.apply(*(put(f"k{number}", bytes(100_000)) for number in range(100)))
     leader.apply([wire.OP_DELETE_PREFIX, "k"])
     assert sum(len(wire.encode(row)) for row in history.capture(wire.VERSION)) <= 1 << 20
@@ -332,7 +332,7 @@ def test_repeated_question_takes_the_place_of_the_first(prefix: str) -> None:
     leader = Leader()
     watch(leader, "k")
     watch(leader, prefix)
-    assert len(leader.replica.watches.asked) == 1
+    assert len(leader.watches.asked) == 1
     leader.apply(put("k"), put("other"))
     assert [request for _, request, _, _ in leader.turn()] == [2]
 
@@ -360,7 +360,7 @@ def test_closing_and_requests_may_overtake_each_other() -> None:
     leader = Leader()
     leader.replica.client_message(A, wire.UNWATCH, 0, wire.encode([[1, 7]]), 0)
     leader.replica.client_message(A, wire.WATCH, 7, wire.encode([1, "closed", 0]), 0)
-    assert not leader.replica.watches.asked
+    assert not leader.watches.asked
     leader.replica.client_message(A, wire.WATCH, 9, wire.encode([1, "new", 0]), 0)
     leader.replica.client_message(A, wire.UNWATCH, 0, wire.encode([[1, 8]]), 0)
     leader.apply(put("new"))
@@ -386,7 +386,7 @@ def test_too_many_watchers_are_refused_until_silent_ones_are_dropped() -> None:
     assert "watchers_max" in text
     leader.now += watches.SILENT_MAX // 2
     assert watch(leader, "k", number=3) == []
-    assert [number for _, number in leader.replica.watches.asked] == [2, 3]
+    assert [number for _, number in leader.watches.asked] == [2, 3]
 
 
 def test_nobody_who_waits_wakes_the_loop() -> None:
@@ -417,7 +417,7 @@ def test_every_change_once_and_in_order(prefixes: list[str], steps: list[Any]) -
             history.settle()
         elif not waits[step[0]] or step[1]:
             client = step[0]
-            assert served.ask(Watch((b"", client), client, prefixes[client], positions[client], now))
+            assert served.ask(WatchRequest((b"", client), client, prefixes[client], positions[client], now))
             waits[client] = True
         served.follow(history, now)
         for (_, client), _, body in served.answers(now):

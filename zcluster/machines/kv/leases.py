@@ -6,9 +6,9 @@
     undated     such keys and idle leases that get their deadline from the next tick
 
 No time is measured here: a lease ends by an entry of the log (`wire.OP_EXPIRE`), which the leader writes when it has
-counted the ttl (`node.leases`). The serial tells one start of a key's ttl from the next, so that a late expiry takes
+counted the ttl (`node.kv.leases`). The serial tells one start of a key's ttl from the next, so that a late expiry takes
 nothing that was put again or renewed; before cluster version 4 it is the revision of the put. Deadlines tell the next
-leader how much of each ttl is left (`node.ttl_clock`). Everything is kept in the order of the log, so that it is the
+leader how much of each ttl is left (`node.kv.ttl_clock`). Everything is kept in the order of the log, so that it is the
 same on all replicas.
 """
 

@@ -26,7 +26,7 @@ def total_size(keys: Collection[str], stored: Iterable[bytes]) -> int:
 
 
 class Quota:
-    """Implements zcluster.machines.api.Usage."""
+    """The size of the stored data as the quota counts it, and the quota in force (0 means no limit)."""
 
     __slots__ = ("quota_bytes", "size_bytes")
 

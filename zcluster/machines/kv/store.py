@@ -22,20 +22,38 @@ the keys that are new since the last look stand at its end (`_index_new_keys`).
 from __future__ import annotations
 
 import sys
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from hashlib import blake2b
 from itertools import accumulate, chain, compress, islice, repeat
 from operator import add, itemgetter
 from struct import Struct
 from types import NoneType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, Self
 
-from zcluster.machines.api import Figures, Unfinished
-from zcluster.machines.kv.history import BYTES_MAX, CHANGES_MAX, REVISION_BYTES, History
+import msgspec
+
+from zcluster.config import Settings
+from zcluster.machines.api import Figures
+from zcluster.machines.kv.history import BYTES_MAX, BYTES_MIN, CHANGES_MAX, REVISION_BYTES, History
+from zcluster.machines.kv.key_index import KeyIndex
 from zcluster.machines.kv.leases import LEASE_KEYS_MAX, LEASES_MAX, OWN, Leases, Tie
+from zcluster.machines.kv.operations import OPERATIONS
 from zcluster.machines.kv.quota import KEY_BYTES, UNLIMITED, Quota, size_of, total_size
 from zcluster.machines.kv.scans import Scan, Scans
+from zcluster.machines.kv.sections import REVISIONS_SINCE, new_map, read_sections, write_sections
+from zcluster.machines.service import (
+    CHUNK_BYTES,
+    Capture,
+    CheckedFrame,
+    Handlers,
+    NotNow,
+    Section,
+    Unfinished,
+    run_operation,
+)
+from zcluster.machines.snapshot import FirstService
 from zcluster.wire import (
     COUNTER_MAX,
     E_BAD_ARGUMENTS,
@@ -75,6 +93,7 @@ from zcluster.wire import (
     TTL_MS_MAX,
     TTL_MS_MIN,
     decode,
+    encode,
 )
 
 LIST_BYTES_MAX: Final = 1 << 20
@@ -108,29 +127,21 @@ DELETE_SLICE: Final = 2_000
 """Keys that one turn deletes of a large prefix."""
 CACHED_KEYS: Final = 250
 """So many keys and their values stay in the processor's cache from one pass over them to the next."""
-CHUNK_BYTES: Final = 64 << 10
-
-BUCKET_KEYS_MAX: Final = 1024
-TIDY_COST: Final = 300
-"""Tidying a bucket takes as long as placing so many keys. Keys that are spread evenly fill all buckets at the same
-time: so these are tidied one by one, and not by the key that makes it necessary."""
 
 COUNTER_DIGITS_MAX: Final = 20
 
 TRANSACTION_OPS_MAX: Final = 1_000
 
 BAD_ARGUMENTS: Final = "wrong number or type of arguments"
-REVISIONS_SINCE: Final = 3
-"""The cluster version from which on checkpoints hold the revisions of values."""
 QUOTA_SINCE: Final = 4
 """The cluster version that begins the quota and the ttl clock."""
 
-UNKNOWN: Final = 0
-"""No operation has this code; under it those are counted that are none."""
-
+_NOT_IN_TRANSACTIONS: Final = frozenset(
+    {OP_CAS, OP_TRANSACT, OP_GRANT, OP_REVOKE, OP_EXPIRE, OP_TICK, OP_IDLE, OP_RESUME, OP_QUOTA}
+)
+_decode_puts = msgspec.msgpack.Decoder(CheckedFrame[tuple[Literal[10], str, bytes]]).decode  # 10 is OP_PUT
 _SCAN_TYPES: Final = ((str,), (str, NoneType), (int, NoneType), (int,), (int, NoneType), (bool,))
 
-Handlers = dict[int, Callable[[list[Any]], Any]]
 value_of: Final = itemgetter(slice(REVISION_BYTES, None))
 """The value in what is stored of it."""
 _revision_bytes: Final = Struct(">Q").pack
@@ -151,6 +162,16 @@ class StateLimits(NamedTuple):
 
 
 DEFAULT_LIMITS: Final = StateLimits()
+
+
+def limits_of(settings: Settings) -> StateLimits:
+    return StateLimits(
+        settings.leases_max,
+        settings.lease_keys_max,
+        settings.transaction_ops_max,
+        settings.history_changes,
+        max(BYTES_MIN, min(BYTES_MAX, settings.checkpoint_bytes)),
+    )
 
 
 class View:
@@ -187,10 +208,6 @@ class Puts(list[tuple[int, str, bytes]]):
     """Operations that are all known to be well-formed puts."""
 
 
-class NotNow(Exception):
-    """A query would take too long before `maintain` has done more."""
-
-
 class FewKeys(NamedTuple):
     """The keys that an operation is about, or its error."""
 
@@ -205,8 +222,10 @@ class Deletion(NamedTuple):
     after: str | None = None
 
 
-class KvStore:
+class KvStore(FirstService):
     """The map. `apply` runs writes and reads in order; `query` only reads."""
+
+    operations = OPERATIONS
 
     _base: dict[str, bytes]
     _overlay: dict[str, bytes]
@@ -217,6 +236,7 @@ class KvStore:
     _undo: list[tuple[str, bytes | None, Tie]] | None  # what was, while a transaction is applied
 
     def __init__(self, key_bytes_max: int, value_bytes_max: int, limits: StateLimits = DEFAULT_LIMITS) -> None:
+        super().__init__()
         self.revision = 0
         self._limits = limits
         self._undo = None
@@ -235,20 +255,14 @@ class KvStore:
         self._backlog = 0  # of the index, at the end of the last `maintain`
         self._count = 0  # operations applied
         self._count_merged = 0  # at the last slice of `_drain`
-        self._applied: defaultdict[int, int] = defaultdict(int)  # by code: those of them that took `_run`
-        self._queried: defaultdict[int, int] = defaultdict(int)
         self.replace(new_map(), 0, [], Leases(), self.new_history(0), Quota())
-        self.understand(1)
+        self.set_version(1)
 
-    def understand(self, version: int) -> None:
-        """From now on apply what that cluster version knows, and nothing newer: that is unknown, as to older code."""
-        self._operations: Handlers = {}
-        self._queries: Handlers = {}
-        self._in_transactions: Handlers = {}
-        for since, code, handler, tables in self._handlers():
-            for table in tables:
-                if since <= version:
-                    table[code] = handler
+    def set_version(self, version: int) -> None:
+        """See Service.set_version."""
+        super().set_version(version)
+        excluded = _NOT_IN_TRANSACTIONS if version >= QUOTA_SINCE else _NOT_IN_TRANSACTIONS | {OP_LIST}
+        self._in_transactions = {code: handler for code, handler in self._logged.items() if code not in excluded}
         if self._version < QUOTA_SINCE <= version:
             self.leases.starts = self.revision  # above the serials that were revisions
         self.leases.has_clock = version >= QUOTA_SINCE
@@ -256,38 +270,50 @@ class KvStore:
             self._floor = _revision_bytes(self.revision)
         self._version = version
 
-    def _handlers(self) -> list[tuple[int, int, Callable[[list[Any]], Any], list[Handlers]]]:
-        """Every operation: (first cluster version, code, handler, the tables that it belongs in)."""
-        logged, queried, transacted = self._operations, self._queries, self._in_transactions
-        return [
-            (1, OP_GET, self._get, [logged, queried, transacted]),
-            (1, OP_LIST, self._list_at_once, [logged]),
-            (1, OP_LIST, self._list_soon, [queried]),
-            (1, OP_PUT, self._put, [logged, transacted]),
-            (1, OP_DELETE, self._delete, [logged, transacted]),
-            (1, OP_CAS, self._cas, [logged]),
-            (1, OP_APPEND, self._append, [logged, transacted]),
-            (2, OP_INCREMENT, self._increment, [logged, transacted]),
-            (3, OP_GET_META, self._get_meta, [logged, queried, transacted]),
-            (3, OP_TRANSACT, self._transact, [logged]),
-            (3, OP_GRANT, self._grant, [logged]),
-            (3, OP_REVOKE, self._revoke, [logged]),
-            (3, OP_PUT_LEASE, self._put_lease, [logged, transacted]),
-            (3, OP_PUT_TTL, self._put_ttl, [logged, transacted]),
-            (3, OP_EXPIRE, self._expire, [logged]),
-            (4, OP_LIST, self._list_at_once, [transacted]),
-            (4, OP_SCAN, self._scan, [queried]),
-            (4, OP_COUNT, self._count_at_once, [logged, transacted]),
-            (4, OP_COUNT, self._count_soon, [queried]),
-            (4, OP_DELETE_PREFIX, self._delete_prefix, [logged, transacted]),
-            (4, OP_TTL, self._ttl, [queried]),
-            (4, OP_RENEW, self._renew, [logged, transacted]),
-            (4, OP_INCREMENT_TTL, self._increment_ttl, [logged, transacted]),
-            (4, OP_TICK, self._tick, [logged]),
-            (4, OP_IDLE, self._mark_lease, [logged]),
-            (4, OP_RESUME, self._mark_lease, [logged]),
-            (4, OP_QUOTA, self._set_quota, [logged]),
-        ]
+    def handlers(self) -> Handlers:
+        """See Service.handlers."""
+        return {
+            OP_GET: self._get,
+            OP_LIST: self._list_at_once,
+            OP_PUT: self._put,
+            OP_DELETE: self._delete,
+            OP_CAS: self._cas,
+            OP_APPEND: self._append,
+            OP_INCREMENT: self._increment,
+            OP_GET_META: self._get_meta,
+            OP_TRANSACT: self._transact,
+            OP_GRANT: self._grant,
+            OP_REVOKE: self._revoke,
+            OP_PUT_LEASE: self._put_lease,
+            OP_PUT_TTL: self._put_ttl,
+            OP_EXPIRE: self._expire,
+            OP_COUNT: self._count_at_once,
+            OP_DELETE_PREFIX: self._delete_prefix,
+            OP_RENEW: self._renew,
+            OP_INCREMENT_TTL: self._increment_ttl,
+            OP_TICK: self._tick,
+            OP_IDLE: self._mark_lease,
+            OP_RESUME: self._mark_lease,
+            OP_QUOTA: self._set_quota,
+        }
+
+    def query_handlers(self) -> Handlers:
+        """See Service.query_handlers. Outside the log a listing may wait for the index, and may span several pages."""
+        reads: Handlers = {OP_LIST: self._list_soon, OP_COUNT: self._count_soon, OP_SCAN: self._scan, OP_TTL: self._ttl}
+        return super().query_handlers() | reads
+
+    def begin_entry(self, log_time_ms: int) -> None:
+        """See Service.begin_entry."""
+        if self.scans:
+            self.scans.close_idle(log_time_ms)
+
+    def decode_bulk(self, data: bytes) -> CheckedFrame[Any] | None:
+        """Decode a frame that holds only puts."""
+        try:
+            frame = _decode_puts(data)
+        except (ValueError, RecursionError):  # raised at the first operation that is not a put
+            return None
+        return CheckedFrame(frame.session, frame.id, frame.floor, Puts(frame.ops))
 
     # -- operations ---------------------------------------------------------------------------------------------------
     def apply(self, ops: list[Any]) -> list[Any]:
@@ -340,12 +366,12 @@ class KvStore:
                         counted += 1
                         continue
             self.revision, usage.size_bytes = revision, size
-            result = _run(op, self._operations, self._applied)
+            result = run_operation(op, self._logged, self.applied)
             results.append(result)
             counter, number = (op[1], result) if type(result) is int and op[0] == OP_INCREMENT else (None, 0)
             revision, size, quota = self.revision, usage.size_bytes, usage.quota_bytes or UNLIMITED
         if counted:
-            self._applied[OP_INCREMENT] += counted
+            self.applied[OP_INCREMENT] += counted
         self.revision, usage.size_bytes = revision, size
         self.changes.settle()
         return results
@@ -395,16 +421,16 @@ class KvStore:
                     results.append(stored)
                     gets += 1
                     continue
-            results.append(_run(op, self._queries, self._queried))
+            results.append(run_operation(op, self._queries, self.queried))
         if gets:
-            self._queried[OP_GET] += gets
+            self.queried[OP_GET] += gets
         return results
 
     def figures(self) -> Figures:
         """See Machine.figures."""
-        puts = self._count - sum(self._applied.values())
-        applied = {**self._applied, OP_PUT: self._applied.get(OP_PUT, 0) + puts}
-        return Figures(applied, dict(self._queried), len(self._base), 0)
+        puts = self._count - sum(self.applied.values())
+        applied = {**self.applied, OP_PUT: self.applied.get(OP_PUT, 0) + puts}
+        return Figures(applied, dict(self.queried), len(self._base), 0)
 
     def _put(self, op: list[Any]) -> Any:
         if len(op) != 3 or type(op[1]) is not str or type(op[2]) is not bytes:
@@ -679,7 +705,7 @@ class KvStore:
         results: list[Any] = []
         uncounted: defaultdict[int, int] = defaultdict(int)  # a transaction is one operation
         for step in branches[0 if succeeded else 1]:
-            results.append(_run(step, self._in_transactions, uncounted))
+            results.append(run_operation(step, self._in_transactions, uncounted))
             if _is_error(results[-1]):
                 break
         self._undo = None
@@ -886,7 +912,7 @@ class KvStore:
             after = candidates[-1]
         self.deletion = Deletion(deleted, after)
         self._count -= 1  # the operation is counted by the call that completes it
-        self._applied[OP_DELETE_PREFIX] -= 1
+        self.applied[OP_DELETE_PREFIX] -= 1
         raise Unfinished
 
     def _delete_all(self, keys: list[str], stored: list[bytes]) -> None:
@@ -991,7 +1017,37 @@ class KvStore:
         """See Machine.is_merging."""
         return len(self._overlay) + len(self._tombstones) > MERGE_AT_ONCE_MAX
 
-    def capture(self) -> View:
+    def _counters(self) -> list[int]:
+        if self._version < QUOTA_SINCE:
+            return []
+        return [self.usage.quota_bytes, self.leases.clock_ms, self.leases.starts]
+
+    def hash_into(self, digest: blake2b) -> None:
+        """See Service.hash_into. The history is left out, because it follows from the rest of the log."""
+        if counters := self._counters():
+            digest.update(encode(counters))
+        for pair in self.items(as_in_checkpoints=True):
+            digest.update(encode(pair))
+        for rows in self.leases.capture():
+            digest.update(encode(rows))
+
+    def capture(self) -> Capture:
+        """See Service.capture."""
+        leases: Iterable[list[Any]] = ()
+        changes: Iterable[list[Any]] = ()
+        if self._version >= REVISIONS_SINCE:
+            leases, changes = self.leases.capture(), self.changes.capture(self._version)
+        view = self.freeze()
+        return Capture(write_sections([self.revision, *self._counters()], leases, view.pairs(), changes), view.close)
+
+    def restored(self, version: int, sections: Iterator[Section]) -> Self:
+        """See Service.restored."""
+        store = type(self)(self._key_bytes_max, self._value_bytes_max, self._limits)
+        store.set_version(version)
+        store.replace(*read_sections(version, sections, store.new_history))
+        return store
+
+    def freeze(self) -> View:
         """Freeze the pairs. O(1), unless an earlier overlay is still draining: then that is finished first."""
         assert self._view is None or self._view.closed, "at most one capture at a time"
         while self._drain() and self._tombstones:
@@ -1054,8 +1110,8 @@ class KvStore:
         """One that begins there."""
         return History(revision, self._limits.history_changes, self._limits.history_bytes, self._stored)
 
-    def forget_changes(self) -> None:
-        """Whoever watches begins anew."""
+    def start_new_cluster(self) -> None:
+        """See Service.start_new_cluster. The history starts empty."""
         self.changes = self.new_history(self.revision)
 
     def replace(
@@ -1078,17 +1134,6 @@ class KvStore:
         self._overlay, self._tombstones, self._view = {}, {}, None
         self._target, self._indexed = pairs, len(pairs)
         self._index = KeyIndex(self._exists, keys)
-
-
-def _run(op: Any, handlers: Handlers, counts: defaultdict[int, int]) -> Any:
-    if type(op) is not list or not op or type(op[0]) is not int:
-        counts[UNKNOWN] += 1
-        return [E_BAD_REQUEST, "an operation is a list that starts with its code"]
-    handler = handlers.get(op[0])
-    counts[op[0] if handler is not None else UNKNOWN] += 1
-    if handler is None:
-        return [E_BAD_REQUEST, f"operation {op[0]} is unknown, or not allowed here"]
-    return handler(op)
 
 
 def _present(keys: Sequence[str], stored: list[bytes | None]) -> tuple[list[str], list[bytes]]:
@@ -1135,211 +1180,3 @@ def is_counter(value: bytes) -> bool:
     (True, False, False)
     """
     return len(value) <= COUNTER_DIGITS_MAX and value.removeprefix(b"-").isdigit()
-
-
-def new_map() -> dict[str, bytes]:
-    """An empty one that is quick to fill. CPython keeps hashes in a dict only once it has held a key that is no str;
-    else each collision and each resize visits keys all over memory."""
-    pairs: dict[Any, bytes] = {None: b""}
-    del pairs[None]
-    return pairs
-
-
-def pairs_of(chunk: list[Any], version: int) -> Iterator[tuple[str, bytes]]:
-    """Keys and what is stored of their values, from one of `View.pairs`' lists. Raises: ValueError.
-
-    A million of them are read before a node serves again, so what looks at each is not written in Python.
-    """
-    keys, values = chunk[::2], chunk[1::2]
-    if len(keys) != len(values):
-        raise ValueError("a key without its value")
-    if not {str}.issuperset(map(type, keys)) or not {bytes}.issuperset(map(type, values)):
-        raise ValueError("a key or value of the wrong type")
-    if version < REVISIONS_SINCE:
-        values = list(map(bytes(REVISION_BYTES).__add__, values))
-    elif min(map(len, values), default=REVISION_BYTES) < REVISION_BYTES:
-        raise ValueError("a value without its revision")
-    return zip(keys, values, strict=True)
-
-
-class Bucket:
-    """Keys of one range. `ordered`: so many at the front are in order. `gone`: at most so many exist no more.
-    `untidy`: too many keys, or too few that exist; it is in the index's list of such."""
-
-    __slots__ = ("gone", "keys", "ordered", "untidy")
-
-    def __init__(self, keys: list[str]) -> None:
-        """`keys`: in order."""
-        self.keys = keys
-        self.ordered = len(keys)
-        self.gone = 0
-        self.untidy = False
-
-
-class KeyIndex:
-    """All keys in order, kept beside the map at little cost, in slices of bounded work.
-
-        add      a run of keys, in any order --+                 +--> keys up to "f"   [sorted ...... | appended]
-        remove   one key                     --+--> work(cost) --+--> keys up to "m"   [sorted ... | appended]
-                                                                 +--> the rest         [sorted .........]
-                                                                       ranges(prefix, after) sorts what it passes
-
-    A new key is appended to the bucket of its range, which is sorted when somebody reads it, or when it is full and
-    split. Measured with 500,000 keys in random order, that is a fifth of what inserting each in its place costs: a
-    search through a sorted bucket touches ten strings that lie anywhere in memory, and sorting it touches each once.
-
-    Between two `work`s the index may lack keys that were added and hold some that are gone; the map knows better, and
-    is asked (`exists`). Positions never show in results: equal maps give equal answers, whatever was indexed when.
-
-    missing: how many keys are not in it yet. backlog: the cost of all pending work; 1 is about half a microsecond.
-
-    Args:
-        exists: whether a key is in the map.
-        runs: its keys, in lists of at most some thousands, which belong to the index from now on.
-    """
-
-    def __init__(self, exists: Callable[[str], bool], runs: list[list[str]]) -> None:
-        self.missing = self.backlog = sum(map(len, runs))
-        self._exists = exists
-        self._runs = runs
-        self._removed: list[str] = []
-        self._untidy: list[Bucket] = []
-        self._starts = [""]  # of the range of each bucket; the next one's start is its end
-        self._buckets = [Bucket([])]
-
-    def add(self, keys: list[str]) -> None:
-        """Keys that are new in the map, in any order; the list is the index's from now on."""
-        if self._runs and len(self._runs[-1]) + len(keys) <= BUCKET_KEYS_MAX:
-            self._runs[-1] += keys
-        else:
-            self._runs.append(keys)
-        self.missing += len(keys)
-        self.backlog += len(keys)
-
-    def remove(self, key: str) -> None:
-        """A key that has left the map."""
-        self._removed.append(key)
-        self.backlog += 1
-
-    def cut(self, first: str, last: str) -> None:
-        """Drop the keys from `first` to `last` at once: all of them have left the map, and none is `missing`."""
-        for at in reversed(range(bisect_right(self._starts, first) - 1, bisect_right(self._starts, last))):
-            bucket = self._buckets[at]
-            keys = _in_order(bucket)
-            del keys[bisect_left(keys, first) : bisect_right(keys, last)]
-            bucket.ordered = len(keys)
-            if not keys and at:
-                del self._buckets[at], self._starts[at]
-
-    def work(self, cost: int) -> None:
-        """Work in about as much of the backlog. Removals come last: what is removed has been placed by then."""
-        while cost > 0 and self.backlog:
-            if self._untidy:
-                self._tidy(self._untidy.pop())
-                done = TIDY_COST
-            elif self._runs:
-                keys = self._runs[-1][-cost:]
-                del self._runs[-1][-cost:]
-                if not self._runs[-1]:
-                    self._runs.pop()
-                self._place(keys)
-                done = len(keys)
-                self.missing -= done
-            else:
-                keys = self._removed[-cost:]
-                del self._removed[-cost:]
-                self._forget(keys)
-                done = len(keys)
-            self.backlog -= done
-            cost -= done
-
-    def complete(self) -> None:
-        """Let nothing be missing, whatever that takes."""
-        while self._runs:
-            self._place(self._runs.pop())
-        self.backlog -= self.missing
-        self.missing = 0
-
-    def ranges(self, prefix: str, after: str | None, size: int) -> Iterator[list[str]]:
-        """The keys that start with `prefix` and are greater than `after`, in order, in lists of at most `size`. Some of
-        them may have gone. To be read out before anything changes."""
-        begin, inside = prefix, bisect_left
-        if after is not None and after >= prefix:
-            begin, inside = after, bisect_right
-        end = end_of(prefix)
-        for at in range(bisect_right(self._starts, begin) - 1, len(self._buckets)):
-            if end is not None and self._starts[at] >= end:
-                return
-            keys = _in_order(self._buckets[at])
-            stop = len(keys) if end is None else bisect_left(keys, end)
-            for start in range(inside(keys, begin), stop, size):
-                yield keys[start : min(start + size, stop)]
-
-    def _place(self, keys: list[str]) -> None:
-        """Neighbours often come together: the range of the last one is looked at first."""
-        starts, bucket = self._starts, self._buckets[0]
-        begin, end, found = "", starts[1] if len(starts) > 1 else None, bucket.keys
-        for key in keys:
-            if key < begin or (end is not None and key >= end):
-                at = bisect_right(starts, key)
-                begin, end = starts[at - 1], starts[at] if at < len(starts) else None
-                bucket = self._buckets[at - 1]
-                found = bucket.keys
-            found.append(key)
-            if len(found) > BUCKET_KEYS_MAX and not bucket.untidy:
-                self._mark(bucket)
-
-    def _forget(self, keys: list[str]) -> None:
-        for key in keys:
-            if self._exists(key):
-                continue  # it is back
-            bucket = self._buckets[bisect_right(self._starts, key) - 1]
-            bucket.gone += 1
-            if 2 * bucket.gone > len(bucket.keys) and not bucket.untidy:
-                self._mark(bucket)
-
-    def _mark(self, bucket: Bucket) -> None:
-        bucket.untidy = True
-        self._untidy.append(bucket)
-        self.backlog += TIDY_COST
-
-    def _tidy(self, bucket: Bucket) -> None:
-        """Drop the keys that have gone, then split the bucket if it is too large, or remove it if it is empty."""
-        bucket.untidy = False
-        keys = _in_order(bucket)
-        if not keys:
-            return
-        at = bisect_right(self._starts, keys[0])
-        if bucket.gone:
-            keys = list(filter(self._exists, keys))
-            bucket.gone = 0
-        size = len(keys)
-        if size > BUCKET_KEYS_MAX:
-            size = -(-size // (2 * size // BUCKET_KEYS_MAX))
-            parts = [Bucket(keys[start : start + size]) for start in range(size, len(keys), size)]
-            self._buckets[at:at] = parts
-            self._starts[at:at] = [part.keys[0] for part in parts]
-        bucket.keys, bucket.ordered = keys[:size], size
-        if not size and at > 1:
-            del self._buckets[at - 1], self._starts[at - 1]
-
-
-def _in_order(bucket: Bucket) -> list[str]:
-    """A bucket's keys, sorted, each once: a key may have come again while its removal was not worked in."""
-    keys = bucket.keys
-    if bucket.ordered != len(keys):
-        keys.sort()
-        if len(set(keys)) != len(keys):
-            keys[:] = dict.fromkeys(keys)
-        bucket.ordered = len(keys)
-    return keys
-
-
-def end_of(prefix: str) -> str | None:
-    """The smallest text above all that start with `prefix`; None: there is none.
-
-    >>> end_of("ab"), end_of("")
-    ('ac', None)
-    """
-    stem = prefix.rstrip("\U0010ffff")
-    return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None

@@ -1,0 +1,93 @@
+"""The store's sections of a checkpoint. `machines.snapshot` describes their layout."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+from zcluster.machines.kv.history import REVISION_BYTES, History
+from zcluster.machines.kv.leases import Leases
+from zcluster.machines.kv.quota import Quota, total_size
+from zcluster.machines.service import Section
+from zcluster.machines.snapshot import CHANGES, END, HEADER, LEASES, PAIRS
+
+REVISIONS_SINCE: Final = 3
+"""The cluster version from which on checkpoints hold the revisions of values."""
+
+
+class Contents(NamedTuple):
+    """The store's state as read from a checkpoint. `keys` holds the keys of `pairs`, one list for each section."""
+
+    pairs: dict[str, bytes]
+    revision: int
+    keys: list[list[str]]
+    leases: Leases
+    changes: History
+    usage: Quota
+
+
+def write_sections(
+    counters: list[int], leases: Iterable[list[Any]], pairs: Iterable[list[Any]], changes: Iterable[list[Any]]
+) -> Iterator[Section]:
+    """Yield the sections in the order of the format."""
+    yield Section(HEADER, counters)
+    for rows in leases:
+        yield Section(LEASES, rows)
+    pair_count = 0
+    for rows in pairs:
+        pair_count += len(rows) // 2
+        yield Section(PAIRS, rows)
+    for rows in changes:
+        yield Section(CHANGES, rows)
+    yield Section(END, pair_count)
+
+
+def read_sections(version: int, sections: Iterator[Section], new_history: Callable[[int], History]) -> Contents:
+    """Read the sections of a checkpoint of this cluster version. Raises: ValueError, TypeError, KeyError."""
+    leases = Leases()
+    revision, quota_bytes, leases.clock_ms, leases.starts = next(sections).content
+    pairs, changes = new_map(), new_history(revision)
+    keys: list[list[str]] = []
+    for kind, content in sections:
+        if kind == PAIRS:
+            pairs.update(pairs_of(content, version))
+            keys.append(content[::2])
+        elif kind == LEASES:
+            leases.load(content)
+        elif kind == CHANGES:
+            changes.load(content)
+        elif kind != END:
+            raise ValueError(f"unknown kind {kind!r}")
+        elif not content == sum(map(len, keys)) == len(pairs):
+            raise ValueError(f"it should hold {content} pairs")
+    if changes.last != revision:
+        raise ValueError("its end is missing")
+    return Contents(pairs, revision, keys, leases, changes, Quota(total_size(pairs, pairs.values()), quota_bytes))
+
+
+def new_map() -> dict[str, bytes]:
+    """Return an empty map that is quick to fill.
+
+    CPython stores hashes in a dict only after it has held a key that is not a str. Without them, each collision and
+    each resize visits keys all over memory.
+    """
+    pairs: dict[Any, bytes] = {None: b""}
+    del pairs[None]
+    return pairs
+
+
+def pairs_of(chunk: list[Any], version: int) -> Iterator[tuple[str, bytes]]:
+    """Keys and what is stored of their values, from one of `View.pairs`' lists. Raises: ValueError.
+
+    A million of them are read before a node serves again, so what looks at each is not written in Python.
+    """
+    keys, values = chunk[::2], chunk[1::2]
+    if len(keys) != len(values):
+        raise ValueError("a key without its value")
+    if not {str}.issuperset(map(type, keys)) or not {bytes}.issuperset(map(type, values)):
+        raise ValueError("a key or value of the wrong type")
+    if version < REVISIONS_SINCE:
+        values = list(map(bytes(REVISION_BYTES).__add__, values))
+    elif min(map(len, values), default=REVISION_BYTES) < REVISION_BYTES:
+        raise ValueError("a value without its revision")
+    return zip(keys, values, strict=True)

@@ -1,0 +1,145 @@
+"""Leader duties: the work that a leader does for a service, by the clock or for a parked request. Pure.
+
+A service changes only through the log. Whatever depends on real time, or must wait for a change, is a duty: it reads
+its service, keeps its own state in the leader's memory, and returns frames to propose and replies to send.
+
+    request of a kind in `request_kinds`  ->  take      ->  a reply now, after a read barrier, or from a later turn
+    each turn of a leader                 ->  turn      ->  Work: proposals and replies
+    each turn of any replica              ->  end_turn
+    the replica has stopped leading       ->  step_down ->  the parked requests, which are sent to the new leader
+
+A proposal may be lost, or be committed after another leader has taken over. Its operations are therefore declared
+`by_leader`, and must be harmless when they are applied late or twice.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
+
+from zcluster import wire
+from zcluster.machines.service import Service
+from zcluster.node.requests import Parked, Reply, Waiter
+from zcluster.types import Index, Nanoseconds, Term
+
+S = TypeVar("S", bound=Service)
+
+
+class Stage(IntEnum):
+    """The point in a leader's turn at which a duty runs."""
+
+    BEFORE_WRITES = 0  # its proposals precede the client writes of this turn
+    AFTER_READS = 1
+    LAST = 2  # its replies follow the replies to the writes of this turn
+
+
+class OwnProposal(NamedTuple):
+    """Operations for one log entry that no client waits for. `done` gets the index, or None if it was refused."""
+
+    frame: bytes
+    done: Callable[[Index | None], None] = lambda index: None
+
+
+class Work(NamedTuple):
+    """The result of a duty's turn."""
+
+    proposals: Sequence[OwnProposal] = ()
+    replies: Sequence[Reply] = ()
+
+
+class ReplicaView(Protocol):
+    """The part of its replica that a duty may use."""
+
+    @property
+    def now(self) -> Nanoseconds:
+        """The monotonic time of the current turn."""
+
+    @property
+    def leading_term(self) -> Term | None:
+        """The term in which this replica leads, or None if it does not lead."""
+
+    @property
+    def version(self) -> int:
+        """The cluster version in force."""
+
+    @property
+    def member_count(self) -> int:
+        """The number of voters and learners."""
+
+    @property
+    def applied_index(self) -> Index: ...
+
+    @property
+    def commit_index(self) -> Index: ...
+
+    @property
+    def last_index(self) -> Index: ...
+
+    @property
+    def has_unapplied(self) -> bool:
+        """Whether committed entries are waiting to be applied."""
+
+    def next_deadline(self) -> Nanoseconds:
+        """Return the time by which the replica wants its next turn."""
+
+    def check_leader(self) -> None:
+        """Raise NotLeader unless this replica leads."""
+
+    def after_barrier(self, waiter: Waiter, parked: Parked) -> None:
+        """Answer a request once a read barrier has confirmed the leadership. Raises: NotLeader, Busy."""
+
+
+class LeaderDuty(ABC, Generic[S]):
+    """The base class of duties. A subclass defines `next_deadline`, `turn` and `step_down`.
+
+    Attributes:
+        service: The duty's service, which it must not change. The replica replaces it after receiving a checkpoint.
+        holds_writes: While this is true, client writes stay out of the log, so that the log can become fully committed.
+        request_kinds: The message kinds (see `zcluster.wire`) that go to `take`.
+    """
+
+    stage: ClassVar[Stage] = Stage.AFTER_READS
+    request_kinds: ClassVar[tuple[int, ...]] = ()
+
+    def __init__(self, service: S) -> None:
+        self.service = service
+        self.holds_writes = False
+
+    @abstractmethod
+    def next_deadline(self) -> Nanoseconds:
+        """Return the time by which a leader must call `turn`, or NEVER."""
+
+    @abstractmethod
+    def turn(self, replica: ReplicaView) -> Work | None:
+        """Do what is due. A leader calls this in every turn, so return None quickly if there is nothing to do."""
+
+    @abstractmethod
+    def step_down(self) -> Sequence[Waiter]:
+        """Forget the state of this leadership, and return the requests that are still unanswered."""
+
+    def end_turn(self, replica: ReplicaView) -> None:
+        """Update the duty's own records. Followers call this too."""
+        return
+
+    def take(self, replica: ReplicaView, waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Reply | None:
+        """Answer a request, or park it and return None. Raises: NotLeader, Busy, InvalidInput, which refuse it."""
+        return failure(waiter, f"unknown request kind {kind}")
+
+    def clients_to_probe(self, requests: Sequence[tuple[bytes, int, int, bytes]]) -> set[bytes]:
+        """Return the clients whose connections should be checked before these requests are handled."""
+        return set()
+
+    def drop_clients(self, gone: set[bytes], now: Nanoseconds) -> None:
+        """Forget the parked requests of the probed clients that have disconnected."""
+        return
+
+    def status(self) -> dict[str, Any]:
+        """Return fields for the node's status."""
+        return {}
+
+
+def failure(waiter: Waiter, text: str, code: int = wire.E_BAD_REQUEST) -> Reply:
+    """Make the reply to a request that must not be repeated."""
+    return Reply(waiter, wire.FAILED, wire.encode([code, text]))

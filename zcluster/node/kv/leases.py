@@ -1,0 +1,286 @@
+"""The time of leases: counted by the leader, in its memory, and by nobody else. Pure.
+
+    begins to lead      every lease has a fresh ttl; keys and idle leases have what the log says is left of theirs
+    granted             counted from the turn that applied it
+    KEEP_ALIVE          --read barrier--> RESULT [true]: a fresh ttl from this answer on; [false]: it is gone
+    over                --OP_EXPIRE in an entry of the log--> applied: the lease is gone, with its keys
+
+A held lease costs no write, and a cluster whose leaders change keeps its leases longer, never shorter.
+
+**No lease ends before its client expects it.** The client counts from when it asked, the leader from when it answered.
+The barrier shows that nobody else had been elected after the question came; whoever is elected later begins with a
+fresh ttl. A leader that was not running for a second cannot know who wanted to keep what: all get a fresh ttl. What is
+being ended cannot be kept alive; its client hears BUSY, asks again, and learns what became of it.
+
+**An expiry is proposed only once everything before it in the log is committed**; writes wait for that moment. In Paxos
+a value that only its proposer has accepted may be found and chosen much later, by a third proposer, unless the second
+has decided that slot. It has decided the first slot that was open before it answers anything, and no others.
+
+**Time that one leader has counted is not lost to the next** (from cluster version 4). Keys with a ttl get a deadline on
+the replicated ttl clock (`node.kv.ttl_clock`). A lease cannot have one, since keep-alives are not in the log. So a new
+leader marks the leases that it inherits as *idle* unless they are kept alive at once, by the rules of an expiry. An
+idle lease gets a deadline, and its next keep-alive hears BUSY until OP_RESUME has taken the mark away.
+
+Leases that end within the same tenth of a second stand in one list, under that tick. One that is kept alive stays where
+it stands and is moved on when its list is due, so keeping it alive costs two look-ups.
+
+Not here: what a lease is, and what its end does (`machines.kv.leases`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from heapq import heapify, heappop, heappush
+from typing import Any, Final
+
+from zcluster import wire
+from zcluster.machines.kv.leases import LeaseId, Leases
+from zcluster.node.kv.ttl_clock import TtlClock
+from zcluster.types import MS, NEVER, Index, Nanoseconds, Term
+
+TICK: Final[Nanoseconds] = 100 * MS
+PAUSE: Final[Nanoseconds] = 1_000 * MS
+"""A leader that runs so much later than it wanted to was stopped, or its machine."""
+ENDED_MAX: Final = 500
+"""Leases that one entry ends."""
+KEYS_MAX: Final = 10_000
+"""Keys that go with them, unless a single lease has more."""
+LOOKED_AT_MAX: Final = 10_000
+"""Leases that one turn looks at, to end them or move them on."""
+IDLE_AFTER: Final[Nanoseconds] = 1_000 * MS
+IDLE_MAX: Final = 5_000
+"""Leases that one entry marks as idle."""
+SPARE: Final = 1_000
+
+
+class LeaseClock:
+    """Counts the leases of one leadership.
+
+    Attributes:
+        counting: whether there is anything to count.
+        due: when to look for leases that are over; NEVER while the end of others is under way.
+        over: leases to be ended, unless they are kept alive meanwhile.
+        ttl_clock: None while there is nothing to count, or the cluster version has none.
+    """
+
+    def __init__(self) -> None:
+        self._reset()
+
+    def _reset(self) -> None:
+        self.counting = False
+        self.due: Nanoseconds = NEVER
+        self.over: list[LeaseId] = []
+        self._term: Term = 0
+        self._grants = 0
+        self._expected_at: Nanoseconds = NEVER  # when the next turn is due at the latest
+        self._known: dict[LeaseId, tuple[int, int]] = {}  # what the machine said of each; every grant is a new object
+        self._ends: dict[LeaseId, Nanoseconds] = {}  # when it is over; it stands in a list of that tick or before
+        self._lists: dict[int, list[LeaseId]] = {}
+        self._ticks: list[int] = []  # of the lists, as a heap
+        self._standing = 0  # entries in the lists, those of leases that have gone included
+        self._ending: dict[LeaseId, int | None] = {}  # in an entry that is under way: serial; None: marked as idle
+        self._ending_at: Index = 0
+        self.ttl_clock: TtlClock | None = None
+        self._replaying = False  # the last turn applied ticks of earlier leaders
+        self._unheard: dict[int, None] = {}  # inherited leases that were not kept alive yet
+        self._idle_at: Nanoseconds = NEVER  # when they are marked
+        self._resumed: dict[int, None] = {}  # idle leases whose holders have asked
+
+    def stop(self) -> None:
+        """Somebody else leads."""
+        if self.counting:
+            self._reset()
+
+    def expect(self, next_turn: Nanoseconds) -> None:
+        """When the loop wants to run again."""
+        self._expected_at = next_turn
+
+    def update(self, leases: Leases, term: Term, applied: Index, now: Nanoseconds) -> None:
+        """Begin to count what was granted since the last turn; or everything, if this is the first turn of the leader
+        of `term`, or it did not run for a while."""
+        if not leases.ttls:
+            self.stop()
+            return
+        if term != self._term:
+            self._reset()
+            self.counting, self._term = True, term
+            self._renew(leases, now)
+        elif now - self._expected_at >= PAUSE:
+            self._renew(leases, now)
+        elif leases.grants != self._grants:
+            self._take_granted(leases, now)
+        if leases.has_clock:
+            self.ttl_clock = self.ttl_clock or TtlClock(leases.clock_ms, now)
+            replayed, self._replaying = self._replaying, self.ttl_clock.follow(leases, applied, now)
+            if replayed and not self._replaying:  # once, and not in each turn of a long replay
+                self._renew(leases, now)
+        if self._ending and applied >= self._ending_at:
+            self._settle(leases)
+        if not self._ending and not self.over:
+            self._find_over(leases, now)
+        self._set_due()
+
+    def inherit(self, leases: Leases, now: Nanoseconds) -> None:
+        """The entries of earlier leaders are applied: mark their leases as idle soon, unless they are kept alive."""
+        self._unheard = dict.fromkeys(lease for lease in leases.ttls if type(lease) is int)
+        self._idle_at = now + IDLE_AFTER
+        self._set_due()
+
+    def wants_entry(self, now: Nanoseconds) -> bool:
+        """Whether `end` has something to propose."""
+        return bool(self.over) or (not self._ending and now >= self._mark_at())
+
+    def _mark_at(self) -> Nanoseconds:
+        return self._idle_at if self._unheard and self.ttl_clock is not None else NEVER
+
+    def left_ms(self, leases: Leases, lease: LeaseId, now: Nanoseconds) -> int | None:
+        """The time that a lease or key has left; None: it is not counted yet."""
+        if self._known.get(lease) != leases.ttls[lease]:
+            return None
+        return min(max(0, self._ends[lease] - now) // MS, leases.recorded_ms(lease))
+
+    def take_resumed(self) -> list[list[Any]]:
+        """Operations that take the mark from idle leases whose holders have asked."""
+        resumed, self._resumed = self._resumed, {}
+        return [[wire.OP_RESUME, lease] for lease in resumed]
+
+    def keep(self, leases: Leases, asked: Sequence[int], now: Nanoseconds) -> list[bool] | None:
+        """Give leases a fresh ttl. Returns: whether each is alive; None: one of them is being ended, or is idle."""
+        if self._ending and not self._ending.keys().isdisjoint(asked):
+            return None
+        ttls, known = leases.ttls, self._known
+        for lease in asked:
+            granted = ttls.get(lease)
+            if granted is not None and known.get(lease) is granted:  # else its time has not even begun
+                self._ends[lease] = now + granted[0] * MS
+            self._unheard.pop(lease, None)
+        if idle := dict.fromkeys(filter(leases.is_idle, asked)):
+            self._resumed |= idle
+            return None
+        return [lease in ttls for lease in asked]
+
+    def end(self, leases: Leases, now: Nanoseconds) -> bytes | None:
+        """The frame that ends what is `over`, and marks leases as idle; `proposed` or `refused` is to follow. None:
+        there is nothing to do any more."""
+        over, self.over = self.over, []
+        for lease in over:
+            if lease not in leases.ttls:
+                self._forget(lease)
+            elif self._ends[lease] > now:
+                self._stand(lease, self._ends[lease])
+            else:
+                self._ending[lease] = leases.ttls[lease][1]
+        for _ in range(min(len(self._unheard), IDLE_MAX) if now >= self._mark_at() else 0):
+            lease, _ = self._unheard.popitem()
+            if lease in leases.ttls and not leases.is_idle(lease):
+                self._ending.setdefault(lease, None)
+        self._set_due()
+        ops = [
+            [wire.OP_IDLE, lease] if serial is None else [wire.OP_EXPIRE, lease, serial]
+            for lease, serial in self._ending.items()
+        ]
+        return wire.leader_frame(ops) if ops else None
+
+    def proposed(self, index: Index) -> None:
+        """The frame of `end` is in the log there."""
+        self._ending_at = index
+
+    def refused(self, now: Nanoseconds) -> None:
+        """The frame of `end` is not in the log: try again a little later."""
+        for lease in self._ending:
+            self._stand(lease, now + TICK)
+        self._ending = {}
+        self._set_due()
+
+    def _find_over(self, leases: Leases, now: Nanoseconds) -> None:
+        """Go through the lists that are due: as many as one entry should end are `over`, others are moved on."""
+        keys = looked_at = 0
+        while self._ticks and self._ticks[0] * TICK <= now:
+            standing = self._lists[self._ticks[0]]
+            while standing and len(self.over) < ENDED_MAX and keys < KEYS_MAX and looked_at < LOOKED_AT_MAX:
+                looked_at += 1
+                self._standing -= 1
+                lease = standing.pop()
+                if lease not in leases.ttls:
+                    self._forget(lease)
+                elif self._ends[lease] > now:
+                    self._stand(lease, self._ends[lease])
+                else:
+                    self.over.append(lease)
+                    keys += len(leases.keys_of(lease)) if isinstance(lease, int) else 1
+            if standing:
+                return
+            del self._lists[heappop(self._ticks)]
+
+    def _settle(self, leases: Leases) -> None:
+        """The entry that ended leases is applied. A key that was put again meanwhile is still there."""
+        for lease in self._ending:
+            if lease in leases.ttls:
+                self._stand(lease, self._ends[lease])
+            else:
+                self._forget(lease)
+        self._ending = {}
+
+    def _set_due(self) -> None:
+        self.due = NEVER if self._ending else min(self._ticks[0] * TICK if self._ticks else NEVER, self._mark_at())
+
+    def _renew(self, leases: Leases, now: Nanoseconds) -> None:
+        """Count everything from now on: a fresh ttl, or what the log says is left. Keys have no keep-alives that could
+        have been missed, so with a ttl clock they keep what was counted for them already."""
+        self._grants = leases.grants
+        known, ends, deadlines = self._known, self._ends, leases.deadlines
+        self._known = dict(leases.ttls)
+        self._ends = {lease: now + ttl_ms * MS for lease, (ttl_ms, _) in leases.ttls.items()}
+        clock_ms = leases.clock_ms
+        self._ends.update((lease, now + (deadline - clock_ms) * MS) for lease, deadline in deadlines.items())
+        for key, granted in known.items() if leases.has_clock else ():
+            if type(key) is str and leases.ttls.get(key) == granted:
+                self._ends[key] = min(self._ends[key], ends[key])
+        self._place_all()
+
+    def _take_granted(self, leases: Leases, now: Nanoseconds) -> None:
+        known, ends = self._known, self._ends
+        for lease, ttl_ms, serial in leases.since(self._grants):
+            before, granted = known.get(lease), leases.ttls[lease]
+            if before is granted or (serial and before == granted):
+                continue  # an older one, named again
+            known[lease] = granted
+            end, stands_at = now + ttl_ms * MS, ends.get(lease, NEVER)
+            ends[lease] = end
+            if end < stands_at:
+                self._stand(lease, end)
+        self._grants = leases.grants
+        if self._standing > 2 * len(leases.ttls) + SPARE:  # most of them have gone
+            self._known = dict(leases.ttls)
+            self._ends = {lease: ends[lease] for lease in leases.ttls}
+            self._place_all()
+
+    def _place_all(self) -> None:
+        lists: dict[int, list[LeaseId]] = {}
+        for lease, end in self._ends.items():
+            tick = _tick(end)
+            if tick in lists:
+                lists[tick].append(lease)
+            else:
+                lists[tick] = [lease]
+        self._lists, self._ticks = lists, list(lists)
+        heapify(self._ticks)
+        self._standing = len(self._ends)
+
+    def _stand(self, lease: LeaseId, end: Nanoseconds) -> None:
+        tick = _tick(end)
+        self._standing += 1
+        if tick in self._lists:
+            self._lists[tick].append(lease)
+        else:
+            self._lists[tick] = [lease]
+            heappush(self._ticks, tick)
+
+    def _forget(self, lease: LeaseId) -> None:
+        self._ends.pop(lease, None)
+        self._known.pop(lease, None)
+
+
+def _tick(end: Nanoseconds) -> int:
+    """The first tick at which that moment has come."""
+    return -(-end // TICK)

@@ -1,0 +1,43 @@
+"""When a leader writes the store's quota into the log. Pure.
+
+Replicas must refuse the same writes, so the quota in force is replicated state. Each leader compares it with the figure
+that its own settings and memory give, and proposes OP_QUOTA if they differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from zcluster.machines.kv.quota import Quota
+from zcluster.types import MS, Nanoseconds, Term
+
+CHECK_EVERY: Final[Nanoseconds] = 2_000 * MS
+CHECK_BYTES: Final = 4 << 20
+"""Memory limits can change under a running process: a leader that is awake anyway works the quota out again after so
+much time, or after the store has grown by so much."""
+
+QuotaOf = Callable[[int], int]
+"""Number of replicas on the machine -> quota in bytes; 0: none."""
+
+
+def no_quota(replicas: int) -> int:
+    return 0
+
+
+class QuotaCheck:
+    """Decides when to ask `quota_of`, which may read files."""
+
+    def __init__(self, quota_of: QuotaOf) -> None:
+        self._quota_of = quota_of
+        self._term: Term = 0
+        self._check_at: Nanoseconds = 0
+        self._check_at_bytes = 0
+
+    def change(self, usage: Quota, replicas: int, term: Term, now: Nanoseconds) -> int | None:
+        """Returns: the quota to propose now; None: nothing."""
+        if term == self._term and now < self._check_at and usage.size_bytes < self._check_at_bytes:
+            return None
+        self._term, self._check_at, self._check_at_bytes = term, now + CHECK_EVERY, usage.size_bytes + CHECK_BYTES
+        quota_bytes = self._quota_of(replicas)
+        return None if quota_bytes == usage.quota_bytes else quota_bytes

@@ -1,0 +1,67 @@
+"""Records in the log how much time has passed, so that the next leader need not start every ttl again. Pure.
+
+The replicated *ttl clock* (`machines.kv.leases`) counts milliseconds of service. A leader continues it from the value
+that
+it finds, by its own monotonic clock, and writes its reading as OP_TICK. Wall time is never used, and time without a
+leader is not counted.
+
+**The ttl clock never runs ahead of real time.** A tick names the value that it continues, and is void if the clock has
+another one: a deposed leader's tick that Paxos chooses late cannot add to the time that its successor has counted.
+A tick dates only the ttls that the leader had applied when it read its clock, so no deadline is too early either.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from zcluster import wire
+from zcluster.machines.kv.leases import Leases
+from zcluster.types import MS, NEVER, Index, Nanoseconds
+
+INTERVAL_MIN: Final[Nanoseconds] = 250 * MS
+INTERVAL_MAX: Final[Nanoseconds] = 30_000 * MS
+AGE_SHARE: Final = 20
+"""The interval grows to this share of the time since the newest ttl, or the leadership, began: an idle cluster writes
+rarely, and a crash still loses little of what any ttl has counted."""
+
+
+class TtlClock:
+    """One leader's continuation of the ttl clock.
+
+    Attributes:
+        due: when to write the next tick; NEVER while one is under way, or nothing needs one.
+    """
+
+    def __init__(self, clock_ms: int, now: Nanoseconds) -> None:
+        self.due: Nanoseconds = NEVER
+        self._clock_ms = clock_ms  # the replicated value, as last seen
+        self._zero_at = now - clock_ms * MS
+        self._ticked_at = self._undated_at = now
+        self._proposed_ms: int | None = None
+        self._proposed_at: Index = 0
+
+    def follow(self, leases: Leases, applied: Index, now: Nanoseconds) -> bool:
+        """Take note of applied ticks and plan the next one. Returns: whether another leader's tick moved the clock."""
+        foreign = leases.clock_ms not in (self._clock_ms, self._proposed_ms)
+        self._clock_ms = leases.clock_ms
+        if foreign:
+            self._zero_at, self._ticked_at = now - leases.clock_ms * MS, now
+        if foreign or applied >= self._proposed_at:
+            self._proposed_ms = None
+        if leases.undated:
+            self._undated_at = now
+        if self._proposed_ms is not None or not (leases.undated or leases.deadlines):
+            self.due = NEVER
+        else:
+            age = self._ticked_at - self._undated_at
+            self.due = self._ticked_at + min(max(INTERVAL_MIN, age // AGE_SHARE), INTERVAL_MAX)
+        return foreign
+
+    def tick(self, leases: Leases, now: Nanoseconds) -> list[Any]:
+        """Make the operation that is due. If `proposed` does not follow, another one is due after an interval."""
+        self._proposed_ms = (now - self._zero_at) // MS
+        self._ticked_at, self.due = now, now + INTERVAL_MIN
+        return [wire.OP_TICK, self._clock_ms, self._proposed_ms, leases.starts]
+
+    def proposed(self, index: Index) -> None:
+        self._proposed_at, self.due = index, NEVER
