@@ -16,7 +16,8 @@ import msgspec
 
 from zcluster import wire
 from zcluster.client.kv.listing import Listing
-from zcluster.client.requests import AtReplica, take_page
+from zcluster.client.kv.operations import take_page
+from zcluster.client.requests import AtReplica
 from zcluster.client.session import ClientSession
 from zcluster.sim.cluster import Cluster, client_endpoint
 from zcluster.sim.network import Network
@@ -205,8 +206,8 @@ class SimulatedClient:
             results, session.results = session.results, []
             for (call, caller, then), value in results:
                 self._take_result(call, caller, then, value)
-        if session.standing.told:
-            told, session.standing.told = session.standing.told, []
+        if session.standing.notices:
+            told, session.standing.notices = session.standing.notices, []
             for receiver, news in told:
                 receiver.receive(news)
         for stranger in sorted(session.nodes.strangers):

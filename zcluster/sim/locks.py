@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zcluster import wire
-from zcluster.client.requests import versioned
+from zcluster.client.kv.operations import decode
 from zcluster.coordination.queue import Claim, Queue
 from zcluster.coordination.steps import CALL_S, Change, Sleep, Step, Steps
 from zcluster.errors import Compacted, Error, LeaseExpired, NotSupported
@@ -76,7 +76,8 @@ class Pipeline:
 
     def get(self, key: str, *, meta: bool) -> None:
         assert meta
-        self.add((wire.OP_GET_META, key), versioned)
+        op = (wire.OP_GET_META, key)
+        self.add(op, lambda result: decode(op, result))
 
     def list(self, prefix: str, *, after: str | None = None, limit: int) -> None:
         self.add((wire.OP_LIST, prefix, after, limit), _pairs)

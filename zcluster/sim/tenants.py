@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from zcluster import wire
 from zcluster.client.kv.lease import HeldLease
+from zcluster.client.kv.standing import SessionFeed, keep_alive
 from zcluster.client.kv.watch import Change, Reader
 from zcluster.errors import Compacted, NotSupported, Timeout
 from zcluster.sim.applied import AppliedLog, KeyValueModel, Ttl
@@ -54,7 +55,7 @@ class SimulatedLease(HeldLease):
         return not self.ended and self._world.now < self.valid_until
 
     def _keep_alive(self) -> None:
-        self._client.tell_session(lambda session, _: session.keep_alive(self))
+        self._client.tell_session(lambda session, _: keep_alive(session, self))
 
     def receive(self, answer: None) -> None:
         super().receive(answer)
@@ -75,8 +76,7 @@ class SimulatedWatch(Reader):
         take: Callable[[SimulatedWatch, Any], None],
         previous: bool = False,
     ) -> None:
-        connection: Any = client
-        super().__init__(connection, prefix, revision, previous)
+        super().__init__(SessionFeed(client.tell_session), prefix, revision, previous)
         self.told = revision
         self._take = take
 
