@@ -23,6 +23,7 @@ from zcluster.consensus.raft import Raft
 from zcluster.errors import FormatTooNew
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.store import REPLY_BYTES_MAX
+from zcluster.node.kv.duties import store_duties
 from zcluster.node.replica import APPLY_DELAY, Replica
 from zcluster.node.snapshots import CheckpointPolicy
 from zcluster.types import MS, Configuration, Entry, SnapshotMeta
@@ -71,6 +72,7 @@ class World:
             applied=SnapshotMeta(0, 0, voters),
             now=self.now,
             verify_death=lambda replica, incarnation: (replica, incarnation) == (2, 1),
+            duties=store_duties(self.machine.kv),
         )
         self.replies: list[tuple[bytes, bytes, bytes]] = []
 

@@ -158,8 +158,7 @@ class AllOrNothing(ClusterMachine):
 
     def __init__(self, spec: ClusterSpec) -> None:
         super().__init__(4096, spec.settings.value_bytes_max, 10_000)
-        self.kv = UntilAnError(4096, spec.settings.value_bytes_max)
-        self._apply_operations = self.kv.apply
+        self._host(UntilAnError(4096, spec.settings.value_bytes_max), ())
 
 
 class Misses(ClusterMachine):

@@ -17,9 +17,9 @@ from zcluster.coordination.steps import Steps
 from zcluster.machines.kv.leases import Leases
 from zcluster.machines.kv.quota import Quota
 from zcluster.machines.kv.scans import Scan
-from zcluster.node.feeds import Feed
-from zcluster.node.leases import LeaseClock
-from zcluster.node.ttl_clock import TtlClock
+from zcluster.node.kv.feeds import Feed
+from zcluster.node.kv.leases import LeaseClock
+from zcluster.node.kv.ttl_clock import TtlClock
 from zcluster.sim.applied import KeyValueModel
 from zcluster.sim.faults import GROUPS, NETWORK, Fault
 from zcluster.sim.locks import GUARDED, Contender, check_tokens
