@@ -702,6 +702,8 @@ def executor(client: zcluster.Client) -> None:
     with zcluster.Executor(client) as pool:
         assert list(pool.map(add, range(5))) == list(range(1, 6))
         assert pool.submit(add, 1).result(60) == 2
+        named = pool.options(name="slow").submit(time.sleep, 0.2)
+    assert named.result(0) is None  # shutdown waits for calls with other options too
     assert client.submit(add, 1).result(60) == 2  # the client is still open
 
 

@@ -167,6 +167,8 @@ class EnginePool:
                 raise NotSupported(f"{self.engine.name} has no {option!r} for tasks: {self.engine.refused[option]}")
         found = EnginePool(self.engine, self)
         found.chosen = chosen
+        if changes:  # a view of this pool: its calls are waited for and cancelled with ours
+            found._open, found._changed = self._open, self._changed
         return found
 
     @property
