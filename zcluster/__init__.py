@@ -6,13 +6,13 @@
 ...     client.kv.put("k", b"v")
 ...     list(client.map(str, range(3)))
 
-Names are loaded when first used, so that `import zcluster` costs nothing.
+Each name is imported on first use, so that `import zcluster` is fast.
 """
 
 from __future__ import annotations
 
-TYPE_CHECKING = False  # checkers take it for true; `typing` takes longer to import than all the rest of this
-if TYPE_CHECKING:  # what `__getattr__` finds, for editors and type checkers
+TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` would take longer than this module
+if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type checkers
     from zcluster.admin.local import LocalCluster
     from zcluster.api import Client, connect
     from zcluster.client.kv.blocking import bounded
@@ -51,7 +51,7 @@ if TYPE_CHECKING:  # what `__getattr__` finds, for editors and type checkers
         WrongType,
     )
     from zcluster.executor import Executor
-    from zcluster.tasks.client.futures import TaskFuture
+    from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.progress import progress
     from zcluster.tasks.worker.startup import worker_number
 
@@ -107,16 +107,16 @@ _MODULES = {
     "Executor": "zcluster.executor",
     "Lease": "zcluster.client.kv.lease",
     "LocalCluster": "zcluster.admin.local",
-    "TaskFuture": "zcluster.tasks.client.futures",
+    "TaskFuture": "zcluster.tasks.client.backend",
     "Versioned": "zcluster.client.requests",
     "bounded": "zcluster.client.kv.blocking",
     "connect": "zcluster.api",
     "progress": "zcluster.tasks.client.progress",
     "worker_number": "zcluster.tasks.worker.startup",
 }
-"""Where a public name is found; those that are not here are errors."""
+"""The module of each public name. All other public names are in `zcluster.errors`."""
 
-if not TYPE_CHECKING:  # a checker that saw this would take any name for right
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
 
     def __getattr__(name: str) -> object:
         if name not in __all__:

@@ -1,8 +1,8 @@
-"""The facade: `connect` gives a `Client`; a client is key-value store (`kv`), tasks (`submit`, `map`) and both with
-`async` (`aio`).
+"""The entry point for programs: `connect` returns a `Client`.
 
-A client is cheap to make (nothing is opened before it is used), safe for many threads, survives a fork (the child opens
-connections of its own) and pickles as a handle that reconnects. Not here: starting clusters (zcluster.admin).
+A client offers the key-value store (`kv`), tasks (`submit`, `map`) and the async form of both (`aio`). It opens its
+connections on first use and is safe for many threads. A forked child opens connections of its own, and a pickled client
+reconnects. Starting clusters is the job of `zcluster.admin`.
 """
 
 from __future__ import annotations
@@ -14,13 +14,15 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from concurrent.futures import Future
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast, overload
 
 from zcluster.config import ClusterSpec, cluster_directory, command, load_spec
 from zcluster.errors import Closed, InvalidInput, NotRunning
 from zcluster.system import fence
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
+from zcluster.tasks.client.signatures import typed_async_map, typed_map
+from zcluster.tasks.options import TaskOptions, lists_options
 from zcluster.transport import liveness
 from zcluster.transport.limits import CLIENT_DESCRIPTORS, check_descriptors
 
@@ -32,44 +34,15 @@ if TYPE_CHECKING:
     from zcluster.client.kv.lease import AsyncLease, Lease
     from zcluster.coordination.services import Registration, Services
     from zcluster.tasks.client.aio import AsyncTasks
-    from zcluster.tasks.client.futures import TaskFuture
+    from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.pool import TaskPool
 
 P = ParamSpec("P")
 T = TypeVar("T")
-A = TypeVar("A")
-B = TypeVar("B")
-C = TypeVar("C")
-D = TypeVar("D")
 F = TypeVar("F", bound=Future[Any])
 
 DIRECTORY_VARIABLE = "ZCLUSTER_DIRECTORY"
 NAME_VARIABLE = "ZCLUSTER_NAME"
-
-
-class TaskOptions(TypedDict, total=False):
-    """The keywords of `Client.options`, for type checkers."""
-
-    timeout: float | None
-    retries: int | None
-    backoff: float | None
-    priority: int | None
-    name: str | None
-    output: Literal["lines", "prefix", "log"] | None
-
-
-class AsyncMapOptions(TypedDict, total=False):
-    """The keywords of `AsyncClient.map`, for type checkers."""
-
-    timeout: float | None
-    chunksize: int | None
-
-
-class MapOptions(AsyncMapOptions, total=False):
-    """The keywords of `Client.map`, for type checkers."""
-
-    buffersize: int | None
-    progress: bool
 
 
 def _outdated(spec: ClusterSpec, version: int) -> str:
@@ -93,7 +66,7 @@ class Client:
         self._kv: KV | None = None
         self._pool: TaskPool | None = None
         self._aio: AsyncClient | None = None
-        self._origin: Client | None = None  # whose connections these are
+        self._origin: Client | None = None  # set by `options`: the client that owns the connections
         self._options: dict[str, Any] = {}
         self._registrations: list[Registration] = []
 
@@ -110,15 +83,20 @@ class Client:
         return self._kv
 
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> Lease:
-        """Keys that are put with it live as long as this program; see `zcluster.client.kv.blocking.KV.lease`."""
+        """Create a lease that is renewed while this program lives. Keys put with it are deleted when it ends.
+
+        See `zcluster.client.kv.blocking.KV.lease`.
+        """
         return self.kv.lease(ttl, timeout=timeout)
 
     def register(self, service: str, address: str, *, ttl: float = 10, name: str | None = None) -> Registration:
-        """Offer a service at an address, until this client or what is returned is closed. See docs/coordination.md.
+        """Register an instance of a service until this client or the returned registration is closed.
+
+        See docs/coordination.md.
 
         Args:
-            ttl: so many seconds the others see it at most when this program has died.
-            name: takes the place of who has that name in this service; None: one of its own.
+            ttl: maximum number of seconds for which the instance stays listed after this program has died.
+            name: replaces the instance of that name in this service. By default a unique name is chosen.
         """
         from zcluster.coordination.services import Registration
 
@@ -127,15 +105,18 @@ class Client:
         return registration
 
     def services(self, service: str) -> Services:
-        """Name -> address of those who offer it and live; its `watch()` goes on with every change."""
+        """Return a mapping from name to address of a service's live instances. Its `watch()` follows changes."""
         from zcluster.coordination.services import Services
 
         return Services(self, service)
 
     @property
     def aio(self) -> AsyncClient:
-        """The same with `async`, in any event loop: `await client.aio.kv.put(...)`, `await client.aio.submit(...)`,
-        `async for result in client.aio.map(...)`."""
+        """The async form of this client, for any event loop.
+
+        For example `await client.aio.kv.put(...)`, `await client.aio.submit(...)` and
+        `async for result in client.aio.map(...)`.
+        """
         self._check_open()
         if self._aio is None:
             self._aio = AsyncClient(self.spec) if self._origin is None else self._origin.aio.options(**self._options)
@@ -143,7 +124,7 @@ class Client:
 
     @property
     def pool(self) -> TaskPool:
-        """The workers; `submit` and `map` are its methods."""
+        """The task pool behind `submit` and `map`."""
         self._check_open()
         if self._pool is None:
             from zcluster.tasks.client.pool import TaskPool
@@ -159,54 +140,16 @@ class Client:
     @overload
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> TaskFuture[T]: ...
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> TaskFuture[T]:
-        """Run `function(*args, **kwargs)` on a worker, at least once. Blocks while the cluster's queue is full.
+        """Run `function(*args, **kwargs)` on a worker, at least once, and return a future of the result.
 
-        The keyword `rerun=False` is not passed to the function: the task is then started at most once.
+        The call blocks while the cluster's queue is full. The keyword `rerun=False` is not passed to the function: it
+        makes the task start at most once. The future raises the function's exception, or WorkerDied.
 
-        Raises: Unpicklable. The future raises what the function raised, or WorkerDied.
+        Raises: Unpicklable.
         """
         return self.pool.submit(function, *args, **kwargs)
 
-    @overload
-    def map(self, function: Callable[[A], T], first: Iterable[A], /, **options: Unpack[MapOptions]) -> Iterator[T]: ...
-    @overload
-    def map(
-        self, function: Callable[[A, B], T], first: Iterable[A], second: Iterable[B], /, **options: Unpack[MapOptions]
-    ) -> Iterator[T]: ...
-    @overload
-    def map(
-        self,
-        function: Callable[[A, B, C], T],
-        first: Iterable[A],
-        second: Iterable[B],
-        third: Iterable[C],
-        /,
-        **options: Unpack[MapOptions],
-    ) -> Iterator[T]: ...
-    @overload
-    def map(
-        self,
-        function: Callable[[A, B, C, D], T],
-        first: Iterable[A],
-        second: Iterable[B],
-        third: Iterable[C],
-        fourth: Iterable[D],
-        /,
-        **options: Unpack[MapOptions],
-    ) -> Iterator[T]: ...
-    @overload
-    def map(
-        self,
-        function: Callable[..., T],
-        first: Iterable[Any],
-        second: Iterable[Any],
-        third: Iterable[Any],
-        fourth: Iterable[Any],
-        fifth: Iterable[Any],
-        /,
-        *more: Iterable[Any],
-        **options: Unpack[MapOptions],
-    ) -> Iterator[T]: ...
+    @typed_map
     def map(
         self,
         function: Callable[..., T],
@@ -216,57 +159,35 @@ class Client:
         buffersize: int | None = None,
         progress: bool = False,
     ) -> Iterator[T]:
-        """Like the built-in `map`, over all workers; results in order, as they arrive.
+        """Like the built-in `map`, but spread over all workers. Results are yielded in order, as they arrive.
 
         Args:
-            timeout: in seconds, for the whole.
-            chunksize: items a task; chosen automatically by default.
-            buffersize: items that are read, at most, before their results are taken; by default a few for each worker.
-            progress: show a progress bar, in a terminal or a notebook.
+            timeout: seconds for the whole map, after which TimeoutError is raised.
+            chunksize: items per task. By default it is chosen from the measured time per item.
+            buffersize: maximum number of items read ahead of the consumed results. By default a few per worker.
+            progress: show a progress bar in a terminal or a notebook.
         """
         return self.pool.map(
             function, *iterables, timeout=timeout, chunksize=chunksize, buffersize=buffersize, progress=progress
         )
 
-    def options(
-        self,
-        *,
-        timeout: float | None = None,
-        retries: int | None = None,
-        backoff: float | None = None,
-        priority: int | None = None,
-        name: str | None = None,
-        output: Literal["lines", "prefix", "log"] | None = None,
-    ) -> Client:
-        """This client with other options for its tasks: `client.options(timeout=5, retries=2).submit(...)`.
+    @lists_options
+    def options(self, **options: Unpack[TaskOptions]) -> Client:
+        """Return a view of this client with other task options: `client.options(timeout=5, retries=2).submit(...)`.
 
-        What is left out stays as it is. The connections are this client's, and end with it.
+        Options that are left out or None keep their values. The view shares this client's connections and ends with it.
+        docs/tasks.md lists the options.
 
-        Args:
-            timeout: seconds that a task may run; it is then ended, and raises TaskTimeout. 0: no limit.
-            retries: so often a task is run again that raised an exception, took too long or lost its worker.
-            backoff: seconds before the first of these runs; doubled for each further one.
-            priority: tasks with a higher one are started first.
-            name: for `zcluster tasks`, instead of the function's.
-            output: of what tasks print: "lines" as it is, "prefix" behind the worker's name, "log" only in the logs.
-        Raises: InvalidInput.
+        Raises: InvalidInput (bad value), WrongType (unknown option), NotSupported (Dask or Ray lacks the option).
         """
-        changes = {
-            "timeout": timeout,
-            "retries": retries,
-            "backoff": backoff,
-            "priority": priority,
-            "name": name,
-            "output": output,
-        }
-        found = Client(self.spec)
-        found._origin = self
-        found._options = {field: value for field, value in changes.items() if value is not None}
-        assert found.pool  # bad ones are told here
-        return found
+        view = Client(self.spec)
+        view._pool = self.pool.options(**options)
+        view._origin = self
+        view._options = {name: value for name, value in options.items() if value is not None}
+        return view
 
     def scatter(self, value: T) -> T:
-        """Send `value` to the workers ahead. What is returned stands for it in the arguments of any number of tasks.
+        """Send `value` to the workers once. The returned handle stands for it in the arguments of any task.
 
         >>> table = client.scatter(big)                             # doctest: +SKIP
         >>> client.map(look_up, [table] * 1000, range(1000))        # doctest: +SKIP
@@ -274,23 +195,23 @@ class Client:
         return self.pool.scatter(value)
 
     def gather(self, futures: Iterable[Future[T]]) -> list[T]:
-        """The results of all, in order. Raises what the first one that failed has raised; Ctrl-C ends the tasks."""
+        """Return the results in order, or raise the first exception in that order. Ctrl-C stops the tasks."""
         from zcluster.tasks.client.futures import gather
 
         return gather(futures)
 
     def as_completed(self, futures: Iterable[F], timeout: float | None = None) -> Iterator[F]:
-        """The futures in the order in which they are done. Raises: TimeoutError."""
+        """Yield each future as soon as it is done. Raises: TimeoutError."""
         return cast("Iterator[F]", concurrent.futures.as_completed(futures, timeout))
 
     def wait(
         self, futures: Iterable[F], timeout: float | None = None, return_when: str = "ALL_COMPLETED"
     ) -> tuple[set[F], set[F]]:
-        """(done, not done), when all are done, or with FIRST_COMPLETED or FIRST_EXCEPTION sooner."""
+        """Wait until all are done, or earlier with FIRST_COMPLETED or FIRST_EXCEPTION. Return (done, not done)."""
         return cast("tuple[set[F], set[F]]", concurrent.futures.wait(futures, timeout, return_when))
 
     def close(self) -> None:
-        """Release this client's locks and close its connections. Idempotent; silent."""
+        """Release this client's locks and close its connections. Calling it again does nothing."""
         holdings = sys.modules.get("zcluster.coordination.holdings")  # not imported: no lock was ever used
         if holdings is not None and not self._closed and self._origin is None:
             holdings.release_at_close((self._kv, self._aio and self._aio._kv), lambda: self.kv)
@@ -308,7 +229,7 @@ class Client:
     def _check_open(self) -> None:
         if self._closed:
             raise Closed("this client is closed; make a new one with zcluster.connect()")
-        if self._forks != liveness.forks:  # what the parent opened is the parent's
+        if self._forks != liveness.forks:  # a forked child must not use its parent's connections
             self._forks = liveness.forks
             self._kv = self._pool = self._aio = None
             self._registrations = []
@@ -337,13 +258,13 @@ class Client:
 
 
 class AsyncClient:
-    """`client.aio`: works in any event loop, also in several in turn; many callers in one loop share frames."""
+    """The type of `client.aio`. Works in any event loop, or in several in turn. Calls of one loop are batched."""
 
     def __init__(self, spec: ClusterSpec) -> None:
         self._spec = spec
         self._kv: AsyncKV | None = None
         self._tasks: AsyncTasks | None = None
-        self._origin: AsyncClient | None = None  # whose connections these are
+        self._origin: AsyncClient | None = None  # set by `options`: the client that owns the connections
         self._options: dict[str, Any] = {}
 
     @property
@@ -357,7 +278,7 @@ class AsyncClient:
         return self._kv
 
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> AsyncLease:
-        """As `Client.lease`: `async with client.aio.lease(ttl=10) as lease: ...`, or `await` it."""
+        """Like `Client.lease`. Await the result, or use `async with client.aio.lease(ttl=10) as lease`."""
         return self.kv.lease(ttl, timeout=timeout)
 
     @property
@@ -372,68 +293,22 @@ class AsyncClient:
         return self._tasks
 
     def options(self, **options: Unpack[TaskOptions]) -> AsyncClient:
-        """As `Client.options`."""
-        found = AsyncClient(self._spec)
-        found._origin = self
-        found._options = dict(options)
-        assert found.tasks  # bad ones are told here
-        return found
+        """Like `Client.options`."""
+        view = AsyncClient(self._spec)
+        view._tasks = self.tasks.options(**options)
+        view._origin = self
+        view._options = dict(options)
+        return view
 
     @overload
     async def submit(self, function: Callable[..., T], /, *args: Any, rerun: bool, **kwargs: Any) -> T: ...
     @overload
     async def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     async def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        """Run `function` on a worker and give its result, or raise what it raised."""
+        """Run `function(*args, **kwargs)` on a worker, and return its result or raise its exception."""
         return await self.tasks.submit(function, *args, **kwargs)
 
-    @overload
-    def map(
-        self, function: Callable[[A], T], first: Iterable[A], /, **options: Unpack[AsyncMapOptions]
-    ) -> AsyncGenerator[T, None]: ...
-    @overload
-    def map(
-        self,
-        function: Callable[[A, B], T],
-        first: Iterable[A],
-        second: Iterable[B],
-        /,
-        **options: Unpack[AsyncMapOptions],
-    ) -> AsyncGenerator[T, None]: ...
-    @overload
-    def map(
-        self,
-        function: Callable[[A, B, C], T],
-        first: Iterable[A],
-        second: Iterable[B],
-        third: Iterable[C],
-        /,
-        **options: Unpack[AsyncMapOptions],
-    ) -> AsyncGenerator[T, None]: ...
-    @overload
-    def map(
-        self,
-        function: Callable[[A, B, C, D], T],
-        first: Iterable[A],
-        second: Iterable[B],
-        third: Iterable[C],
-        fourth: Iterable[D],
-        /,
-        **options: Unpack[AsyncMapOptions],
-    ) -> AsyncGenerator[T, None]: ...
-    @overload
-    def map(
-        self,
-        function: Callable[..., T],
-        first: Iterable[Any],
-        second: Iterable[Any],
-        third: Iterable[Any],
-        fourth: Iterable[Any],
-        fifth: Iterable[Any],
-        /,
-        *more: Iterable[Any],
-        **options: Unpack[AsyncMapOptions],
-    ) -> AsyncGenerator[T, None]: ...
+    @typed_async_map
     def map(
         self,
         function: Callable[..., T],
@@ -441,17 +316,19 @@ class AsyncClient:
         timeout: float | None = None,
         chunksize: int | None = None,
     ) -> AsyncGenerator[T, None]:
-        """`Client.map` for `async for`: results in order, as they arrive. Inputs are read a little ahead of the results
-        that are taken, so there may be any number of them: who takes time over each result holds the rest back, while
-        `Client.map` goes on submitting a list."""
+        """Like `Client.map`, for `async for`.
+
+        Inputs are read only slightly ahead of the consumer, so they may be endless. A slow consumer therefore delays
+        the remaining tasks, whereas `Client.map` keeps submitting the items of a list.
+        """
         return self.tasks.map(function, *iterables, timeout=timeout, chunksize=chunksize)
 
     async def scatter(self, value: T) -> T:
-        """As `Client.scatter`."""
+        """Like `Client.scatter`."""
         return self.tasks.scatter(value)
 
     async def gather(self, awaitables: Iterable[Awaitable[T] | Future[T]]) -> list[T]:
-        """The results of all, in order. Raises what the first one that fails raises; the others are cancelled."""
+        """Return the results in order. As soon as one fails, cancel the others and raise its exception."""
         from zcluster.tasks.client.aio import gather
 
         return await gather(awaitables)
@@ -459,7 +336,7 @@ class AsyncClient:
     def as_completed(
         self, awaitables: Iterable[Awaitable[T] | Future[T]], timeout: float | None = None
     ) -> AsyncGenerator[asyncio.Future[T], None]:
-        """For `async for`: each as soon as it is done, as a future that has its result. Raises: TimeoutError."""
+        """Yield a finished future for each awaitable as soon as it is done. Raises: TimeoutError."""
         from zcluster.tasks.client.aio import as_completed
 
         return as_completed(awaitables, timeout)
@@ -470,7 +347,7 @@ class AsyncClient:
         timeout: float | None = None,
         return_when: str = "ALL_COMPLETED",
     ) -> tuple[set[asyncio.Future[T]], set[asyncio.Future[T]]]:
-        """(done, not done), when all are done, or with FIRST_COMPLETED or FIRST_EXCEPTION sooner."""
+        """Wait until all are done, or earlier with FIRST_COMPLETED or FIRST_EXCEPTION. Return (done, not done)."""
         from zcluster.tasks.client.aio import wait
 
         return await wait(awaitables, timeout, return_when)
@@ -483,22 +360,24 @@ class AsyncClient:
 
 
 def connect(name: str | os.PathLike[str] | None = None, *, kv: str | os.PathLike[str] | None = None) -> Client:
-    """A client of a running cluster.
+    """Return a client of a running cluster, or of Dask, Ray or etcd.
 
     Args:
-        name: of the cluster, or a path to its directory. None: inside a task the task's own cluster, else
-            $ZCLUSTER_NAME, a name or a path as well, else "default". Or the address of another engine, such as
-            "dask://host:8786": docs/engines.md.
-        kv: with an engine that only runs tasks: the address or name of what keeps its keys.
+        name: a cluster's name, the path of its directory, or an adapter address such as "dask://host:8786" (see
+            docs/adapters.md). Inside a task the default is the task's own cluster. Elsewhere it is $ZCLUSTER_NAME,
+            which takes the same forms, or else "default".
+        kv: with a Dask or Ray address, the key-value store to use: an etcd address or a cluster's name.
     Raises: NotRunning (no such cluster, or stopped), InvalidInput (bad name), LimitReached (no descriptors left).
     """
     address = os.environ.get(NAME_VARIABLE) if name is None and not os.environ.get(DIRECTORY_VARIABLE) else name
     if isinstance(address, str) and "://" in address:
-        from zcluster.adapters.client import connect_engine
+        from zcluster.adapters.client import connect_adapter
 
-        return connect_engine(address, kv)
+        return connect_adapter(address, kv)
     if kv is not None:
-        raise InvalidInput("kv is for other engines, such as dask://; a cluster has its own")
+        raise InvalidInput(
+            "kv= only goes with a dask:// or ray:// address; a cluster has its own store, so leave it out"
+        )
     check_descriptors(CLIENT_DESCRIPTORS)
     directory = find_directory(name)
     spec = load_spec(directory)
@@ -508,7 +387,7 @@ def connect(name: str | os.PathLike[str] | None = None, *, kv: str | os.PathLike
 
 
 def new_client(spec: ClusterSpec) -> Client:
-    """$ZCLUSTER_CLIENT, as `module:function`, may say who makes clients: so tests see what a program does with them."""
+    """Create a client. $ZCLUSTER_CLIENT may name a factory as `module:function`, which lets tests record calls."""
     fence.check(spec.directory)
     maker = os.environ.get("ZCLUSTER_CLIENT")
     if not maker:
@@ -520,12 +399,12 @@ def new_client(spec: ClusterSpec) -> Client:
         make = getattr(import_module(module), function)
     except (ImportError, AttributeError, ValueError) as error:
         raise InvalidInput(f"ZCLUSTER_CLIENT={maker}: {error}; unset it") from None
-    found: Client = make(spec)
-    return found
+    client: Client = make(spec)
+    return client
 
 
 def find_directory(name: str | os.PathLike[str] | None) -> Path:
-    """Directory of a cluster by name, path, or environment (see `connect`)."""
+    """Return the directory of a cluster given by name, by path or by the environment; see `connect`."""
     if name is None:
         inside = os.environ.get(DIRECTORY_VARIABLE)
         if inside:
@@ -534,14 +413,14 @@ def find_directory(name: str | os.PathLike[str] | None) -> Path:
     if isinstance(name, os.PathLike) or (isinstance(name, str) and os.sep in name):
         return Path(os.path.expanduser(name))
     if not isinstance(name, str):
-        raise InvalidInput(f"a cluster is named by text or a path, not {name!r}")
+        raise InvalidInput(f"the name of a cluster must be a string or a path, not {name!r}")
     return cluster_directory(name)
 
 
 def is_running(spec: ClusterSpec) -> bool:
-    """Whether any replica process of the cluster is alive, by its run file."""
-    found = (read_run_file(spec.path, node.name) for node in spec.nodes)
-    return any(identity is not None and living(identity) is not None for identity in found)
+    """Return whether the run files of the cluster name a live replica process."""
+    identities = (read_run_file(spec.path, node.name) for node in spec.nodes)
+    return any(identity is not None and living(identity) is not None for identity in identities)
 
 
 def _reconnect(directory: str, options: dict[str, Any] | None = None) -> Client:

@@ -1,11 +1,11 @@
-"""`Executor`: a drop-in for `concurrent.futures.Executor` whose workers are a cluster's.
+"""`Executor`: a drop-in replacement for `ProcessPoolExecutor` that runs calls on a cluster's workers.
 
-With a name it uses a running cluster; without one it owns a private cluster of one node and `max_workers` workers,
-which ends with it. In a worker process that cluster starts with the first call, because workers import modules that
-create an executor and never use it there. The class lives here, above the facade, because it may start a cluster.
+Given a name, it uses a running cluster. Otherwise it owns a private cluster of one node and `max_workers` workers. In a
+worker process the private cluster starts only with the first call, because workers import modules that create an
+executor and never use it there. The class is above `api` in the import layers because it may start a cluster.
 
-What was submitted is finished, as with every executor, also when nobody waits for it: after `shutdown(wait=False)`,
-when the executor is forgotten, and when the program comes to its end. Only Ctrl-C ends the program at once.
+As with every executor, submitted calls are finished even if their results are not awaited: after
+`shutdown(wait=False)`, after the executor is garbage-collected, and at exit. Only Ctrl-C ends the program at once.
 """
 
 from __future__ import annotations
@@ -22,31 +22,25 @@ from copy import copy
 from functools import cached_property
 from operator import index
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, SupportsIndex, TypeVar, Unpack, cast, overload
+from typing import Any, ParamSpec, SupportsIndex, TypeVar, Unpack
 
 from zcluster.admin.local import LocalCluster
-from zcluster.api import Client, MapOptions, TaskOptions, connect
-from zcluster.config import WORKERS_MAX, ClusterSpec
-from zcluster.errors import Closed, InvalidInput, NotSupported, Unpicklable, WrongType
+from zcluster.api import Client, connect
+from zcluster.config import WORKERS_MAX
+from zcluster.errors import Closed, InvalidInput, Unpicklable, WrongType
 from zcluster.system.processors import usable_processors
-from zcluster.tasks.client.futures import TaskFuture
-from zcluster.tasks.client.map import check_arguments
+from zcluster.tasks.client.backend import TaskFuture, check_map_arguments
 from zcluster.tasks.client.pool import TaskPool
+from zcluster.tasks.client.signatures import typed_map
 from zcluster.tasks.client.submitting_map import submitting_map
+from zcluster.tasks.options import TaskOptions
 from zcluster.tasks.protocol import Options
 from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import runner
 from zcluster.tasks.worker.fork_server import ForkServer, wants_fork
 
-if TYPE_CHECKING:
-    from zcluster.adapters.tasks import EnginePool
-
 P = ParamSpec("P")
 T = TypeVar("T")
-A = TypeVar("A")
-B = TypeVar("B")
-C = TypeVar("C")
-D = TypeVar("D")
 
 _TOO_MANY = (
     "max_workers is {}, but a private cluster has {} workers at most. For more, start a cluster of several nodes "
@@ -55,17 +49,17 @@ _TOO_MANY = (
 
 
 class Executor(concurrent.futures.Executor):
-    """Runs calls on a cluster's workers, at least once each. Takes what ProcessPoolExecutor takes.
+    """Runs calls on a cluster's workers, each at least once. Accepts the arguments of `ProcessPoolExecutor`.
 
     Args:
-        name: of a running cluster, or whatever else `connect` takes; None starts a private cluster. Or a client, whose
-            workers and options are used then. Or `max_workers`.
-        mp_context: with `multiprocessing.get_context("fork")` tasks run in forks of the program as it is now; with any
-            other, or none, in clean processes.
-        initializer: called with `initargs` in each process that runs these calls, before the first of them.
-        max_workers: of the private cluster, which has WORKERS_MAX at most; default: one per processor that the
-            affinity mask and the cgroup quota allow.
-        max_tasks_per_child: a process makes room for a new one after so many calls.
+        name: the name of a running cluster, or anything else that `connect` accepts. A client supplies its workers and
+            its task options. A number is taken as `max_workers`. None starts a private cluster.
+        mp_context: with `multiprocessing.get_context("fork")`, tasks run in forks of the program as it is at this
+            moment. Otherwise they run in fresh processes.
+        initializer: called with `initargs` in each process, before the first call that it runs for this executor.
+        max_workers: the size of the private cluster, at most WORKERS_MAX. The default is one worker per processor that
+            the affinity mask and the cgroup quota allow.
+        max_tasks_per_child: the number of calls after which a process is replaced.
     Raises: NotRunning, InvalidInput.
     """
 
@@ -79,36 +73,37 @@ class Executor(concurrent.futures.Executor):
         max_workers: SupportsIndex | None = None,
         max_tasks_per_child: int | None = None,
     ) -> None:
-        self._prepares = initializer, tuple(initargs), max_tasks_per_child
-        program = self._choose_program(_make_program(*self._prepares, wants_fork(mp_context)))
+        self._process_setup = initializer, tuple(initargs), max_tasks_per_child
+        program = self._choose_program(_make_program(*self._process_setup, wants_fork(mp_context)))
         if name is not None and not isinstance(name, (str, os.PathLike, Client)):
             if max_workers is not None:
                 raise InvalidInput(f"max_workers is given twice: {name!r} and {max_workers!r}")
             name, max_workers = None, name
-        self._shut = False
-        self._origin: Executor | None = None  # whose workers these are
+        self._is_shut_down = False
+        self._origin: Executor | None = None  # set by `options`: the executor that owns the workers
         if name is None:
-            self._max_workers = _worker_count(max_workers)  # other libraries ask for it
+            self._max_workers = _worker_count(max_workers)  # other libraries read this attribute
         elif max_workers is not None:
-            raise InvalidInput("max_workers is for a private cluster; a named one has the workers it has")
-        # First, so that the fork has none of the threads and connections that follow.
+            raise InvalidInput("max_workers only applies to a private cluster; leave it out, or leave out the name")
+        # Fork first, so that the child has none of the threads and connections that are created below.
         fork_server = ForkServer(program) if program is not None and wants_fork(mp_context) else None
         try:
-            pool = None
+            pool = client = None
             if name is not None:
-                pool, self._max_workers = _open_pool(name, program)
-            self._resources = _Resources(pool, program, self._max_workers, fork_server)
-            self._forgotten = weakref.finalize(self, self._resources.finish_later)
-            self._forgotten.atexit = False
+                pool, client = _open_pool(name, program)
+                self._max_workers = pool.backend.count_workers()
+            self._resources = _Resources(pool, client, program, self._max_workers, fork_server)
+            self._finalizer = weakref.finalize(self, self._resources.finish_later)
+            self._finalizer.atexit = False
             if name is not None or not _in_worker():
-                self._pool.get_ready()
+                self._pool.backend.warm_up()
         except BaseException:
             if fork_server is not None:
                 fork_server.close()
             raise
 
     def _choose_program(self, usual: Program | None) -> Program | None:
-        """For the joblib backend, whose workers are set up differently."""
+        """Return the program for the tasks. The joblib backend overrides this to set up its workers differently."""
         return usual
 
     @cached_property
@@ -116,62 +111,26 @@ class Executor(concurrent.futures.Executor):
         return self._resources.open()
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> TaskFuture[T]:
-        """As in concurrent.futures: every keyword is the function's, `rerun` too; what cannot be pickled is said by
-        the future, so that a loop of submits goes on."""
-        if self._shut or self._origin is not None or _program_ends:
+        """Run `fn(*args, **kwargs)` on a worker, and return a future of the result.
+
+        As in `concurrent.futures`, every keyword is passed to the function, including `rerun`. If the call cannot be
+        pickled, the future raises Unpicklable, so a loop of submits continues.
+        """
+        if self._is_shut_down or self._origin is not None or _exiting:
             self._check_open()
         try:
             return self._pool.submit_call(fn, args, kwargs)
         except Unpicklable as error:
-            return self._pool.fail(error)
+            return self._pool.backend.failed_future(error)
 
     def _check_open(self) -> None:
         # These are the errors that code written for concurrent.futures expects.
-        if self._shut or (self._origin is not None and self._origin._shut):
+        if self._is_shut_down or (self._origin is not None and self._origin._is_shut_down):
             raise RuntimeError("cannot schedule new futures after shutdown")
-        if _program_ends:
+        if _exiting:
             raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
-    @overload  # type: ignore[override]  # stricter than the base class, which accepts any argument types
-    def map(self, fn: Callable[[A], T], first: Iterable[A], /, **options: Unpack[MapOptions]) -> Iterator[T]: ...
-    @overload
-    def map(
-        self, fn: Callable[[A, B], T], first: Iterable[A], second: Iterable[B], /, **options: Unpack[MapOptions]
-    ) -> Iterator[T]: ...
-    @overload
-    def map(
-        self,
-        fn: Callable[[A, B, C], T],
-        first: Iterable[A],
-        second: Iterable[B],
-        third: Iterable[C],
-        /,
-        **options: Unpack[MapOptions],
-    ) -> Iterator[T]: ...
-    @overload
-    def map(
-        self,
-        fn: Callable[[A, B, C, D], T],
-        first: Iterable[A],
-        second: Iterable[B],
-        third: Iterable[C],
-        fourth: Iterable[D],
-        /,
-        **options: Unpack[MapOptions],
-    ) -> Iterator[T]: ...
-    @overload
-    def map(
-        self,
-        fn: Callable[..., T],
-        first: Iterable[Any],
-        second: Iterable[Any],
-        third: Iterable[Any],
-        fourth: Iterable[Any],
-        fifth: Iterable[Any],
-        /,
-        *more: Iterable[Any],
-        **options: Unpack[MapOptions],
-    ) -> Iterator[T]: ...
+    @typed_map
     def map(
         self,
         fn: Callable[..., T],
@@ -181,21 +140,22 @@ class Executor(concurrent.futures.Executor):
         buffersize: int | None = None,
         progress: bool = False,
     ) -> Iterator[T]:
-        """As in concurrent.futures: every call is made, whether or not somebody takes the results.
+        """Like the built-in `map`. As in `concurrent.futures`, every call is made even if its result is not consumed.
 
         Args:
-            timeout: seconds from now for all results; then TimeoutError is raised.
-            chunksize: calls in one task; None: chosen by the time they take. Each call has its own arguments anyway.
-            buffersize: read at most so many items ahead of the results that were taken; None: all of them, now.
-            progress: show a progress bar while results are taken.
+            timeout: seconds for the whole map, after which TimeoutError is raised.
+            chunksize: calls per task. By default it is chosen from the measured time per call. In either case each call
+                gets its own copy of its arguments.
+            buffersize: maximum number of items read ahead of the consumed results. By default all are read at once.
+            progress: show a progress bar while the results are consumed.
         """
         self._check_open()
         if not iterables:
             return iter(())
-        check_arguments(iterables, chunksize, buffersize)
-        _, _, calls_per_process = self._prepares
+        check_map_arguments(iterables, chunksize, buffersize)
+        _, _, calls_per_process = self._process_setup
         if calls_per_process is not None:
-            chunksize = 1  # a worker counts tasks
+            chunksize = 1  # workers count tasks, not calls
         if getattr(self.submit, "__func__", None) is not _OWN_SUBMIT:
             return submitting_map(self.submit, fn, iterables, timeout, chunksize or 1, buffersize, progress)
         return self._pool.map(
@@ -209,49 +169,49 @@ class Executor(concurrent.futures.Executor):
         )
 
     def scatter(self, value: T) -> T:
-        """As `Client.scatter`."""
+        """Like `Client.scatter`."""
         self._check_open()
         return self._pool.scatter(value)
 
     def cancel(self, running: bool = False) -> None:
-        """Cancel all calls that have not been started, or with `running` all."""
+        """Cancel all calls that have not started, or with `running` all calls."""
         self._resources.cancel(running)
 
     def options(self, **options: Unpack[TaskOptions]) -> Executor:
-        """The same executor with other options for its calls: `executor.options(timeout=5, retries=2).submit(...)`.
+        """Return a view with other task options: `executor.options(timeout=5, retries=2).submit(...)`.
 
-        See `Client.options`. Only the executor itself releases the workers.
+        See `Client.options`. Shutting down the view does not release the workers.
         """
         self._check_open()
-        found = copy(self)
-        found._pool = self._pool.options(**options)
-        found._origin = self._origin or self
-        return found
+        view = copy(self)
+        view._pool = self._pool.options(**options)
+        view._origin = self._origin or self
+        return view
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """No more submits; the workers are released when all calls are done.
+        """Accept no more calls, and release the workers once all pending calls are done.
 
         Args:
-            wait: return when that is so.
-            cancel_futures: cancel the calls that have not been started.
+            wait: block until then.
+            cancel_futures: cancel the calls that have not started.
         """
-        self._shut = True
+        self._is_shut_down = True
         if cancel_futures:
             self._resources.cancel()
         if self._origin is not None:
             if wait:
                 self._resources.open().finish()
             return
-        self._forgotten.detach()
+        self._finalizer.detach()
         if wait:
             self._resources.finish()
         else:
             self._resources.finish_later()
 
     def terminate_workers(self) -> None:
-        """Shut down at once: cancel all calls, the running ones too."""
-        self._shut = True
-        self._forgotten.detach()
+        """Shut down at once, and cancel all calls, including running ones."""
+        self._is_shut_down = True
+        self._finalizer.detach()
         with suppress(Closed):
             self._resources.cancel(running=True)
         self._resources.end()
@@ -259,17 +219,16 @@ class Executor(concurrent.futures.Executor):
     kill_workers = terminate_workers
 
     def __reduce__(self) -> tuple[Callable[..., Executor], tuple[Any, ...]]:
-        """In another process: an executor of its own for the same workers."""
-        where = self._pool.spec.directory if type(self._pool) is TaskPool else cast("EnginePool", self._pool).address
-        return _reopen, (where, *self._prepares, self._pool.chosen)
+        """Unpickle as a separate executor that uses the same workers."""
+        return _reopen, (self._pool.backend.address, *self._process_setup, self._pool.task_options)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Pending calls finish first, unless it was Ctrl-C that ended the block."""
+        """Wait for the pending calls, unless Ctrl-C ended the block."""
         if kind is not None and issubclass(kind, KeyboardInterrupt):
-            self._shut = True
-            self._forgotten.detach()
+            self._is_shut_down = True
+            self._finalizer.detach()
             self._resources.interrupt()
         else:
             self.shutdown()
@@ -279,47 +238,31 @@ _OWN_SUBMIT = Executor.submit
 
 
 def _reopen(
-    directory: str,
+    address: str,
     initializer: Callable[..., object] | None,
     initargs: tuple[Any, ...],
     tasks_max: int | None,
-    chosen: Options,
+    task_options: Options,
 ) -> Executor:
-    found = Executor(directory, None, initializer, initargs, max_tasks_per_child=tasks_max)
-    found._pool.chosen = chosen
-    return found
+    executor = Executor(address, None, initializer, initargs, max_tasks_per_child=tasks_max)
+    executor._pool.task_options = task_options
+    return executor
 
 
-def _size(spec: ClusterSpec) -> int:
-    return len(spec.nodes) * spec.settings.workers
-
-
-def _open_pool(name: str | os.PathLike[str] | Client, program: Program | None) -> tuple[TaskPool, int]:
-    """Returns: a pool of its own for the workers of a cluster or another engine, and how many these are."""
-    client = name if isinstance(name, Client) else connect(name)
-    theirs = client.pool
-    if type(theirs) is not TaskPool:  # another engine's
-        engine = cast("EnginePool", theirs).engine
-        if program is not None:
-            if client is not name:
-                client.close()
-            raise NotSupported(
-                f"{engine.name} has no initializer, max_tasks_per_child or fork context: prepare in the task"
-            )
-        return (theirs.options() if client is name else theirs), engine.workers()
-    pool = TaskPool(client.spec, program)
-    pool.chosen = theirs.chosen
-    return pool, _size(client.spec)
-
-
-def count_workers(name: str | os.PathLike[str]) -> int:
-    """The number of workers of a running cluster or of another engine. Raises: NotRunning."""
-    with connect(name) as client:
-        return _open_pool(client, None)[1]
+def _open_pool(name: str | os.PathLike[str] | Client, program: Program | None) -> tuple[TaskPool, Client | None]:
+    """Return a pool for one executor, and the client that was connected for it, if any."""
+    if isinstance(name, Client):
+        return name.pool.sibling(program), None
+    client = connect(name)
+    try:
+        return client.pool.sibling(program), client
+    except BaseException:
+        client.close()
+        raise
 
 
 def _in_worker() -> bool:
-    """Whether this process runs tasks, imports modules for one that will, or is a child of `multiprocessing`."""
+    """Return whether this process runs tasks, imports modules for one that will, or is a child of `multiprocessing`."""
     if runner.inside or "ZCLUSTER_PROCESS" in os.environ:
         return True
     process = sys.modules.get("multiprocessing.process")
@@ -340,7 +283,7 @@ def _worker_count(wanted: SupportsIndex | None) -> int:
 def _make_program(
     initializer: Callable[..., object] | None, initargs: tuple[Any, ...], tasks_max: int | None, fork: bool
 ) -> Program | None:
-    """None: the one of this process will do. Raises: WrongType, InvalidInput."""
+    """Return a program with this set-up, or None if the process's own will do. Raises: WrongType, InvalidInput."""
     if initializer is not None and not callable(initializer):
         raise WrongType(f"initializer must be a function, not {initializer!r}")
     if tasks_max is not None and type(tasks_max) is not int:
@@ -353,16 +296,23 @@ def _make_program(
 
 
 class _Resources:
-    """What an executor's calls need: kept until all are done, also without the executor.
+    """The pool and processes behind an executor. They outlive the executor until all its calls are done.
 
     Args:
-        pool: of a running cluster. None: `open` starts a private cluster with `workers` workers for `program`.
+        pool: on running workers. If None, `open` starts a private cluster with `workers` workers for `program`.
+        client: closed together with the pool.
     """
 
     def __init__(
-        self, pool: TaskPool | None, program: Program | None, workers: int, fork_server: ForkServer | None
+        self,
+        pool: TaskPool | None,
+        client: Client | None,
+        program: Program | None,
+        workers: int,
+        fork_server: ForkServer | None,
     ) -> None:
         self._pool = pool
+        self._client = client
         self._program = program
         self._workers = workers
         self._cluster: LocalCluster | None = None
@@ -385,9 +335,9 @@ class _Resources:
             self._pool.cancel(running)
 
     def finish(self) -> None:
-        """Wait for all calls, then release the workers. Ctrl-C ends both."""
+        """Wait for all calls, then release the workers. Ctrl-C stops the calls."""
         try:
-            with suppress(Closed):  # by another thread, which is through
+            with suppress(Closed):  # another thread has already finished
                 if self._pool is not None:
                     self._pool.shutdown()
         except KeyboardInterrupt:
@@ -397,12 +347,12 @@ class _Resources:
             self.end()
 
     def finish_later(self) -> None:
-        """The same in a thread. Should the program end before, that is waited for by `_finish_all`."""
+        """Call `finish` in a thread. If the program exits first, `_finish_all` waits for the calls."""
         if self in _in_use:
             threading.Thread(target=self.finish, name="zcluster-executor", daemon=True).start()
 
     def interrupt(self) -> None:
-        """End all calls, and release the workers."""
+        """Stop all calls, and release the workers."""
         try:
             with suppress(Closed):
                 self.cancel(running=True)  # their `finally` blocks run
@@ -410,10 +360,12 @@ class _Resources:
             self.end()
 
     def end(self) -> None:
-        """Release the workers now, whatever they do."""
+        """Release the workers at once, even if they are busy."""
         try:
             if self._pool is not None:
                 self._pool.close()
+            if self._client is not None:
+                self._client.close()
         finally:
             if self._fork_server is not None:
                 self._fork_server.close()
@@ -423,14 +375,14 @@ class _Resources:
 
 
 _in_use: set[_Resources] = set()
-_program_ends = False
+_exiting = False
 
 
 def _finish_all() -> None:
-    """At the end of the program, while its threads still run: finish what was submitted."""
-    global _program_ends
-    _program_ends = True
-    ended_by = getattr(sys, "last_value", None)  # what nobody has caught; at a prompt that was long ago
+    """Finish the submitted calls at exit, while the program's threads still run."""
+    global _exiting
+    _exiting = True
+    ended_by = getattr(sys, "last_value", None)  # the uncaught exception; at a prompt it may be an old one
     interrupted = isinstance(ended_by, KeyboardInterrupt) and not hasattr(sys, "ps1")
     for resources in list(_in_use):
         try:
@@ -442,5 +394,5 @@ def _finish_all() -> None:
             interrupted = True
 
 
-with suppress(RuntimeError):  # imported when the program ends already: nothing can be submitted any more
+with suppress(RuntimeError):  # imported during interpreter shutdown, when no call can be submitted
     threading._register_atexit(_finish_all)  # type: ignore[attr-defined]  # as concurrent.futures does; `atexit` is later

@@ -1,4 +1,4 @@
-"""zcluster as a backend of joblib, and so of scikit-learn. Importing this module is all that it takes:
+"""A joblib backend, and so also one for scikit-learn. Importing this module registers it:
 
     import zcluster.joblib
 
@@ -25,14 +25,17 @@ from typing import Any, Final, NamedTuple
 from joblib import cpu_count, parallel_config
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, register_parallel_backend
 
+from zcluster.adapters import is_address
 from zcluster.api import connect
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput
-from zcluster.executor import Executor, count_workers
-from zcluster.tasks.client.futures import TaskFuture, cancel_calls
+from zcluster.executor import Executor
+from zcluster.tasks.client.cluster import ClusterBackend
+from zcluster.tasks.client.futures import stop_tasks
 from zcluster.tasks.client.repeated_arrays import RepeatedArrays
 from zcluster.tasks.protocol import CHUNK
-from zcluster.tasks.shipping import arrays, payload
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.pickling import arrays
 from zcluster.tasks.shipping.program import Program
 
 SHARED_BYTES_MIN: Final = 1 << 20
@@ -53,7 +56,7 @@ def _call(batch: Callable[[], Any]) -> Any:
 
 
 def _call_one(nested: dict[str, Any], function: Any, call: tuple[Any, tuple[Any, ...], dict[str, Any]]) -> Any:
-    """One call of a batch. A plain function is pickled once for the batch, any other callable with its call."""
+    """Make one call of a batch. A plain function is pickled once per batch, any other callable once per call."""
     if getattr(_thread_state, "nested", None) is not nested:  # the first call of a batch
         # Both stay in force: the process runs only joblib's calls, and the result is pickled after this returns.
         _thread_state.nested = nested
@@ -71,7 +74,7 @@ def _reduce_result(array: Any) -> Any:
 
 
 def _memmap_file(array: Any) -> arrays.MappedFile | None:
-    """The file of a `numpy.memmap` or of a view of one."""
+    """Return the file behind a `numpy.memmap` or a view of one."""
     import numpy
 
     owner = array
@@ -82,7 +85,7 @@ def _memmap_file(array: Any) -> arrays.MappedFile | None:
 
 # -- workers that outlive a `Parallel` --------------------------------------------------------------------------------
 class _Setup(NamedTuple):
-    """Workers are reused as long as this is equal, and `initargs` are the same objects."""
+    """The settings of workers. Workers are reused while these are equal, and `initargs` are the same objects."""
 
     cluster: str | os.PathLike[str] | ClusterSpec | None
     jobs: int
@@ -95,21 +98,21 @@ class _Workers(Executor):
     def __init__(self, setup: _Setup, initargs: tuple[Any, ...]) -> None:
         self.setup = setup
         cluster = setup.cluster
-        self.is_engine = isinstance(cluster, str) and "://" in cluster
+        self.uses_adapter = is_address(cluster)
         where = cluster.directory if isinstance(cluster, ClusterSpec) else cluster
         super().__init__(setup.jobs if where is None else where, None, setup.initializer, initargs)
 
     def _choose_program(self, usual: Program | None) -> Program | None:
-        if self.is_engine:
+        if self.uses_adapter:
             return usual
-        initializer, initargs, _ = self._prepares
+        initializer, initargs, _ = self._process_setup
         return Program(initializer=initializer, initargs=initargs, seeds=False, environment=self.setup.environment)
 
     def is_usable(self) -> bool:
-        if self._shut or self.is_engine:
-            return not self._shut
-        link = self._pool._link
-        return link is None or link.refused is None  # a failed initializer, for example
+        if self._is_shut_down or self.uses_adapter:
+            return not self._is_shut_down
+        backend = self._pool.backend
+        return not (isinstance(backend, ClusterBackend) and backend.is_broken())
 
 
 class _Spare:
@@ -173,7 +176,7 @@ class _Batches:
         self.forget_arrays()
 
     def forget_arrays(self) -> None:
-        """The program may change its arrays between two calls of `Parallel`."""
+        """Forget which arrays were sent, because the program may change them between two calls of `Parallel`."""
         self._arrays = RepeatedArrays(self.workers.scatter, self._bytes_min)
 
     def submit(self, batch: Any) -> Future[Any]:
@@ -197,7 +200,7 @@ class _Batches:
             task.add_done_callback(partial(self._ended, outcome))
 
     def _send(self, batch: Any) -> Future[Any]:
-        if self.workers.is_engine:
+        if self.workers.uses_adapter:
             return self.workers.submit(batch)
         arguments = _chunk_arguments(batch)
         token = arrays.policy.set(partial(self._reduce_argument, next(self._numbers)))
@@ -215,7 +218,7 @@ class _Batches:
         with self._lock:
             self._running.discard(task)
         try:
-            results = task.result() if self.workers.is_engine else _results_of_chunk(*task.result())
+            results = task.result() if self.workers.uses_adapter else _results_of_chunk(*task.result())
         except BaseException as error:
             outcome.set_exception(error)
         else:
@@ -223,20 +226,20 @@ class _Batches:
             outcome.set_result(results)
 
     def abort(self) -> None:
-        """End these batches, and not those of another `Parallel` on the same workers."""
+        """Stop these batches, but not those of another `Parallel` on the same workers."""
         with self._lock:
             waiting, self._waiting = self._waiting, deque()
-            tasks = [task for task in self._running if isinstance(task, TaskFuture)]
+            tasks = list(self._running)
         for _, outcome in waiting:
             outcome.set_exception(CancelledError())
-        if self.workers.is_engine:
+        if self.workers.uses_adapter:
             self.workers.cancel(running=True)
-        elif tasks:
-            cancel_calls(tasks[0]._link, tasks, running=True)
+        else:
+            stop_tasks(tasks)
 
 
 def _chunk_arguments(batch: Any) -> tuple[Any, ...]:
-    """A batch as the arguments of a chunk of `_call_one`; see `payload.run_call`."""
+    """Convert a batch into the arguments of a chunk of `_call_one` calls; see `calls.run_call`."""
     nested = [{"backend": batch._backend, "n_jobs": batch._n_jobs}] * len(batch)
     plain = [call[0] if type(call[0]) in (FunctionType, BuiltinFunctionType) else None for call in batch.items]
     calls = [(call[0] if one is None else None, call[1], call[2]) for one, call in zip(plain, batch.items, strict=True)]
@@ -257,7 +260,7 @@ class ZclusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
     """Runs joblib's calls on a cluster's workers.
 
     Args:
-        cluster: name or path of a running one; None: a private one with `n_jobs` workers.
+        cluster: the name or path of a running cluster. None starts a private cluster with `n_jobs` workers.
         settings: `initializer`, `initargs` and `idle_worker_timeout`, as with loky.
     """
 
@@ -279,7 +282,11 @@ class ZclusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
             raise InvalidInput("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        available: int = cpu_count() if self._cluster is None else count_workers(self._cluster)
+        if self._cluster is None:
+            available: int = cpu_count()
+        else:
+            with connect(self._cluster) as client:
+                available = client.pool.backend.count_workers()
         return max(1, available + 1 + (-1 if n_jobs is None else n_jobs))
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **settings: Any) -> int:
@@ -298,7 +305,7 @@ class ZclusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         return jobs
 
     def _identify_cluster(self) -> str | os.PathLike[str] | ClusterSpec | None:
-        """A name may stand for another cluster than last time. Raises: NotRunning."""
+        """Return what identifies the cluster, since a name may be reused for another one. Raises: NotRunning."""
         if self._cluster is None or "://" in str(self._cluster):
             return self._cluster
         with connect(self._cluster) as client:

@@ -1,6 +1,6 @@
-"""Errors of tasks that are also those of `concurrent.futures`. Import them from `zcluster.errors`.
+"""Task errors that also derive from errors of `concurrent.futures`. Import them from `zcluster.errors`.
 
-They lie here because that module is imported by every process, and `concurrent.futures` takes long to load.
+They are defined separately because every process imports `zcluster.errors`, and `concurrent.futures` is slow to import.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from zcluster.errors import Error
 
 try:  # code written for a process pool may expect its error
     from concurrent.futures.process import BrokenProcessPool
-except (ImportError, RuntimeError):  # it cannot be loaded any more when the program ends
+except (ImportError, RuntimeError):  # the import fails during interpreter shutdown
     BrokenProcessPool = BrokenExecutor  # type: ignore[misc,assignment]
 
 
 class WorkerDied(Error, BrokenProcessPool):
-    """The worker died while running the task (and the task may not, or may no longer, be re-run)."""
+    """The worker died while running the task, and the task has `rerun=False` or has used up its attempts."""
 
     exit_code = 10
 
 
 class OverMemory(WorkerDied, MemoryError):
-    """The task needed more memory than a worker may have, and was ended."""
+    """The task exceeded the worker's memory limit and was stopped."""
 
 
 class InitializerFailed(Error, BrokenProcessPool):
@@ -32,7 +32,7 @@ class InitializerFailed(Error, BrokenProcessPool):
 
 
 class TaskTimeout(Error, TimeoutError):
-    """The task ran longer than its `timeout`, and was ended."""
+    """The task ran longer than its `timeout` and was stopped."""
 
     exit_code = 10
 

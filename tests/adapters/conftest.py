@@ -1,4 +1,4 @@
-"""Each engine is started once, when the first test asks for it, and ended after the last one."""
+"""Each backend is started once, when the first test asks for it, and ended after the last one."""
 
 from __future__ import annotations
 
@@ -16,37 +16,37 @@ from tests.adapters.etcd_nodes import ETCD, EtcdNodes
 PACKAGES = {"zcluster": "zmq", "dask": "distributed", "ray": "ray", "etcd": "grpc"}
 
 
-def missing(engine: str) -> str | None:
-    """What of an engine is not installed."""
-    if importlib.util.find_spec(PACKAGES[engine]) is None:
-        return f"{engine} is not installed: bin/test --engines"
-    return "etcd-server is not installed: bin/test --engines" if engine == "etcd" and ETCD is None else None
+def missing(backend: str) -> str | None:
+    """What of a backend is not installed."""
+    if importlib.util.find_spec(PACKAGES[backend]) is None:
+        return f"{backend} is not installed: bin/test --adapters"
+    return "etcd-server is not installed: bin/test --adapters" if backend == "etcd" and ETCD is None else None
 
 
 @pytest.fixture(scope="session")
 def connect(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], zcluster.Client]]:
-    """Gives the client of an engine."""
+    """Gives the client of a backend."""
     clients: dict[str, Any] = {}
     with ExitStack() as stack:
 
-        def client_of(engine: str) -> zcluster.Client:
-            if engine not in clients:
-                if reason := missing(engine):
+        def client_of(backend: str) -> zcluster.Client:
+            if backend not in clients:
+                if reason := missing(backend):
                     pytest.skip(reason)
-                clients[engine] = stack.enter_context(start(engine, tmp_path_factory.mktemp(engine), stack))
-            return clients[engine]
+                clients[backend] = stack.enter_context(start(backend, tmp_path_factory.mktemp(backend), stack))
+            return clients[backend]
 
         yield client_of
 
 
-def start(engine: str, directory: Path, stack: ExitStack) -> zcluster.Client:
-    if engine == "zcluster":
+def start(backend: str, directory: Path, stack: ExitStack) -> zcluster.Client:
+    if backend == "zcluster":
         return stack.enter_context(zcluster.LocalCluster(nodes=1, workers=2)).connect()
-    if engine == "etcd":
+    if backend == "etcd":
         return zcluster.connect(stack.enter_context(EtcdNodes(directory, 1)).address)
-    if engine == "dask":
+    if backend == "dask":
         stack.enter_context(forked_dask_workers())
-    return zcluster.connect(f"{engine}://")
+    return zcluster.connect(f"{backend}://")
 
 
 def forked_dask_workers() -> Any:

@@ -1,6 +1,6 @@
-"""What a program may rely on, whatever carries out its calls. One check a row of the table in docs/engines.md.
+"""What a program may rely on, whatever carries out its calls. One check a row of the table in docs/adapters.md.
 
-A check gets a client, and passes or fails. Where `refused` names an engine, the check must end with `NotSupported`
+A check gets a client, and passes or fails. Where `refused` names a backend, the check must end with `NotSupported`
 there: so the table says what is, and no difference is a quiet one.
 """
 
@@ -32,11 +32,11 @@ TITLES = {"zcluster": "zcluster", "dask": "Dask", "ray": "Ray", "etcd": "etcd"}
 
 @dataclass(frozen=True)
 class Promise:
-    """`call`: as the table shows it. `refused`: engine -> what one does there instead. `notes`: what else to know."""
+    """`call`: as the table shows it. `refused`: backend -> what one does there instead. `notes`: what else to know."""
 
     call: str
     check: Check
-    engines: tuple[str, ...]
+    backends: tuple[str, ...]
     refused: Mapping[str, str] = field(default_factory=dict)
     notes: Mapping[str, str] = field(default_factory=dict)
 
@@ -46,12 +46,12 @@ PROMISES: list[Promise] = []
 
 def promise(
     call: str,
-    engines: tuple[str, ...],
+    backends: tuple[str, ...],
     refused: Mapping[str, str] | None = None,
     notes: Mapping[str, str] | None = None,
 ) -> Callable[[Check], Check]:
     def add(check: Check) -> Check:
-        PROMISES.append(Promise(call, check, engines, refused or {}, notes or {}))
+        PROMISES.append(Promise(call, check, backends, refused or {}, notes or {}))
         return check
 
     return add
@@ -723,18 +723,18 @@ def ask_again(client: zcluster.Client) -> int:
 
 
 # -- the documentation ------------------------------------------------------------------------------------------------
-def table(engines: tuple[str, ...]) -> str:
-    """What docs/engines.md says about these."""
-    rows = [["call", *(TITLES[engine] for engine in engines)], ["---"] * (len(engines) + 1)]
+def table(backends: tuple[str, ...]) -> str:
+    """What docs/adapters.md says about these."""
+    rows = [["call", *(TITLES[backend] for backend in backends)], ["---"] * (len(backends) + 1)]
     for each in PROMISES:
-        if set(each.engines) <= set(engines):
-            rows.append([each.call, *(cell(each, engine) for engine in engines)])
+        if set(each.backends) <= set(backends):
+            rows.append([each.call, *(cell(each, backend) for backend in backends)])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
-def cell(promise: Promise, engine: str) -> str:
-    if engine not in promise.engines:
-        return f"not promised: {promise.notes[engine]}"
-    if engine in promise.refused:
-        return f"no: {promise.refused[engine]}"
-    return f"yes: {promise.notes[engine]}" if engine in promise.notes else "yes"
+def cell(promise: Promise, backend: str) -> str:
+    if backend not in promise.backends:
+        return f"not promised: {promise.notes[backend]}"
+    if backend in promise.refused:
+        return f"no: {promise.refused[backend]}"
+    return f"yes: {promise.notes[backend]}" if backend in promise.notes else "yes"

@@ -1,4 +1,4 @@
-"""Addresses, and what is said of bad ones; no engine is needed for it."""
+"""Addresses, and what is said of bad ones; no backend is needed for it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_bad_address_is_refused_before_anything_is_opened(address: str) -> None:
         zcluster.connect(address)
 
 
-def test_store_is_named_only_with_an_engine_that_has_none() -> None:
+def test_store_is_named_only_with_a_backend_that_has_none() -> None:
     with pytest.raises(zcluster.InvalidInput):
         zcluster.connect("default", kv="etcd://host")
     with pytest.raises(zcluster.InvalidInput):

@@ -26,7 +26,7 @@ def share_ray() -> None:
             zcluster.connect("ray://127.0.0.1:1")
         with tempfile.TemporaryDirectory() as directory:
             kept = second.submit(hold_while_exists, directory)
-            dropped = [first.submit(time.sleep, 3600) for _ in range(2 * first.pool.engine.workers())]
+            dropped = [first.submit(time.sleep, 3600) for _ in range(2 * first.pool.backend.count_workers())]
             first.close()
         assert kept.result(120) is None
         assert all(isinstance(future.exception(0), zcluster.Closed) for future in dropped)

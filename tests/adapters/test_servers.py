@@ -1,4 +1,4 @@
-"""The promises hold behind `dask://host:port` and `ray://host:port`, where another program has started the engine.
+"""The promises hold behind `dask://host:port` and `ray://host:port`, where another program has started the backend.
 
 Server and client are this module, each in a process of its own: a program has one Ray.
 """
@@ -51,26 +51,28 @@ def run(*arguments: str) -> None:
     subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True, timeout=300)  # for the workers too
 
 
-def serve(engine: str) -> None:
+def serve(backend: str) -> None:
     (port,) = free_ports(1)
-    with {"dask": dask_server, "ray": ray_server}[engine](port):
-        run(engine, f"{engine}://127.0.0.1:{port}")
+    with {"dask": dask_server, "ray": ray_server}[backend](port):
+        run(backend, f"{backend}://127.0.0.1:{port}")
 
 
-def check(engine: str, address: str) -> None:
+def check(backend: str, address: str) -> None:
     with zcluster.connect(address) as client:
         for promise in PROMISES:
-            if engine in promise.engines and (engine != "dask" or promise.check.__name__ in DASK_SAMPLE):
+            if backend in promise.backends and (backend != "dask" or promise.check.__name__ in DASK_SAMPLE):
                 print(promise.call, flush=True)
-                with pytest.raises(zcluster.NotSupported) if engine in promise.refused else nullcontext():
+                with pytest.raises(zcluster.NotSupported) if backend in promise.refused else nullcontext():
                     promise.check(client)
 
 
-@pytest.mark.parametrize("engine", ["dask", "ray"])
-def test_engine_that_another_program_started_keeps_the_promises(engine: str, capfd: pytest.CaptureFixture[str]) -> None:
-    if reason := missing(engine):
+@pytest.mark.parametrize("backend", ["dask", "ray"])
+def test_backend_that_another_program_started_keeps_the_promises(
+    backend: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    if reason := missing(backend):
         pytest.skip(reason)
-    run(engine)
+    run(backend)
     assert PROMISES[-1].call in capfd.readouterr().out
 
 

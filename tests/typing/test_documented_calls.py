@@ -13,8 +13,10 @@ import pytest
 
 import zcluster
 from zcluster.admin.local import OtherSettings
-from zcluster.api import AsyncClient, AsyncMapOptions, MapOptions, TaskOptions
+from zcluster.api import AsyncClient
 from zcluster.config import Settings
+from zcluster.tasks.client.signatures import AsyncMapOptions, MapOptions
+from zcluster.tasks.options import TaskOptions
 
 ROOT = Path(zcluster.__file__).parents[1]
 PROGRAM = Path(__file__).with_name("documented_calls.py")
@@ -47,7 +49,12 @@ def test_local_cluster_has_a_typed_keyword_for_every_setting() -> None:
 
 @pytest.mark.parametrize(
     ("typed", "method"),
-    [(TaskOptions, zcluster.Client.options), (MapOptions, zcluster.Client.map), (AsyncMapOptions, AsyncClient.map)],
+    [
+        (TaskOptions, zcluster.Client.options),
+        (MapOptions, zcluster.Client.map),
+        (MapOptions, zcluster.Executor.map),
+        (AsyncMapOptions, AsyncClient.map),
+    ],
 )
 def test_typed_keywords_are_those_of_the_method(typed: type, method: object) -> None:
     assert set(typed.__annotations__) == set(inspect.getfullargspec(method).kwonlyargs)

@@ -1,12 +1,13 @@
-"""Engines beyond one machine: the calls of a client, carried out by Dask, Ray or etcd. See docs/engines.md.
+"""Adapters that carry out the calls of a client on Dask, Ray or etcd. See docs/adapters.md.
 
-    address     etcd://host:2379,other:2379   which engine, and where
-    client      what `zcluster.connect` gives for an address
-    tasks       submit, map and the like; below it `dask` and `ray`, and `calls`, which runs on their workers
-    etcd/       the key-value store: messages, what errors mean, calls, leases, watches, threads, event loops
+    client      the clients that `zcluster.connect` returns for an address such as etcd://host:2379,other:2379
+    dask, ray   the two task adapters
+    tasks       the task backend over a task adapter: futures, retries and `map`
+    calls       pickling a call, and running it on a worker of Dask or Ray
+    etcd/       the store's backend for etcd
 
-An engine does what a cluster of ours does, or raises `NotSupported`, which names it and says what to do, before
-anything was done. Nothing of an engine is imported before it is used.
+An adapter either behaves like a zcluster cluster or raises `NotSupported` before it has done anything. The error names
+the system and says what to do instead. The packages of Dask, Ray and etcd are imported only when they are used.
 """
 
 from __future__ import annotations
@@ -18,41 +19,47 @@ from typing import Final, NamedTuple
 from zcluster.errors import InvalidInput, NotSupported
 
 
-class Engine(NamedTuple):
-    """`packages`: what its extra installs, which is called as its address begins."""
+class Adapter(NamedTuple):
+    """The description of an adapter.
+
+    Attributes:
+        name: the name of the system, for messages.
+        example: an address, for messages.
+        packages: the arguments of `pip install` that provide its dependencies.
+    """
 
     name: str
     example: str
     packages: str
 
 
-ENGINES: Final = {
-    "dask": Engine("Dask", "dask://host:8786", "distributed"),
-    "ray": Engine("Ray", "ray://host:10001", "ray"),
-    "etcd": Engine("etcd", "etcd://host:2379", "grpcio protobuf"),
+ADAPTERS: Final = {
+    "dask": Adapter("Dask", "dask://host:8786", "distributed"),
+    "ray": Adapter("Ray", "ray://host:10001", "ray"),
+    "etcd": Adapter("etcd", "etcd://host:2379", "grpcio protobuf"),
 }
 
 
 def is_address(name: object) -> bool:
-    """Whether `connect` was given an engine's address, and not a cluster's name or path."""
+    """Return whether an argument of `connect` is an adapter's address, rather than a cluster's name or path."""
     return isinstance(name, str) and "://" in name
 
 
-def engine_of(address: str) -> Engine:
-    """Raises: InvalidInput."""
-    engine = ENGINES.get(address.partition("://")[0])
-    if engine is None:
-        examples = ", ".join(each.example for each in ENGINES.values())
-        raise InvalidInput(f"{address!r} is no address of an engine; these are: {examples}")
-    return engine
+def adapter_for(address: str) -> Adapter:
+    """Return the adapter for the scheme of an address. Raises: InvalidInput."""
+    adapter = ADAPTERS.get(address.partition("://")[0])
+    if adapter is None:
+        examples = ", ".join(each.example for each in ADAPTERS.values())
+        raise InvalidInput(f"{address!r} is not a supported address; use one like {examples}")
+    return adapter
 
 
 @contextmanager
-def needs(engine: Engine) -> Iterator[None]:
-    """For the imports of an engine's packages. Raises: NotSupported, with what to install."""
+def needs(adapter: Adapter) -> Iterator[None]:
+    """Wrap the imports of an adapter's packages. Raises: NotSupported, which says what to install."""
     try:
         yield
     except ImportError as error:
         raise NotSupported(
-            f"{engine.name} needs packages that are not installed ({error}): pip install {engine.packages}"
+            f"{adapter.name} needs packages that are not installed ({error}): pip install {adapter.packages}"
         ) from error

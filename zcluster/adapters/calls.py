@@ -1,6 +1,6 @@
-"""Calls on their way to an engine's workers, and what runs there.
+"""Pickle calls for Dask and Ray, and run them on the workers there.
 
-Workers need zcluster, as they need every package that tasks use.
+Those workers need zcluster installed, like every other package that the tasks use.
 """
 
 from __future__ import annotations
@@ -13,39 +13,40 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from zcluster.errors import NotSupported, Unpicklable
-from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping import calls, payload
+from zcluster.tasks.shipping.pickling.plain import Keep
 
 Packed = tuple[bytes, list[Any]]
-"""A call, and what the engine keeps for it already. Calls and their outcomes are plain bytes, which engines carry as
-they are: anything else they search for futures and pickle once more, at a cost above that of all our own work."""
+"""A pickled call, and the references to the scattered values that it uses. Calls and outcomes are plain bytes because
+Dask and Ray search any other object for futures and pickle it again, which costs more than all the work done here."""
 
-_here = threading.local()
-"""`references`: while a call is pickled, those in it. `values`: while one is unpickled, what they stand for."""
+_thread_state = threading.local()
+"""Holds `references` while a call is pickled, and their `values` while a call is unpickled."""
 
 
 class Scattered:
-    """Stands for a value that the engine keeps, in the arguments of tasks."""
+    """A handle in the arguments of tasks that stands for a value stored in Dask or Ray."""
 
     def __init__(self, reference: Any) -> None:
         self._reference = reference
 
     def __reduce__(self) -> tuple[Any, ...]:
-        references: list[Any] | None = getattr(_here, "references", None)
+        references: list[Any] | None = getattr(_thread_state, "references", None)
         if references is None:
-            raise Unpicklable("what `scatter` gave can only be an argument of tasks")
-        for place, known in enumerate(references):
+            raise Unpicklable("a handle from scatter() can only be pickled as an argument of a task")
+        for index, known in enumerate(references):
             if known is self._reference:
-                return _scattered_value, (place,)
+                return _scattered_value, (index,)
         references.append(self._reference)
         return _scattered_value, (len(references) - 1,)
 
 
-def _scattered_value(place: int) -> Any:
-    return _here.values[place]
+def _scattered_value(index: int) -> Any:
+    return _thread_state.values[index]
 
 
-def _by_value(value: Any, keep: payload.Keep | None, lenient: bool) -> bytes:
-    """Functions and classes of the script with their code, and the globals that they use."""
+def _by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
+    """Pickle the script's functions and classes with their code and the globals that they use."""
     import cloudpickle
 
     data: bytes = cloudpickle.dumps(value, protocol=5, buffer_callback=keep)
@@ -61,16 +62,16 @@ def dump_value(value: Any) -> bytes:
 
 
 _pickled: WeakKeyDictionary[FunctionType, tuple[CodeType, bytes]] = WeakKeyDictionary()
-"""Functions that always give the same pickle."""
+"""A cache for functions whose pickle cannot change."""
 
 
 def _dump_function(function: Any) -> bytes:
-    """What uses globals is pickled each time, for these may have changed."""
+    """Pickle a function. One that uses globals is pickled every time, because they may have changed."""
     known = _pickled.get(function) if type(function) is FunctionType else None
     if known is not None and known[0] is function.__code__:
         return known[1]
-    data, segments = payload.dump(function, _by_value)
-    if segments is not None:  # its globals are large
+    data, buffers = payload.dump(function, _by_value)
+    if buffers is not None:  # its globals are large
         data = _by_value(function, None, False)
     if type(function) is FunctionType and _is_constant(function):
         _pickled[function] = function.__code__, data
@@ -89,15 +90,15 @@ def _load_function(data: bytes) -> Any:
     return pickle.loads(data)
 
 
-def pack(engine: str, function: Any, arguments: Any, keywords: dict[str, Any] | None) -> Packed:
-    """`keywords` None: `arguments` are those of many calls. Raises: Unpicklable."""
+def pack(system: str, function: Any, arguments: Any, keywords: dict[str, Any] | None) -> Packed:
+    """Pickle a call. If `keywords` is None, `arguments` is a list of argument tuples. Raises: Unpicklable."""
     references: list[Any] = []
-    _here.references = references
+    _thread_state.references = references
     try:
-        called = _dump_function(function)
-        # The calls of a part of `map` share no mutable argument, so each has a pickle of its own.
+        pickled_function = _dump_function(function)
+        # The calls of a chunk must share no mutable argument, so each has a pickle of its own.
         dumped = [payload.dump(item, _by_value) for item in arguments] if keywords is None else arguments
-        data, segments = payload.dump((dumped, keywords), _by_value)
+        data, buffers = payload.dump((dumped, keywords), _by_value)
     except NotSupported:
         raise
     except Exception as error:
@@ -105,41 +106,41 @@ def pack(engine: str, function: Any, arguments: Any, keywords: dict[str, Any] | 
         culprit = payload.culprit(tuple(arguments), keywords or {}, _by_value)
         raise Unpicklable(f"{culprit} of {name}() cannot be pickled: {error}") from error
     finally:
-        del _here.references
-    return pickle.dumps((engine, called, data, segments), 5), references
+        del _thread_state.references
+    return pickle.dumps((system, pickled_function, data, buffers), 5), references
 
 
 def run_call(call: bytes, *values: Any) -> bytes:
-    """Run what was packed; `values`: of its references. Returns: what `unpack` understands. Never raises."""
-    return pickle.dumps(_run(values, *pickle.loads(call)), 5)
+    """Run a packed call with the values of its references, and return the outcome for `unpack`. Never raises."""
+    return pickle.dumps(tuple(_run(values, *pickle.loads(call))), 5)
 
 
 def unpack(outcome: bytes) -> tuple[Any, BaseException | None]:
-    """(result, exception) of a call."""
+    """Return the (result, exception) of a call."""
     return payload.outcome(*pickle.loads(outcome))
 
 
 def _run(
-    values: tuple[Any, ...], engine: str, called: bytes, data: bytes, segments: payload.Segments
-) -> tuple[int, bytes, payload.Segments]:
-    _here.values = values
+    values: tuple[Any, ...], system: str, pickled_function: bytes, data: bytes, buffers: payload.Buffers
+) -> calls.Outcome:
+    _thread_state.values = values
     try:
-        function = _load_function(called)
-        arguments, keywords = payload.load(data, segments)
+        function = _load_function(pickled_function)
+        arguments, keywords = payload.load(data, buffers)
         if keywords is None:
             arguments = [payload.load(*item) for item in arguments]
     except NotSupported as error:
-        return payload.failed_call(error)
+        return calls.failed_call(error)
     except BaseException as error:
         failure = Unpicklable(
-            f"a worker of {engine} cannot load this task: {type(error).__name__}: {error}. Install there what it needs"
+            f"a worker of {system} cannot load this task: {type(error).__name__}: {error}. Install its imports there"
         )
         failure.__cause__ = error
-        return payload.failed_call(failure)
+        return calls.failed_call(failure)
     finally:
-        del _here.values
+        del _thread_state.values
     if keywords is None:
-        call = partial(payload.run_chunk, function, arguments, _by_value)
+        call = partial(calls.run_chunk, function, arguments, _by_value)
     else:
         call = partial(function, *arguments, **keywords)
-    return payload.run_call(call, payload.NO_ARGUMENTS, None, 0, _by_value)
+    return calls.run_call(call, payload.NO_ARGUMENTS, None, 0, _by_value)

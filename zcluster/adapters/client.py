@@ -1,7 +1,7 @@
-"""`connect` for addresses: a client of an engine has the calls of a cluster's client.
+"""The clients that `connect` returns for the addresses of adapters. They have the methods of a cluster's client.
 
-connect("etcd://host:2379")                     its `kv`, leases, and all of zcluster.coordination
-connect("dask://host:8786")                     its tasks
+connect("etcd://host:2379")                     `kv`, leases, and all of zcluster.coordination
+connect("dask://host:8786")                     tasks
 connect("dask://…", kv="etcd://…")              both
 """
 
@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Unpack, cast
 
-from zcluster.adapters import ENGINES, engine_of, needs
+from zcluster.adapters import ADAPTERS, adapter_for, needs
 from zcluster.adapters.etcd.address import parse
 from zcluster.api import AsyncClient, Client, connect
 from zcluster.errors import InvalidInput, NotSupported
+from zcluster.tasks.options import DASK, TaskOptions
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.adapters.tasks import EnginePool
+    from zcluster.adapters.tasks import AdapterBackend
     from zcluster.client.kv.aio import AsyncKV
     from zcluster.client.kv.blocking import KV
     from zcluster.tasks.client.aio import AsyncTasks
@@ -27,50 +28,49 @@ if TYPE_CHECKING:
 Where = str | os.PathLike[str]
 
 
-def connect_engine(address: str, kv: Where | None = None) -> Client:
-    """A client of the engine at an address.
+def connect_adapter(address: str, kv: Where | None = None) -> Client:
+    """Return a client of the system at an address.
 
     Args:
-        kv: of one that runs tasks: where the keys are, an etcd address or the name of a cluster of ours.
+        kv: with Dask or Ray, the key-value store to use: an etcd address or the name of a cluster.
     Raises: InvalidInput, NotSupported (a package is missing), NotRunning.
     """
-    engine = engine_of(address)
-    if engine.name == "etcd":
+    adapter = adapter_for(address)
+    if adapter.name == "etcd":
         if kv is not None:
-            raise InvalidInput("kv is for engines that run tasks; an etcd address is the keys' own")
+            raise InvalidInput(
+                "kv= only goes with a dask:// or ray:// address; etcd is a store itself, so leave it out"
+            )
         return StoreClient(address)
-    store = None if kv is None else connect(kv)  # first: it costs less
+    store = None if kv is None else connect(kv)  # connect to the store first, which is quicker
     try:
-        return TaskClient(address, _open_pool(address), store, kv)
+        return TaskClient(address, _open_backend(address), store, kv)
     except BaseException:
         if store is not None:
             store.close()
         raise
 
 
-def _open_pool(address: str) -> EnginePool:
-    engine = engine_of(address)
-    with needs(engine):
-        from zcluster.adapters.tasks import Engine, EnginePool
+def _open_backend(address: str) -> AdapterBackend:
+    adapter = adapter_for(address)
+    with needs(adapter):
+        from zcluster.adapters.tasks import AdapterBackend
 
-        opened: Engine
-        if engine.name == "Dask":
-            from zcluster.adapters.dask import DaskEngine
+        if adapter.name == DASK:
+            from zcluster.adapters.dask import DaskAdapter
 
-            opened = DaskEngine(address)
-        else:
-            from zcluster.adapters.ray import RayEngine
+            return AdapterBackend(DaskAdapter(address))
+        from zcluster.adapters.ray import RayAdapter
 
-            opened = RayEngine(address)
-    return EnginePool(opened)
+        return AdapterBackend(RayAdapter(address))
 
 
-class EngineClient(Client):
-    """What clients of engines have in common. See `zcluster.api.Client` for the calls."""
+class AdapterClient(Client):
+    """The base of the adapters' clients. See `zcluster.api.Client` for the methods."""
 
     def __init__(self, address: str) -> None:
         self.address = address
-        self._engine = engine_of(address)
+        self._adapter = adapter_for(address)
         self._forks = liveness.forks
         self._closed = False
         self._kv = None
@@ -82,20 +82,20 @@ class EngineClient(Client):
 
     def __getattr__(self, name: str) -> NoReturn:
         if name == "spec":
-            raise AttributeError(f"a client of {self._engine.name} has no `spec`: that describes a zcluster cluster")
+            raise AttributeError(f"a client of {self._adapter.name} has no `spec`: that describes a zcluster cluster")
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     def __repr__(self) -> str:
-        return f"<zcluster.Client of {self._engine.name}{' (closed)' if self._closed else ''}>"
+        return f"<zcluster.Client of {self._adapter.name}{' (closed)' if self._closed else ''}>"
 
 
-class StoreClient(EngineClient):
-    """Of an etcd cluster."""
+class StoreClient(AdapterClient):
+    """A client of an etcd cluster."""
 
     def __init__(self, address: str) -> None:
         super().__init__(address)
         self._parsed = parse(address)
-        with needs(self._engine):
+        with needs(self._adapter):
             from zcluster.adapters.etcd.threads import EtcdKV
         store = EtcdKV(self._parsed)
         try:
@@ -120,26 +120,34 @@ class StoreClient(EngineClient):
         if self._aio is None:
             from zcluster.adapters.etcd.loops import AsyncEtcdKV
 
-            self._aio = AsyncEngineClient(cast("AsyncKV", AsyncEtcdKV(self._parsed)), None, self._engine.name)
+            self._aio = AsyncAdapterClient(cast("AsyncKV", AsyncEtcdKV(self._parsed)), None, self._adapter.name)
         return self._aio
 
     @property
     def pool(self) -> TaskPool:
         raise NotSupported(NO_TASKS)
 
-    def options(self, **options: Any) -> Client:
+    def options(self, **options: Unpack[TaskOptions]) -> Client:
         raise NotSupported(NO_TASKS)
 
     def __reduce__(self) -> tuple[Callable[..., Client], tuple[Any, ...]]:
         return connect, (self.address,)
 
 
-class TaskClient(EngineClient):
-    """Of an engine that runs tasks. `store`: the client whose `kv` is this one's."""
+class TaskClient(AdapterClient):
+    """A client of Dask or Ray.
 
-    def __init__(self, address: str, pool: EnginePool, store: Client | None, kv: Where | None) -> None:
+    Args:
+        store: the client that provides `kv`.
+        kv: the address or name of `store`, for pickling.
+    """
+
+    def __init__(self, address: str, backend: AdapterBackend, store: Client | None, kv: Where | None) -> None:
+        from zcluster.tasks.client.pool import TaskPool
+
         super().__init__(address)
-        self._pool = cast("TaskPool", pool)
+        self._backend = backend
+        self._pool = TaskPool(backend)
         self._store = store
         self._where = kv
 
@@ -147,31 +155,37 @@ class TaskClient(EngineClient):
     def kv(self) -> KV:
         self._check_open()
         if self._store is None:
-            raise NotSupported(_no_keys(self._engine.name))
+            raise NotSupported(_no_keys(self._adapter.name))
         return self._store.kv
 
     @property
     def aio(self) -> AsyncClient:
         self._check_open()
         if self._aio is None:
-            from zcluster.adapters.tasks import AsyncEngineTasks
+            from zcluster.tasks.client.aio import AsyncTasks
 
-            tasks = cast("AsyncTasks", AsyncEngineTasks(cast("EnginePool", self.pool)))
-            self._aio = AsyncEngineClient(None if self._store is None else self._store.aio.kv, tasks, self._engine.name)
+            tasks = AsyncTasks(self._backend)
+            tasks.task_options = self.pool.task_options
+            self._aio = AsyncAdapterClient(
+                None if self._store is None else self._store.aio.kv, tasks, self._adapter.name
+            )
         return self._aio
 
     @property
     def pool(self) -> TaskPool:
         self._check_open()
         if self._pool is None:
-            raise NotSupported(f"{self._engine.name} cannot be used in a forked process: call zcluster.connect() there")
+            raise NotSupported(
+                f"{self._adapter.name} cannot be used in a forked process: call zcluster.connect() there"
+            )
         return self._pool
 
-    def options(self, **options: Any) -> Client:
-        found = TaskClient(self.address, cast("EnginePool", self.pool.options(**options)), self._store, self._where)
-        found._origin = self
-        found._options = self._options | {name: value for name, value in options.items() if value is not None}
-        return found
+    def options(self, **options: Unpack[TaskOptions]) -> Client:
+        view = TaskClient(self.address, self._backend, self._store, self._where)
+        view._pool = self.pool.options(**options)
+        view._origin = self
+        view._options = self._options | {name: value for name, value in options.items() if value is not None}
+        return view
 
     def close(self) -> None:
         super().close()
@@ -179,8 +193,7 @@ class TaskClient(EngineClient):
             self._store.close()
 
     def __reduce__(self) -> tuple[Callable[..., Client], tuple[Any, ...]]:
-        address = cast("EnginePool", self.pool).address
-        return _reconnect, (address, self._where, self._options)
+        return _reconnect, (self.pool.backend.address, self._where, self._options)
 
 
 def _reconnect(address: str, kv: Where | None, options: dict[str, Any]) -> Client:
@@ -188,18 +201,18 @@ def _reconnect(address: str, kv: Where | None, options: dict[str, Any]) -> Clien
     return client.options(**options) if options else client
 
 
-class AsyncEngineClient(AsyncClient):
-    """`client.aio` of an engine."""
+class AsyncAdapterClient(AsyncClient):
+    """The `aio` of an adapter's client."""
 
-    def __init__(self, kv: AsyncKV | None, tasks: AsyncTasks | None, engine: str) -> None:
+    def __init__(self, kv: AsyncKV | None, tasks: AsyncTasks | None, adapter: str) -> None:
         self._kv = kv
         self._tasks = tasks
-        self._engine = engine
+        self._adapter = adapter
 
     @property
     def kv(self) -> AsyncKV:
         if self._kv is None:
-            raise NotSupported(_no_keys(self._engine))
+            raise NotSupported(_no_keys(self._adapter))
         return self._kv
 
     @property
@@ -208,19 +221,19 @@ class AsyncEngineClient(AsyncClient):
             raise NotSupported(NO_TASKS)
         return self._tasks
 
-    def options(self, **options: Any) -> AsyncClient:
-        return AsyncEngineClient(self._kv, self.tasks.options(**options), self._engine)
+    def options(self, **options: Unpack[TaskOptions]) -> AsyncClient:
+        return AsyncAdapterClient(self._kv, self.tasks.options(**options), self._adapter)
 
     def close(self) -> None:
         if self._kv is not None:
             self._kv.close()
 
 
-def _no_keys(engine: str) -> str:
-    return f'{engine} keeps no keys: name a store as well, as in zcluster.connect(…, kv="{ENGINES["etcd"].example}")'
+def _no_keys(adapter: str) -> str:
+    return f'{adapter} has no key-value store: name one, as in zcluster.connect(…, kv="{ADAPTERS["etcd"].example}")'
 
 
 NO_TASKS = (
-    "etcd runs no tasks: connect to an engine that does, and name this one as its store: "
-    f'zcluster.connect("{ENGINES["dask"].example}", kv="{ENGINES["etcd"].example}")'
+    "etcd runs no tasks: connect to Dask or Ray, and name etcd as the store: "
+    f'zcluster.connect("{ADAPTERS["dask"].example}", kv="{ADAPTERS["etcd"].example}")'
 )

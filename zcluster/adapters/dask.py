@@ -1,16 +1,17 @@
-"""Tasks on Dask: `dask://host:8786`; `dask://` starts a scheduler and workers on this machine.
+"""The task adapter for Dask: `dask://host:8786`. A bare `dask://` starts a scheduler and workers on this machine.
 
-What Dask does, and what is made of it (distributed/client.py, scheduler.py):
+The design follows from how Dask behaves (distributed/client.py, scheduler.py):
 
-* Keys: a task with the key of another one is taken for the same and runs once. Each call gets a key of its own.
-* Each `submit` is a graph, which costs the scheduler more than a short task. Calls of one moment go as one graph.
-* A task whose worker dies is run again elsewhere; after `distributed.scheduler.allowed-failures` (3) further deaths it
-  fails with KilledWorker: our WorkerDied.
-* The scheduler knows of a task that it was sent to a worker, not whether it has begun. So only what was not sent is
-  taken back, by a function that runs in the scheduler's loop, between two of its steps.
-* Scattered data has no recipe, so it is lost with the worker that holds it. Large arguments and the values of
-  `scatter` are results of tasks instead, which the scheduler computes again from the bytes that it keeps.
-* A running task cannot be ended: it is a thread of its worker.
+* Dask runs tasks with equal keys only once, so each call gets a unique key.
+* Each `submit` creates a graph, which costs the scheduler more than a short task. Calls made close together are
+  therefore sent as one graph.
+* Dask reruns a task whose worker dies. After `distributed.scheduler.allowed-failures` (3) further deaths the task fails
+  with KilledWorker, which becomes WorkerDied.
+* The scheduler knows that it has sent a task to a worker, but not whether the task has started. So only unsent tasks
+  are cancelled, by a function that runs between two steps of the scheduler's loop.
+* Data that Dask scatters is lost with the worker that holds it. Large arguments and scattered values are therefore the
+  results of tasks, which the scheduler can recompute from the bytes that it keeps.
+* A running task is a thread of its worker, and cannot be stopped.
 """
 
 from __future__ import annotations
@@ -30,17 +31,18 @@ from distributed import Client, KilledWorker, LocalCluster, get_worker
 from distributed.client import FutureCancelledError
 
 from zcluster.adapters.calls import dump_value, run_call
-from zcluster.adapters.tasks import Call, Engine, Outcome
+from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
 from zcluster.errors import Closed, Error, NotRunning, NotSupported, WorkerDied
+from zcluster.tasks.options import DASK
 
 CONNECT_S: Final = 10
 GATHER_S: Final = 0.02
-"""While several calls are under way, calls are submitted and results fetched so often."""
+"""The interval between batches of submissions and fetches while several calls are in flight."""
 
 GRAPH_BYTES: Final = 4 << 20
-"""Data in one graph: Dask warns above 10 MB (distributed.admin.large-graph-warning-threshold)."""
+"""The maximum data in one graph. Dask warns above 10 MB (distributed.admin.large-graph-warning-threshold)."""
 CALL_BYTES: Final = 500
-"""About what a call adds to a graph beside its data."""
+"""The approximate overhead of a call in a graph."""
 LOOPBACK_CLUSTER: Final[dict[str, Any]] = {
     "host": "127.0.0.1",
     "dashboard_address": "127.0.0.1:0",  # with None, the scheduler's HTTP server would still take port 8787
@@ -52,7 +54,7 @@ T = TypeVar("T")
 
 
 class Unsent(NamedTuple):
-    """A call that Dask does not know of yet."""
+    """A call that has not been sent to Dask yet."""
 
     key: str
     priority: int
@@ -80,12 +82,12 @@ def join_pieces(*pieces: bytes) -> bytes:
 
 
 def _take_all(waiting: deque[T]) -> list[T]:
-    """Other threads may add more meanwhile."""
+    """Remove and return the current items. Other threads may append more meanwhile."""
     return [waiting.popleft() for _ in range(len(waiting))]
 
 
 def take_back(keys: list[str], client: str, dask_scheduler: Any) -> list[bool]:
-    """In the scheduler: forget the tasks that no worker was sent. Returns: whether each is one of these."""
+    """Run in the scheduler: release the tasks not yet sent to a worker, and return which ones were released."""
     taken = []
     for key in keys:
         task = dask_scheduler.tasks.get(key)
@@ -96,13 +98,9 @@ def take_back(keys: list[str], client: str, dask_scheduler: Any) -> list[bool]:
     return taken
 
 
-class DaskEngine(Engine):
-    name = "Dask"
-    refused = {  # noqa: RUF012
-        "timeout": "it cannot end a running task; limit the time inside the function",
-        "output": "what tasks print is in the logs of its workers",
-        "rerun": "it runs a task again whose worker has died; let the function look whether its work was done",
-    }
+class DaskAdapter(TaskAdapter):
+    name = DASK
+    always_reruns = "it reruns a task whose worker has died; let the function check whether its work was done"
 
     def __init__(self, address: str) -> None:
         """Raises: NotRunning; NotSupported, inside a task."""
@@ -121,21 +119,21 @@ class DaskEngine(Engine):
         self._done: SimpleQueue[tuple[Callable[[Outcome], None], Outcome] | None] = SimpleQueue()
         self._unsent: deque[Unsent] = deque()
         self._ended: deque[Any] = deque()
-        self._calls: dict[str, tuple[Any, Callable[[Outcome], None]]] = {}  # by key: Dask's future, whom to tell
+        self._calls: dict[str, tuple[Any, Callable[[Outcome], None]]] = {}  # by key: Dask's future and the callback
         self._numbers = count(uuid.uuid4().int >> 1)
         self._sending = threading.Lock()
-        self._news = threading.Event()
+        self._has_work = threading.Event()
         self._closed = False
         for work in (self._exchange, self._deliver):
             threading.Thread(target=work, name="zcluster-dask", daemon=True).start()
 
     def start(self, call: Call, done: Callable[[Outcome], None]) -> Any:
-        """Returns: its key."""
+        """Queue a call, and return its key."""
         packed, references = call.packed
         data, size_bytes = (packed, len(packed)) if len(packed) <= GRAPH_BYTES else (self._upload(packed), 0)
         key = f"{call.name}-{next(self._numbers):032x}"
         self._unsent.append(Unsent(key, call.options.priority, (data, *references), done, size_bytes + CALL_BYTES))
-        self._news.set()
+        self._has_work.set()
         return key
 
     def _upload(self, data: bytes) -> Any:
@@ -146,12 +144,12 @@ class DaskEngine(Engine):
 
     def _note_end(self, future: Any) -> None:
         self._ended.append(future)
-        self._news.set()
+        self._has_work.set()
 
     def _exchange(self) -> None:
-        """Submit what waits and fetch what has ended, in a thread of its own: many cost little more than one."""
-        while self._news.wait():
-            self._news.clear()
+        """Submit queued calls and fetch results in batches, which cost little more than one call. Runs in a thread."""
+        while self._has_work.wait():
+            self._has_work.clear()
             if self._closed:
                 return
             busy = len(self._calls) > 1
@@ -177,7 +175,7 @@ class DaskEngine(Engine):
                     future.add_done_callback(self._note_end)
 
     async def _fetch(self, batch: list[Any]) -> None:
-        """In the client's loop: a result that was lost with its worker holds up no later ones."""
+        """Fetch results in the Dask client's loop, so that a result lost with its worker does not delay later ones."""
         finished = [future for future in batch if future.status == "finished"]
         others = [future for future in batch if future not in finished] if len(finished) < len(batch) else []
         try:
@@ -190,25 +188,25 @@ class DaskEngine(Engine):
             self._end(future.key, outcome)
 
     def _end(self, key: str, outcome: Outcome) -> None:
-        """The first outcome of a call counts."""
+        """Deliver the first outcome of a call, and ignore any later one."""
         if (call := self._calls.pop(key, None)) is not None:
             future, done = call
-            future.release()  # or a worker that dies would have it made again
+            future.release()  # otherwise Dask would recompute it when its worker dies
             self._done.put((done, outcome))
 
     async def _outcome(self, future: Any) -> Outcome:
         try:
-            found: Outcome = await self._client.gather(future, asynchronous=True)
-            return found
+            outcome: Outcome = await self._client.gather(future, asynchronous=True)
+            return outcome
         except KilledWorker as error:
-            return WorkerDied(f"the task's workers died, one after the other: {error}")
+            return WorkerDied(f"every worker that ran the task died: {error}")
         except FutureCancelledError as error:
             return Closed(f"Dask has given up the task: {error}")
         except Exception as error:
             return Error(f"Dask could not run the task: {type(error).__name__}: {error}")
 
     def _deliver(self) -> None:
-        """In a thread of its own: what waits for a future may take its time, and must not hold up the loop."""
+        """Run the callbacks in a separate thread, because they may be slow and must not block Dask's loop."""
         while (ended := self._done.get()) is not None:
             done, outcome = ended
             done(outcome)
@@ -221,9 +219,9 @@ class DaskEngine(Engine):
         for key in compress(keys, taken):
             self._end(key, CancelledError())
         if running and not all(taken):
-            raise NotSupported("Dask cannot end a task that a worker has: wait for it, or close the client")
-        found = iter(taken)
-        return [key is None or next(found) for key in started]
+            raise NotSupported("Dask cannot stop a task that was sent to a worker: wait for it, or close the client")
+        answers = iter(taken)
+        return [key is None or next(answers) for key in started]
 
     def scatter(self, value: Any) -> Any:
         return self._client.submit(pickle.loads, self._upload(dump_value(value)), pure=False)
@@ -237,12 +235,12 @@ class DaskEngine(Engine):
         except ValueError:
             return
         raise NotSupported(
-            "a task on Dask cannot wait for others: its worker would stand still; use dask.distributed.worker_client"
+            "a task on Dask cannot wait for other tasks, which would block its worker; use dask.distributed.worker_client"
         )
 
     def close(self) -> None:
         self._closed = True
-        self._news.set()
+        self._has_work.set()
         self._done.put(None)
         self._client.close()
         if self._cluster is not None:

@@ -1,14 +1,14 @@
-"""Tasks on Ray: `ray://host:10001`, the port of a cluster's client server; `ray://` starts Ray on this machine.
+"""The task adapter for Ray: `ray://host:10001`, a cluster's client server. A bare `ray://` starts Ray on this machine.
 
-What Ray does, and what is made of it (ray/_private/worker.py, ray/_common/ray_option_utils.py, ray/exceptions.py):
+The design follows from how Ray behaves (ray/_private/worker.py, ray/_common/ray_option_utils.py, ray/exceptions.py):
 
-* A program has one Ray: `ray.init` is for the whole process. If the program has called it, that Ray is used, and left
-  running at the end. Otherwise the program's clients share one, and the last of them to close shuts it down.
-* `max_retries` (3) counts deaths of a task's worker only, unless `retry_exceptions` is set; after them comes
-  WorkerCrashedError: our WorkerDied. With 0 a task is started at most once: `rerun=False`.
-* `ray.cancel` takes back a task that waits, and interrupts one that runs: it cannot do the one without the other. With
-  `force=True` the worker that runs the task is killed, and nothing else is lost.
-* A local Ray that we start sends no usage statistics: Ray would ask metadata services of clouds for them.
+* `ray.init` applies to the whole process. If the program has called it, that Ray is used and left running. Otherwise
+  the program's clients share one Ray, and the last client to close shuts it down.
+* `max_retries` (3) counts only deaths of a task's worker, unless `retry_exceptions` is set. The task then fails with
+  WorkerCrashedError, which becomes WorkerDied. `rerun=False` sets it to 0, so that the task starts at most once.
+* `ray.cancel` removes a queued task and interrupts a running one, and cannot be limited to the former. With
+  `force=True` it kills the worker that runs the task, and no other task is lost.
+* A local Ray started here has usage statistics turned off, because Ray would query cloud metadata services for them.
 """
 
 from __future__ import annotations
@@ -23,15 +23,16 @@ import ray
 from ray import exceptions
 
 from zcluster.adapters.calls import run_call
-from zcluster.adapters.tasks import Call, Engine, Outcome
+from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
 from zcluster.errors import Conflict, Error, NotRunning, NotSupported, OverMemory, WorkerDied
+from zcluster.tasks.options import RAY
 
 Done = Callable[[Outcome], None]
 
 GATHER_FROM: Final = 16
-"""While fewer tasks are on the way, each is told of at once."""
+"""With fewer tasks in flight, each outcome is reported at once."""
 GATHER_MAX: Final = 2_000
-"""Each `ray.wait` looks at all that are gathered."""
+"""A bound on the gathered tasks, because each `ray.wait` examines all of them."""
 GATHER_SECONDS: Final = 0.05
 
 
@@ -40,10 +41,10 @@ class SharedRay:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._clients: set[RayEngine] = set()
+        self._clients: set[RayAdapter] = set()
         self._address = ""
 
-    def join(self, client: RayEngine, address: str) -> None:
+    def join(self, client: RayAdapter, address: str) -> None:
         """Initialize Ray unless the program has. Raises: NotRunning; Conflict, if other clients use another Ray."""
         with self._lock:
             if not ray.is_initialized():
@@ -59,7 +60,7 @@ class SharedRay:
                 )
             self._clients.add(client)
 
-    def leave(self, client: RayEngine) -> bool:
+    def leave(self, client: RayAdapter) -> bool:
         """Return whether Ray was shut down."""
         with self._lock:
             is_last = self._clients == {client}
@@ -84,11 +85,11 @@ _shared: Final = SharedRay()
 
 
 class Collector:
-    """Tells the outcome of each task, once.
+    """Reports the outcome of each task exactly once.
 
-    `ObjectRef.future()` adds a sixth to the time of a short task. So where many are on the way, a thread fetches those
-    together that have ended within GATHER_SECONDS. If none has, they are not short: each gets its future, and the
-    thread ends.
+    `ObjectRef.future()` adds a sixth to the time of a short task. So when many tasks are in flight, a thread fetches
+    all that end within GATHER_SECONDS in one batch. If none ends in that time, the tasks are not short: each gets its
+    own future, and the thread exits.
     """
 
     def __init__(self) -> None:
@@ -115,9 +116,9 @@ class Collector:
             return [*self._single.copy(), *self._gathered]
 
     def _follow(self, reference: Any, done: Done) -> None:
-        def tell(ended: Future[Any]) -> None:
+        def report(ended: Future[Any]) -> None:
             self._single.discard(reference)
-            if self._closed:  # the pool fails the future with Closed
+            if self._closed:  # the backend fails the future with Closed
                 return
             error = ended.exception()
             done(ended.result() if error is None else _translate(error))
@@ -128,7 +129,7 @@ class Collector:
             done(_translate(error))
         else:
             self._single.add(reference)
-            future.add_done_callback(tell)
+            future.add_done_callback(report)
 
     def _run(self) -> None:
         more = True
@@ -138,16 +139,16 @@ class Collector:
                     return
                 references, outcomes = self._fetch()
                 with self._lock:
-                    told = [self._gathered.pop(reference) for reference in references]
+                    callbacks = [self._gathered.pop(reference) for reference in references]
                     more = bool(self._gathered)
                 if not outcomes:
-                    for reference, done in zip(references, told, strict=True):
+                    for reference, done in zip(references, callbacks, strict=True):
                         self._follow(reference, done)
-            for done, outcome in zip(told, outcomes, strict=False):
+            for done, outcome in zip(callbacks, outcomes, strict=False):
                 done(outcome)
 
     def _fetch(self) -> tuple[list[Any], list[bytes]]:
-        """Tasks that have ended, and their outcomes; or, without outcomes, those that are to be followed singly."""
+        """Return finished tasks and their outcomes, or the tasks to follow one by one and no outcomes."""
         with self._lock:
             references = list(self._gathered)
         try:
@@ -157,13 +158,8 @@ class Collector:
             return references, []
 
 
-class RayEngine(Engine):
-    name = "Ray"
-    refused = {  # noqa: RUF012
-        "timeout": "it cannot end a task for the time it takes; limit the time inside the function",
-        "priority": "it starts tasks in the order of their submission; submit urgent ones first",
-        "output": "it shows what tasks print behind the name of their process, or as ray.init(log_to_driver=...) says",
-    }
+class RayAdapter(TaskAdapter):
+    name = RAY
 
     def __init__(self, address: str) -> None:
         """Raises: NotRunning, Conflict; NotSupported, inside a task."""
@@ -188,7 +184,7 @@ class RayEngine(Engine):
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
         if not running:
             raise NotSupported(
-                "Ray cannot take back a task without ending it if it runs: use cancel(running=True), or let it go on"
+                "Ray cannot cancel a task without stopping it if it is running: use cancel(running=True), or let it go on"
             )
         for reference in started:
             if reference is not None:
@@ -204,7 +200,7 @@ class RayEngine(Engine):
     def check_caller(self) -> None:
         if os.environ.get("RAY_JOB_ID") and ray.get_runtime_context().worker.mode == ray.WORKER_MODE:
             raise NotSupported(
-                "a task on Ray cannot wait for others: it would hold its processor; use ray.remote and ray.get there"
+                "a task on Ray cannot wait for other tasks, which would block its CPU; use ray.remote and ray.get"
             )
 
     def close(self) -> None:
@@ -219,5 +215,5 @@ def _translate(error: BaseException) -> BaseException:
     if isinstance(error, exceptions.OutOfMemoryError):
         return OverMemory(str(error))
     if isinstance(error, exceptions.WorkerCrashedError | exceptions.NodeDiedError | exceptions.ObjectLostError):
-        return WorkerDied(f"the task's workers died, one after the other: {error}")
+        return WorkerDied(f"every worker that ran the task died: {error}")
     return Error(f"Ray could not run the task: {type(error).__name__}: {error}")

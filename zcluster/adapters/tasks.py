@@ -1,10 +1,10 @@
-"""The task calls of a client on an engine: `EnginePool` has those of `zcluster.tasks.client.pool.TaskPool`.
+"""The task backend for Dask and Ray. `TaskAdapter` is the part that each of them implements.
 
-    submit --calls.pack--> Call --Engine.start--> the engine's worker: calls.run_call --Outcome--> EngineFuture
+    AdapterBackend.submit --calls.pack--> Call --TaskAdapter.start--> worker: calls.run_call --Outcome--> AdapterFuture
 
-Arguments and results are pickled by us, not by the engine: so functions travel as they do in a cluster of ours, and
-what cannot be pickled is told before anything is sent. Runs after a failure (`retries`, `backoff`) are submitted from
-here; that a task is run again whose worker died is the engine's doing.
+Arguments and results are pickled here rather than by Dask or Ray. So functions travel as they do in a zcluster cluster,
+and pickling errors are raised before anything is sent. Retries (`retries`, `backoff`) are submitted from here too.
+Rerunning a task whose worker died is left to Dask or Ray.
 """
 
 from __future__ import annotations
@@ -14,51 +14,49 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sized
+from collections.abc import AsyncGenerator, Callable, Iterator, Sized
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from itertools import islice
-from typing import Any, ClassVar, Final, ParamSpec, TypeVar, cast
+from typing import Any, ClassVar, Final, TypeVar
 from weakref import WeakSet
 
 from zcluster.adapters.calls import Packed, Scattered, pack, unpack
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
-from zcluster.tasks.client.map import check_arguments
-from zcluster.tasks.client.pool import change_options
-from zcluster.tasks.client.progress import bar
-from zcluster.tasks.protocol import DEFAULT, NO_RERUN, Options
+from zcluster.tasks.client.backend import MapRequest, TaskFuture
+from zcluster.tasks.protocol import NO_RERUN, Options
 from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.program import Program
 
-P = ParamSpec("P")
 T = TypeVar("T")
 Outcome = bytes | BaseException
 
-AHEAD: Final = 16
-"""Calls of a `map` that are on the way for each worker."""
-PARTS: Final = 16
-"""A long input is cut into so many parts for each worker, unless `chunksize` says otherwise."""
+CHUNKS_IN_FLIGHT: Final = 16
+"""The chunks of a `map` that are in flight per worker."""
+CHUNKS_PER_WORKER: Final = 16
+"""Without `chunksize`, an input of known length is split into this many chunks per worker."""
 
 
-class Engine(ABC):
-    """What Dask and Ray do in their own ways.
+class TaskAdapter(ABC):
+    """The operations that differ between Dask and Ray. `tasks.options` says which task options each supports.
 
     Attributes:
-        name: for messages.
-        refused: option -> what to do instead.
-        address: for other processes; empty: they cannot reach it.
+        name: the name in `TaskOption.backends` and in messages.
+        always_reruns: if not empty, why `rerun=False` is not supported and what to do instead.
+        address: for other processes; empty if they cannot connect.
     """
 
     name: ClassVar[str]
-    refused: ClassVar[dict[str, str]]
+    always_reruns: ClassVar[str] = ""
     address: str
 
     @abstractmethod
     def start(self, call: Call, done: Callable[[Outcome], None]) -> Any:
-        """Submit a call. `done` is called once, in any thread. Returns: the engine's own future, for `cancel`."""
+        """Submit a call, and return a handle for `cancel`. `done` is called once, in any thread."""
 
     @abstractmethod
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
-        """Whether each was taken back. Raises: NotSupported."""
+        """Cancel calls by their handles, and return whether each was cancelled. Raises: NotSupported."""
 
     @abstractmethod
     def scatter(self, value: Any) -> Any: ...
@@ -68,14 +66,14 @@ class Engine(ABC):
 
     @abstractmethod
     def check_caller(self) -> None:
-        """Raises: NotSupported, where a caller must not wait for tasks."""
+        """Raise NotSupported if the calling thread must not wait for tasks."""
 
     @abstractmethod
     def close(self) -> None: ...
 
 
 class Call:
-    """What an engine is given."""
+    """A pickled call with its options, as an adapter receives it."""
 
     __slots__ = ("name", "options", "packed", "rerun")
 
@@ -86,12 +84,12 @@ class Call:
         self.name = name
 
 
-class EngineFuture(Future[T]):
-    """The future of a call. `cancel(running=True)` also ends a call that has begun, where the engine can."""
+class AdapterFuture(TaskFuture[T]):
+    """The future of a call on Dask or Ray. It submits the retries of its call."""
 
-    def __init__(self, pool: EnginePool, call: Call) -> None:
+    def __init__(self, backend: AdapterBackend, call: Call) -> None:
         super().__init__()
-        self._pool = pool
+        self._backend = backend
         self._call = call
         self._runs_left = call.options.retries
         self._pause = call.options.backoff_ns / 1e9
@@ -101,11 +99,12 @@ class EngineFuture(Future[T]):
         if self.done():
             return
         try:
-            self.started = self._pool.engine.start(self._call, self._ended)
+            self.started = self._backend.adapter.start(self._call, self._ended)
         except BaseException as error:
             self._settle(error)
 
     def _ended(self, outcome: Outcome) -> None:
+        result: Any
         result, error = (None, outcome) if isinstance(outcome, BaseException) else unpack(outcome)
         if error is not None and self._runs_left > 0 and not isinstance(error, CancelledError | Closed | Unpicklable):
             self._runs_left -= 1
@@ -114,271 +113,213 @@ class EngineFuture(Future[T]):
             timer.daemon = True
             timer.start()
         elif error is None:
-            self._pool.forget(self)
-            if self.set_running_or_notify_cancel_once():
-                self.set_result(cast(T, result))
+            self._backend.forget(self)
+            if self._begin_settling():
+                self.set_result(result)
         else:
             self._settle(error)
 
     def _settle(self, error: BaseException) -> None:
-        self._pool.forget(self)
+        self._backend.forget(self)
         if isinstance(error, CancelledError):
             super().cancel()
-        if self.set_running_or_notify_cancel_once():
+        if self._begin_settling():
             self.set_exception(error)
 
-    def set_running_or_notify_cancel_once(self) -> bool:
-        """Whether it still waits for a result."""
+    def _begin_settling(self) -> bool:
+        """Return whether the future still needs a result. Notify the waiters of a cancelled one, once."""
         with self._condition:
             return self._state in ("PENDING", "CANCELLED") and self.set_running_or_notify_cancel()
 
     def cancel(self, running: bool = False) -> bool:
-        """Raises: NotSupported."""
         if not self.done():
-            self._pool.cancel_calls([self], running)
+            self._backend.cancel_calls([self], running)
         return self.cancelled()
 
     def result(self, timeout: float | None = None) -> T:
         if not self.done():
-            self._pool.engine.check_caller()
+            self._backend.adapter.check_caller()
         return super().result(timeout)
 
 
-class EnginePool:
-    """The workers of an engine. Safe for many threads."""
+class AdapterBackend:
+    """An `AsyncTaskBackend` over a task adapter.
 
-    def __init__(self, engine: Engine, origin: EnginePool | None = None) -> None:
-        """`origin`: whose connection this is."""
-        self.engine = engine
-        self.chosen = DEFAULT
-        self._root: EnginePool = self if origin is None else origin._root
-        self._open: dict[EngineFuture[Any], None] = {}
-        self._derived: WeakSet[EnginePool] = WeakSet()
-        self._changed = threading.Condition()
+    Args:
+        owner: for a sibling, the backend that closes the adapter.
+    """
+
+    def __init__(self, adapter: TaskAdapter, owner: AdapterBackend | None = None) -> None:
+        self.adapter = adapter
+        self.name = adapter.name
+        self._owner: AdapterBackend = owner or self
+        self._siblings: WeakSet[AdapterBackend] = WeakSet()
+        self._unfinished: dict[AdapterFuture[Any], None] = {}
+        self._all_finished = threading.Condition()
         self._closed = False
-        if origin is not None:
-            self._root._derived.add(self)
 
-    def options(self, **changes: Any) -> EnginePool:
-        """Raises: InvalidInput; NotSupported, for what the engine has no equal of."""
-        chosen = change_options(self.chosen, **changes)
-        for option, value in changes.items():
-            if value and option in self.engine.refused:
-                raise NotSupported(f"{self.engine.name} has no {option!r} for tasks: {self.engine.refused[option]}")
-        found = EnginePool(self.engine, self)
-        found.chosen = chosen
-        if changes:  # a view of this pool: its calls are waited for and cancelled with ours
-            found._open, found._changed = self._open, self._changed
-        return found
+    def __str__(self) -> str:
+        return self.name
 
     @property
     def address(self) -> str:
-        """For other processes. Raises: NotSupported."""
-        if not self.engine.address:
-            raise NotSupported(f"this {self.engine.name} was started for one program: others cannot connect to it")
-        return self.engine.address
+        if not self.adapter.address:
+            raise NotSupported(f"this {self.name} was started for one program: other processes cannot connect to it")
+        return self.adapter.address
 
-    def get_ready(self) -> None:
-        """Nothing: the workers are the engine's."""
+    def count_workers(self) -> int:
+        return self.adapter.workers()
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """See TaskPool.submit."""
-        return self.submit_call(function, args, kwargs, 0 if kwargs.pop("rerun", True) else NO_RERUN)
+    def sibling(self, program: Program | None) -> AdapterBackend:
+        if program is not None:
+            raise NotSupported(
+                f"{self.name} supports no initializer, max_tasks_per_child or fork context: do the set-up in the task"
+            )
+        sibling = AdapterBackend(self.adapter, self._owner)
+        self._owner._siblings.add(sibling)
+        return sibling
 
-    def submit_call(
-        self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], flags: int = 0
-    ) -> Future[T]:
-        return self._submit(function, args, kwargs, not flags & NO_RERUN)
+    def warm_up(self) -> None:
+        """Do nothing, because Dask and Ray manage their own workers."""
 
-    def _submit(
-        self, function: Any, arguments: Any, keywords: dict[str, Any] | None, rerun: bool = True
-    ) -> EngineFuture[Any]:
-        if self._closed or self._root._closed:
+    def submit(
+        self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int
+    ) -> AdapterFuture[T]:
+        return self._start(function, args, kwargs, options, rerun=not flags & NO_RERUN)
+
+    def submit_chunk(self, request: MapRequest, items: list[Any]) -> AdapterFuture[Any]:
+        """Submit one task that makes a call for each tuple of arguments in `items`."""
+        return self._start(request.function, items, None, request.options, rerun=True)
+
+    def _start(
+        self, function: Any, arguments: Any, keywords: dict[str, Any] | None, options: Options, rerun: bool
+    ) -> AdapterFuture[Any]:
+        if self._closed or self._owner._closed:
             raise Closed("this client is closed; make a new one with zcluster.connect()")
-        if not rerun and "rerun" in self.engine.refused:
-            raise NotSupported(f"{self.engine.name} has no rerun=False: {self.engine.refused['rerun']}")
-        packed = pack(self.engine.name, function, arguments, keywords)
-        name = self.chosen.name or getattr(function, "__name__", type(function).__name__)
-        future: EngineFuture[Any] = EngineFuture(self, Call(packed, self.chosen, rerun, name))
-        self._open[future] = None
+        if not rerun and self.adapter.always_reruns:
+            raise NotSupported(f"{self.name} does not support rerun=False: {self.adapter.always_reruns}")
+        packed = pack(self.name, function, arguments, keywords)
+        name = options.name or getattr(function, "__name__", type(function).__name__)
+        future: AdapterFuture[Any] = AdapterFuture(self, Call(packed, options, rerun, name))
+        self._unfinished[future] = None
         future.start()
         return future
 
-    def forget(self, future: EngineFuture[Any]) -> None:
-        """It has ended."""
+    def forget(self, future: AdapterFuture[Any]) -> None:
+        """Stop tracking a call that has ended."""
         future.started = None
-        self._open.pop(future, None)
-        if not self._open:
-            with self._changed:
-                self._changed.notify_all()
+        self._unfinished.pop(future, None)
+        if not self._unfinished:
+            with self._all_finished:
+                self._all_finished.notify_all()
 
-    def fail(self, error: Exception) -> Future[Any]:
-        future: Future[Any] = Future()
+    def failed_future(self, error: Exception) -> TaskFuture[Any]:
+        future: TaskFuture[Any] = TaskFuture()
         future.set_exception(error)
         return future
 
-    def map(
-        self,
-        function: Callable[..., T],
-        *iterables: Iterable[Any],
-        timeout: float | None = None,
-        chunksize: int | None = None,
-        buffersize: int | None = None,
-        every: bool = False,
-        progress: bool = False,
-    ) -> Iterator[T]:
-        """See TaskPool.map."""
-        check_arguments(iterables, chunksize, buffersize)
-        give_up = None if timeout is None else time.monotonic() + timeout
-        found = EngineMap(self, function, iterables, chunksize, buffersize, every)
-        return found.results_with_progress(give_up) if progress else found.results(give_up)
+    def map(self, request: MapRequest) -> AdapterMap:
+        return AdapterMap(self, request)
 
-    def scatter(self, value: T) -> T:
-        return cast(T, Scattered(self.engine.scatter(value)))
+    async def run(
+        self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int
+    ) -> T:
+        return await _wait_for(self.submit(function, args, kwargs, options, flags))
 
-    def cancel_calls(self, futures: list[EngineFuture[Any]], running: bool) -> None:
-        """Raises: NotSupported."""
-        taken = self.engine.cancel([future.started for future in futures], running)
-        for future, is_taken in zip(futures, taken, strict=True):
-            if is_taken:
+    async def map_async(self, request: MapRequest) -> AsyncGenerator[Any, None]:
+        results = self.map(request).results()
+        end = object()
+        while (result := await asyncio.to_thread(next, results, end)) is not end:
+            yield result
+
+    def scatter(self, value: object) -> Scattered:
+        return Scattered(self.adapter.scatter(value))
+
+    def cancel_calls(self, futures: list[AdapterFuture[Any]], running: bool) -> None:
+        """Cancel the given calls as far as the adapter can. Raises: NotSupported."""
+        cancelled = self.adapter.cancel([future.started for future in futures], running)
+        for future, is_cancelled in zip(futures, cancelled, strict=True):
+            if is_cancelled:
                 future._settle(CancelledError())
 
-    def cancel(self, running: bool = False) -> None:
-        """See TaskPool.cancel. Raises: NotSupported."""
-        self.cancel_calls(list(self._open), running)
+    def cancel(self, running: bool) -> None:
+        self.cancel_calls(list(self._unfinished), running)
 
     def finish(self) -> None:
-        """Wait until everything that was submitted here has ended."""
-        with self._changed:
-            self._changed.wait_for(lambda: not self._open)
+        with self._all_finished:
+            self._all_finished.wait_for(lambda: not self._unfinished)
 
-    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """See TaskPool.shutdown."""
-        if cancel_futures:
-            self.cancel()
-        if wait:
-            self.finish()
-            self.close()
-
-    def close(self) -> None:
-        """The engine is closed with the pool that opened it. Idempotent."""
+    def close(self, graceful: bool = False) -> None:
         if self._closed:
             return
         self._closed = True
-        if self._root is self:
-            self.engine.close()
+        if self._owner is self:
+            self.adapter.close()
         error = Closed("the client was closed before the task had ended")
-        for pool in (self, *self._derived):
-            for future in list(pool._open):
+        for backend in (self, *self._siblings):
+            for future in list(backend._unfinished):
                 future._settle(error)
 
 
-class EngineMap:
-    """One call of `map`: items travel in parts; each call fails for itself, also if it kills its worker."""
+class AdapterMap:
+    """One call of `map`. Items travel in chunks, but each call fails on its own, even if it kills its worker."""
 
-    def __init__(
-        self,
-        pool: EnginePool,
-        function: Callable[..., Any],
-        iterables: tuple[Iterable[Any], ...],
-        chunksize: int | None,
-        buffersize: int | None,
-        every: bool,
-    ) -> None:
-        self._pool = pool
-        self._function = function
-        workers = max(1, pool.engine.workers())
-        lengths = [len(iterable) for iterable in iterables if isinstance(iterable, Sized)]
-        self.total = min(lengths) if len(lengths) == len(iterables) else None
-        alone = pool.chosen.retries > 0  # these are for each call
-        self._size = 1 if alone else chunksize or max(1, (self.total or 0) // (PARTS * workers))
-        self._ahead = AHEAD * workers if buffersize is None else max(1, buffersize // self._size)
-        self._size = self._size if buffersize is None else min(self._size, buffersize)
+    def __init__(self, backend: AdapterBackend, request: MapRequest) -> None:
+        self._backend = backend
+        self._request = request._replace(iterables=())  # `_items` alone keeps the inputs
+        self._deadline = None if request.timeout is None else time.monotonic() + request.timeout
+        iterables, buffersize = request.iterables, request.buffersize
+        workers = max(1, backend.count_workers())
+        length = min(len(iterable) if isinstance(iterable, Sized) else 0 for iterable in iterables)
+        size = request.chunksize or max(1, length // (CHUNKS_PER_WORKER * workers))
+        if request.options.retries:  # retries apply to each call
+            size = 1
+        self._in_flight_max = CHUNKS_IN_FLIGHT * workers if buffersize is None else max(1, buffersize // size)
+        self._size = size if buffersize is None else min(size, buffersize)
         self._items: Iterator[tuple[Any, ...]] = zip(*iterables, strict=False)
-        self._parts: deque[tuple[list[Any], EngineFuture[Any]]] = deque()
-        self.done = 0
-        self._read(None if every and buffersize is None else self._ahead)
+        self._chunks: deque[tuple[list[Any], AdapterFuture[Any]]] = deque()
+        self.items_done = 0
+        self._submit_chunks(None if request.every and buffersize is None else self._in_flight_max)
 
-    def _read(self, most: int | None) -> None:
-        """Submit parts until so many are on the way; None: all."""
-        while most is None or len(self._parts) < most:
+    def _submit_chunks(self, limit: int | None) -> None:
+        """Submit chunks until `limit` are in flight. None submits the whole input."""
+        while limit is None or len(self._chunks) < limit:
             items = list(islice(self._items, self._size))
             if not items:
                 return
-            self._parts.append((items, self._pool._submit(self._function, items, None)))
+            self._chunks.append((items, self._backend.submit_chunk(self._request, items)))
 
-    def results(self, give_up: float | None) -> Iterator[Any]:
+    def results(self) -> Iterator[Any]:
         try:
-            while self._parts:
-                items, future = self._parts[0]
-                for value, error in self._outcomes(items, future, give_up):
-                    self.done += 1
+            while self._chunks:
+                for value, error in self._outcomes(*self._chunks[0]):
+                    self.items_done += 1
                     if error is not None:
                         raise error
                     yield value
-                self._parts.popleft()
-                self._read(self._ahead)
+                self._chunks.popleft()
+                self._submit_chunks(self._in_flight_max)
         finally:
-            self._parts.clear()
+            self._chunks.clear()
 
-    def _outcomes(
-        self, items: list[Any], future: EngineFuture[Any], give_up: float | None
-    ) -> Iterator[tuple[Any, BaseException | None]]:
-        """(result, error) of each item."""
+    def _outcomes(self, items: list[Any], future: AdapterFuture[Any]) -> Iterator[tuple[Any, BaseException | None]]:
+        """Yield the (result, error) of each item of a chunk."""
+        left_s = None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
         try:
-            _, results, failures = future.result(left(give_up))
+            _, results, failures = future.result(left_s)
         except (WorkerDied, Unpicklable) as error:
             if len(items) == 1:
                 yield None, error
                 return
-            for item in items:  # one after the other: an engine may blame all tasks that a dead worker had
-                yield from self._outcomes([item], self._pool._submit(self._function, [item], None), give_up)
+            for item in items:  # one at a time, because a worker's death may be blamed on all tasks that it held
+                yield from self._outcomes([item], self._backend.submit_chunk(self._request, [item]))
             return
-        for place, result in enumerate(results):
-            yield result, payload.load_exception(failures[place]) if place in failures else None
-
-    def results_with_progress(self, give_up: float | None) -> Iterator[Any]:
-        with bar(lambda: self.done, self.total):
-            yield from self.results(give_up)
-
-
-def left(give_up: float | None) -> float | None:
-    return None if give_up is None else max(0.0, give_up - time.monotonic())
-
-
-class AsyncEngineTasks:
-    """The same for coroutines; see `zcluster.tasks.client.aio.AsyncTasks`."""
-
-    def __init__(self, pool: EnginePool) -> None:
-        self._pool = pool
-
-    def options(self, **changes: Any) -> AsyncEngineTasks:
-        return AsyncEngineTasks(self._pool.options(**changes))
-
-    async def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await _wait_for(self._pool.submit(function, *args, **kwargs))
-
-    async def map(
-        self,
-        function: Callable[..., T],
-        *iterables: Iterable[Any],
-        timeout: float | None = None,
-        chunksize: int | None = None,
-    ) -> AsyncGenerator[T, None]:
-        results = self._pool.map(function, *iterables, timeout=timeout, chunksize=chunksize)
-        end = object()
-        while (result := await asyncio.to_thread(next, results, end)) is not end:
-            yield cast(T, result)
-
-    def scatter(self, value: T) -> T:
-        return self._pool.scatter(value)
-
-    def close(self) -> None:
-        """It ends with the client."""
+        for index, result in enumerate(results):
+            yield result, payload.load_exception(failures[index]) if index in failures else None
 
 
 async def _wait_for(future: Future[T]) -> T:
-    """Unlike `asyncio.wrap_future` it does not cancel the call: an engine may not be able to."""
+    """Await a future. Unlike `asyncio.wrap_future`, never cancel the call, which the adapter may not support."""
     loop = asyncio.get_running_loop()
     waiter: asyncio.Future[None] = loop.create_future()
 
@@ -386,10 +327,10 @@ async def _wait_for(future: Future[T]) -> T:
         if not waiter.done():
             waiter.set_result(None)
 
-    def tell(_: Future[T]) -> None:
+    def on_done(_: Future[T]) -> None:
         with suppress(RuntimeError):  # the loop is closed
             loop.call_soon_threadsafe(wake)
 
-    future.add_done_callback(tell)
+    future.add_done_callback(on_done)
     await waiter
     return future.result(0)

@@ -16,6 +16,7 @@ from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.integration.tasks.test_processes import square, wait_for
 from zcluster.errors import InvalidInput
 from zcluster.tasks.client.aio import AsyncTasks
+from zcluster.tasks.client.backend import MapRequest
 from zcluster.tasks.client.map import CHUNKS_PER_WORKER, UNREAD, Chunk, Map
 from zcluster.tasks.protocol import RETURNED
 from zcluster.tasks.shipping import payload
@@ -56,7 +57,7 @@ class QuickLink:
 def test_an_endless_input_is_read_a_little_ahead_of_a_slow_consumer() -> None:
     link: Any = QuickLink()
     inputs = itertools.count()
-    results = Map(link, Program.current(), abs, (inputs,), None, 1).results()
+    results = Map(link, Program.current(), MapRequest(abs, (inputs,), chunksize=1)).results()
     assert list(itertools.islice(results, 1000)) == list(range(1000))
     assert next(inputs) <= 1001 + UNREAD * CHUNKS_PER_WORKER
 
@@ -73,7 +74,7 @@ def test_large_items_end_a_chunk_early_and_none_is_lost(monkeypatch: pytest.Monk
         yield from items
         raise KeyError
 
-    results = Map(link, Program.current(), abs, (failing_input(),), None, 8).results()
+    results = Map(link, Program.current(), MapRequest(abs, (failing_input(),), chunksize=8)).results()
     assert list(itertools.islice(results, 20)) == items
     assert max(counts) == 3
     with pytest.raises(KeyError):

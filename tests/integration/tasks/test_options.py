@@ -20,7 +20,8 @@ from tests.integration.tasks.test_processes import square, touch_and_wait, wait_
 from zcluster.errors import InvalidInput, TaskTimeout
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.futures import gather
-from zcluster.tasks.client.pool import TaskPool, change_options
+from zcluster.tasks.client.pool import TaskPool
+from zcluster.tasks.options import apply_options
 from zcluster.tasks.protocol import DEFAULT
 
 
@@ -103,11 +104,11 @@ def test_the_limit_counts_anew_for_each_run(pool: TaskPool, tmp_path: Path) -> N
 )
 def test_an_option_that_makes_no_sense_is_refused(wrong: dict[str, object]) -> None:
     with pytest.raises(InvalidInput, match=next(iter(wrong))):
-        change_options(DEFAULT, **wrong)  # type: ignore[arg-type]
+        apply_options(DEFAULT, wrong)
 
 
 def test_options_add_up() -> None:
-    found = change_options(change_options(DEFAULT, timeout=2, name="first"), retries=3, name="second")
+    found = apply_options(apply_options(DEFAULT, {"timeout": 2, "name": "first"}), {"retries": 3, "name": "second"})
     assert (found.timeout_ns, found.retries, found.name) == (2 * 10**9, 3, "second")
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from zcluster.errors import Closed
-from zcluster.tasks.client.futures import TaskFuture
+from zcluster.tasks.client.futures import ClusterFuture
 from zcluster.tasks.protocol import RETURNED
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.program import Program
@@ -30,7 +30,7 @@ class FakeLink:
         self.claims = self.looks = 0
         self.channel = SimpleNamespace(lock=threading.RLock(), wait=self._wait, kick=lambda recheck: None)
         link: Any = self
-        self.future: TaskFuture[int] = TaskFuture(link, *Program.current().prepare_call(pow, (2, 3), {}), 0)
+        self.future: ClusterFuture[int] = ClusterFuture(link, *Program.current().prepare_call(pow, (2, 3), {}), 0)
 
     def claim(self, call: Any, then: Callable[[Any], None]) -> None:
         self.claims += 1

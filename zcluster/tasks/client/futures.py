@@ -1,12 +1,12 @@
-"""Futures of tasks: real `concurrent.futures.Future`s that cost little.
+"""The futures of a cluster's tasks, and how to wait for them and cancel them.
 
-The standard one makes a lock and a condition for every future, which takes longer than sending the task. Here they are
-made when something first asks for them (`wait`, `as_completed`, callbacks). Why that is safe: a condition is made, and
-the state of a future without one is changed, under one short lock; the state of a future with a condition is changed,
-and those who wait for it are told, under that condition, as the standard library expects. The channel's lock is taken
-before conditions, never after.
+A standard future creates a lock and a condition, which takes longer than sending a task. `ClusterFuture` creates its
+condition only when `wait`, `as_completed` or a callback first needs it. `result` and `exception` never do, because they
+drive the connection in the calling thread.
 
-`result` and `exception` need none of that: they drive the connection in the calling thread.
+Locking: one short module lock guards the creation of a condition, and the state of a future that has none. Once a
+future has a condition, that condition guards its state and its waiters, as the standard library expects. The channel's
+lock is always taken before a condition.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from concurrent.futures import CancelledError, Future
 from typing import Any, Final, TypeVar
 
 from zcluster.errors import Closed
+from zcluster.tasks.client.backend import TaskBackend, TaskFuture
 from zcluster.tasks.client.connection import NOT_READY, ROUTER_S, Call, Link
 from zcluster.tasks.protocol import ENDED, RETURNED
 from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.program import Ready
+from zcluster.tasks.shipping.definitions import PreparedCall
 from zcluster.tasks.worker import runner, startup
 from zcluster.transport import liveness
 from zcluster.types import NEVER
@@ -34,32 +35,32 @@ CANCELLED = "CANCELLED_AND_NOTIFIED"
 FINISHED = "FINISHED"
 CANCEL_WAIT_S = 2.0
 
-_making = threading.Lock()
-os.register_at_fork(after_in_child=_making._at_fork_reinit)  # type: ignore[attr-defined]
+_state_lock = threading.Lock()
+os.register_at_fork(after_in_child=_state_lock._at_fork_reinit)  # type: ignore[attr-defined]
 
 
-class TaskFuture(Future[T]):
-    """The future of one task."""
+class ClusterFuture(TaskFuture[T]):
+    """The future of one task on a cluster, and the `Call` that the connection carries for it."""
 
-    pool: Any = None
-    """Whose it is: a pool lives as long as anybody waits for one of its futures."""
+    backend: TaskBackend | None = None
+    """Keeps the backend, and so its connection, alive as long as the future."""
     arguments: Any = None
     """Kept alive until the task ends, as in `concurrent.futures`: they may own a socket, a file or a proxy."""
     number = 0
     sent = False
     claim: Callable[[Any], None] | None = None
 
-    # What the standard constructor sets; the instance gets its own when they change.
+    # Class-level defaults for the attributes that the standard constructor would set.
     _state = PENDING
     _runs = False
     _result: Any = None
     _exception: BaseException | None = None
     _waiters: Any = ()
     _done_callbacks: Any = ()
-    _outcome: tuple[int, bytes, payload.Segments] | None = None
+    _outcome: tuple[int, bytes, payload.Buffers] | None = None
     _made_condition: threading.Condition | None = None
 
-    def __init__(self, link: Link, ready: Ready, data: bytes, segments: payload.Segments, flags: int) -> None:
+    def __init__(self, link: Link, ready: PreparedCall, data: bytes, segments: payload.Buffers, flags: int) -> None:
         # The standard constructor is left out on purpose.
         self._link = link
         self.ready = ready
@@ -71,18 +72,18 @@ class TaskFuture(Future[T]):
     def _condition(self) -> threading.Condition:  # type: ignore[override]
         condition = self._made_condition
         if condition is None:
-            with _making:
+            with _state_lock:
                 condition = self._made_condition
                 if condition is None:
                     self._waiters, self._done_callbacks = [], []
                     condition = self._made_condition = threading.Condition()
             if runner.inside and self._state is PENDING:
-                # In a thread of its own, since the asker may hold conditions while it looks at this one.
-                threading.Thread(target=claim_in_thread, args=(self._link, self), daemon=True).start()
+                # Use another thread, because the caller may hold the conditions of other futures.
+                threading.Thread(target=reclaim_in_thread, args=(self._link, self), daemon=True).start()
         return condition
 
-    # -- the end of the task, with the channel's lock -----------------------------------------------------------------
-    def settle(self, status: int, data: bytes, segments: payload.Segments) -> None:
+    # -- completion, with the channel's lock held ---------------------------------------------------------------------
+    def settle(self, status: int, data: bytes, segments: payload.Buffers) -> None:
         if status == ENDED:
             self.settle_cancelled()
         elif self._state is PENDING:
@@ -104,7 +105,7 @@ class TaskFuture(Future[T]):
     def _finished(self, state: str, failed: bool = False) -> None:
         self.ready, self.payload, self.segments = NOT_READY, b"", None
         self.arguments = None
-        with _making:
+        with _state_lock:
             condition = self._made_condition
             if condition is None:
                 self._state = state
@@ -122,7 +123,7 @@ class TaskFuture(Future[T]):
         if self._done_callbacks:
             self._link.callbacks.put(self._invoke_callbacks)  # type: ignore[attr-defined]
 
-    # -- asking -------------------------------------------------------------------------------------------------------
+    # -- queries ------------------------------------------------------------------------------------------------------
     def done(self) -> bool:
         return self._state is not PENDING
 
@@ -130,11 +131,11 @@ class TaskFuture(Future[T]):
         return self._state is CANCELLED
 
     def running(self) -> bool:
-        """Has a worker begun with it, as far as was heard?"""
+        """Return whether the router has reported that a worker is running the task."""
         return self._runs and self._state is PENDING
 
     def result(self, timeout: float | None = None) -> T:
-        """What the task returned. Raises: what it raised; WorkerDied; TimeoutError; CancelledError; Closed."""
+        """Return the task's result. Raises: the task's exception; WorkerDied, TimeoutError, CancelledError, Closed."""
         if self._state is PENDING and not wait_for(self._link, self, timeout):
             raise TimeoutError()
         if self._outcome is not None:
@@ -143,7 +144,7 @@ class TaskFuture(Future[T]):
             try:
                 raise self._exception
             finally:
-                self = None  # type: ignore[assignment]  # noqa: PLW0642 or the traceback keeps us, and we keep it
+                self = None  # type: ignore[assignment]  # noqa: PLW0642 breaks a cycle with the traceback
         if self._state is CANCELLED:
             raise CancelledError()
         return self._result  # type: ignore[no-any-return]
@@ -158,28 +159,21 @@ class TaskFuture(Future[T]):
         return self._exception
 
     def _decode(self) -> None:
-        found = self._outcome
-        if found is not None:
-            decoded = payload.outcome(*found)
-            with _making:  # of several threads that ask at once the first decides: all get the same object
+        encoded = self._outcome
+        if encoded is not None:
+            decoded = payload.outcome(*encoded)
+            with _state_lock:  # the first thread wins, so that all threads get the same object
                 if self._outcome is not None:
                     self._result, self._exception = decoded
                     self._outcome = None
 
     def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
-        """(done, cancelled, result, exception): what asyncio asks for from Python 3.14 on."""
+        """Return (done, cancelled, result, exception), which asyncio asks for from Python 3.14 on."""
         if self._state is FINISHED:
             return True, False, self._result if self.exception() is None else None, self._exception
         return self.done(), self.cancelled(), None, None
 
     def cancel(self, running: bool = False) -> bool:
-        """Cancel a task that has not been started; asks the router, and waits for its answer for a moment.
-
-        Inside an event loop it does not wait: after False the future may still become a cancelled one.
-
-        Args:
-            running: end it also if it runs already. Nothing else is ended with it.
-        """
         if self._state is PENDING:
             cancel_calls(self._link, [self], running)
         return self._state is CANCELLED
@@ -199,7 +193,7 @@ class TaskFuture(Future[T]):
     def _repr_html_(self) -> str:
         from zcluster.notebook import future_form
 
-        ready = self.ready  # its end may take it away at any moment
+        ready = self.ready  # another thread clears the attribute when the task ends
         if self._state is not FINISHED:
             state = "running" if self.running() else self._state.lower().split("_")[0]
             return future_form(state, ready.function.name if ready is not NOT_READY else "", "", None)
@@ -210,7 +204,10 @@ class TaskFuture(Future[T]):
 
 
 def cancel_calls(link: Link, calls: Iterable[Call], running: bool = False) -> None:
-    """Cancel those that nobody has started, or with `running` all. Callbacks of the first have been called then."""
+    """Cancel the calls that have not started, or with `running` all of them.
+
+    The callbacks of calls that had not started run in this thread, before the function returns.
+    """
     taken_back = link.cancel(calls, CANCEL_WAIT_S, running)
     if taken_back:
         callbacks: list[Callable[[], object]] = []
@@ -226,63 +223,68 @@ def cancel_calls(link: Link, calls: Iterable[Call], running: bool = False) -> No
             call_back()
 
 
+def stop_tasks(futures: Iterable[Future[Any]]) -> None:
+    """Cancel the cluster tasks among `futures`, even running ones, with one message for each connection."""
+    by_link: dict[Link, list[Call]] = {}
+    for future in futures:
+        if isinstance(future, ClusterFuture):
+            by_link.setdefault(future._link, []).append(future)
+    for link, calls in by_link.items():
+        cancel_calls(link, calls, running=True)
+
+
 def gather(futures: Iterable[Future[T]]) -> list[T]:
-    """Results in order. Ctrl-C ends the tasks, so that their workers are free."""
-    found = list(futures)
+    """Return the results in order. Ctrl-C stops the tasks, to free their workers."""
+    awaited = list(futures)
     try:
-        return [future.result() for future in found]
+        return [future.result() for future in awaited]
     except KeyboardInterrupt:
-        by_link: dict[Link, list[Call]] = {}
-        for future in found:
-            if isinstance(future, TaskFuture):
-                by_link.setdefault(future._link, []).append(future)
-        for link, calls in by_link.items():
-            cancel_calls(link, calls, running=True)
+        stop_tasks(awaited)
         raise
 
 
 # -- waiting ----------------------------------------------------------------------------------------------------------
-# A worker that only waits is one worker less, and the last one would wait for ever. So inside a task the awaited one is
-# claimed from the router (`Link.claim`), and what nobody has started is run by who waits:
+# A task that waits for another task blocks its worker, and the pool would deadlock once all workers wait. So a waiting
+# task asks the router to give the awaited task back:
 #
-#     not started yet --> given back, run by whoever waits, and settled
-#     started         --> its result comes; claimed again now and then, for it is queued anew should its worker die
+#     not started --> the router gives it back, and the waiting task runs it
+#     started     --> its result will arrive. The request is repeated, because the task is requeued if its worker dies
 #
-# What is run here is run without the channel's lock, and on another thread if the wait has a time limit; see `nested`.
-CLAIM_AGAIN_S: Final = 0.5
+# A reclaimed task runs without the channel's lock, and on another thread if the wait has a time limit; see `nested`.
+RECLAIM_INTERVAL_S: Final = 0.5
 
 
 def wait_for(link: Link, call: Call, timeout_s: float | None) -> bool:
-    """Block until `call.done()`, which is returned; `timeout_s` None: no limit. Raises: Closed."""
+    """Block until the call is done or `timeout_s` has passed, and return whether it is done. Raises: Closed."""
     if link.forks != liveness.forks:
-        raise Closed("this future belongs to the parent process")
+        raise Closed("this future belongs to the parent process; wait for it there")
     if link.outbox:
         link.flush()
     if not runner.inside or not _may_block_workers(link):
         return link.channel.wait(call.done, timeout_s)
-    give_up = NEVER if timeout_s is None else time.monotonic_ns() + int(timeout_s * 1e9)
-    given: list[Call] = []
+    deadline = NEVER if timeout_s is None else time.monotonic_ns() + int(timeout_s * 1e9)
+    reclaimed: list[Call] = []
     while not call.done():
         for part in getattr(call, "parts", ()) or (call,):
-            link.claim(part, given.append)
-        left_s = (give_up - time.monotonic_ns()) / 1e9
-        link.channel.wait(lambda: bool(given) or call.done(), max(0.0, min(CLAIM_AGAIN_S, left_s)))
-        if given and timeout_s is None:
-            _run_here(link, given.pop())
-        elif given:
-            _run_in_thread(link, given.pop())
+            link.claim(part, reclaimed.append)
+        left_s = (deadline - time.monotonic_ns()) / 1e9
+        link.channel.wait(lambda: bool(reclaimed) or call.done(), max(0.0, min(RECLAIM_INTERVAL_S, left_s)))
+        if reclaimed and timeout_s is None:
+            _run_here(link, reclaimed.pop())
+        elif reclaimed:
+            _run_in_thread(link, reclaimed.pop())
         elif left_s <= 0:
             return call.done()
     return True
 
 
 def _may_block_workers(link: Link) -> bool:
-    """False for a private cluster other than the task's own: waiting for it occupies none of its workers."""
+    """Return False for a private cluster other than the task's own, since the wait occupies none of its workers."""
     return link.spec.directory == startup.directory or not link.spec.ephemeral
 
 
 def wait_for_memory(link: Link) -> None:
-    """Block while much data is on the way. Raises: Closed; Timeout, without a router for ROUTER_S."""
+    """Block while too much data is in flight. Raises: Closed; Timeout, after ROUTER_S without a router."""
     while link.is_loaded():
         if runner.inside:
             with link.channel.lock:
@@ -293,10 +295,10 @@ def wait_for_memory(link: Link) -> None:
             raise link.no_router()
 
 
-def claim_in_thread(link: Link, call: Call) -> None:
-    """The same for a task inside a task that something other than `wait_for` waits for."""
+def reclaim_in_thread(link: Link, call: Call) -> None:
+    """Reclaim a nested task and run it on a new thread, for waiters that do not go through `wait_for`."""
     if _may_block_workers(link):
-        link.claim(call, lambda given: _run_in_thread(link, given))
+        link.claim(call, lambda reclaimed: _run_in_thread(link, reclaimed))
 
 
 def _run_in_thread(link: Link, call: Call) -> None:
@@ -304,7 +306,7 @@ def _run_in_thread(link: Link, call: Call) -> None:
 
 
 def _run_here(link: Link, call: Call) -> None:
-    """Run a task that was given back as a worker would, in this thread, and settle it."""
+    """Run a reclaimed task in this thread as a worker would, and settle it."""
     from zcluster.tasks.worker import nested  # only tasks need it
 
     outcome = nested.run(link.spec, call.ready, call.payload, call.segments, call.flags)

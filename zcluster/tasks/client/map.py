@@ -1,26 +1,27 @@
-"""`map`: many small calls in few tasks.
+"""`map` on a cluster: many small calls in few tasks.
 
-Items are cut into chunks whose size follows the measured time an item takes: about CHUNK_NS of work each, never more
-than a fair part of what is left, so that the workers finish together. A few chunks per worker are on the way at a time;
-where the caller wants small chunks, as many as are worth AHEAD_NS, refilled many at once, since they travel together.
-Plain sequences go on being submitted while nobody looks; other iterables, and those of a coroutine, are read by the
-consumer, as it goes, and never far ahead of it.
+Items are grouped into chunks of about CHUNK_NS of work, based on the measured time per item. A chunk never exceeds a
+fair share of the remaining items, so that the workers finish together. A few chunks per worker are in flight at a time.
+If the caller asks for small chunks, AHEAD_NS of work is in flight instead, and it is refilled in batches.
+
+Built-in collections are submitted in the background, whether or not the results are consumed. Other iterables, and all
+inputs of an async map, are read by the consumer and never far ahead of it.
 """
 
 from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from itertools import chain, islice, repeat
 from typing import Any, Final, cast
 
-from zcluster.errors import Error, InvalidInput, Unpicklable, WrongType
+from zcluster.errors import Error, Unpicklable
+from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.connection import NOT_READY, Link
 from zcluster.tasks.client.futures import cancel_calls, wait_for
-from zcluster.tasks.client.progress import bar
-from zcluster.tasks.protocol import CHUNK, DEFAULT, LOST, OVER_MEMORY, RETURNED, Options
+from zcluster.tasks.protocol import CHUNK, LOST, OVER_MEMORY, RETURNED
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.program import Program
 from zcluster.types import MS
@@ -29,33 +30,35 @@ CHUNK_NS: Final = 8 * MS
 ITEMS_MAX: Final = 32_768
 CHUNK_BYTES: Final = 4 << 20
 FIXED_CHUNK_BYTES: Final = 256 << 20
-"""A chunk ends early when its arguments exceed this: each call has its own copy, also of what `repeat` gives to all."""
+"""A chunk ends early at this size, since each call has its own copy even of an argument that all calls share."""
 CHUNK_COST_NS: Final = 20_000
-"""What a chunk costs beside its items, about."""
+"""The approximate overhead of a chunk."""
 GROWTH: Final = 16
-"""A chunk is at most this many times the largest before it: the first measurements are the worst."""
+"""A chunk is at most this many times as large as any before it, because early measurements are unreliable."""
 CHUNKS_PER_WORKER: Final = 3
 SINGLE_PER_WORKER: Final = 16
-"""Where each call travels by itself, and how long it takes is not measured."""
+"""Tasks in flight per worker when each call is its own task, and durations are not measured."""
 CHUNKS_PER_WORKER_MAX: Final = 256
 AHEAD_NS: Final = 16 * MS
-"""Work that is on the way for each worker, if the chunks are so small that it takes many."""
+"""The work in flight per worker when chunks are small."""
 UNREAD: Final = 4
-"""Where the consumer reads the input: chunks that it has not got to yet, for each that should be on the way. Enough for
-the workers to go on while a long task holds up the order."""
+"""When the consumer reads the input: unconsumed chunks allowed per chunk in flight. This keeps the workers busy while
+one slow task delays the results behind it."""
 _PLAIN: Final = (list, tuple, range, str, bytes, dict, set, frozenset)
 
 
 Results = tuple[list[Any], dict[int, Any]]
-"""(results, failures by their place among them); a failure is an exception, or bytes: see `payload.dump_exception`."""
+"""(results, failures by index). A failure is an exception, or bytes from `payload.dump_exception`."""
 
 
 class Chunk:
-    """Some consecutive items of a map. Each of its calls fails for itself alone; should workers die under it, the calls
-    are made again one by one, so that only the guilty one is lost.
+    """Consecutive items of a map that travel as one task.
+
+    Each call fails on its own. If the chunk is lost with its workers, its calls are resubmitted one by one as `parts`,
+    so that only the call that kills workers fails.
 
     Attributes:
-        count: how many of the items it has taken; fewer than all only if they are large.
+        count: the number of items taken. It is less than the number offered only if the items are large.
     """
 
     number = 0
@@ -64,17 +67,17 @@ class Chunk:
 
     def __init__(self, owner: Map, items: list[Any], whole: Chunk | None = None) -> None:
         self.ready = owner.ready
-        self.flags = CHUNK if owner.together else 0
+        self.flags = CHUNK if owner.batched else 0
         self.items = items  # until it is done
         self.count = len(items)
         self.owner = owner
         self.parts: list[Chunk] = []
         self._parts_open = 0
         self._whole = whole
-        self._state: tuple[int, bytes, payload.Segments] | BaseException | None = None
+        self._state: tuple[int, bytes, payload.Buffers] | BaseException | None = None
         self._decoded: Results | None = None
         self.payload: bytes = b""
-        self.segments: payload.Segments = None
+        self.segments: payload.Buffers = None
         try:
             arguments = owner.arguments_for(items)
             self.ready, self.payload, self.segments = owner.program.add_arguments(
@@ -91,8 +94,8 @@ class Chunk:
     def done(self) -> bool:
         return self._state is not None
 
-    # -- the end, with the channel's lock -----------------------------------------------------------------------------
-    def settle(self, status: int, data: bytes, segments: payload.Segments) -> None:
+    # -- completion, with the channel's lock held---------------------------------------------------------------------
+    def settle(self, status: int, data: bytes, segments: payload.Buffers) -> None:
         if status in (LOST, OVER_MEMORY) and self.count > 1:
             self.ready, self.payload, self.segments = NOT_READY, b"", None
             self.parts = [Chunk(self.owner, [item], self) for item in self.items]
@@ -110,7 +113,7 @@ class Chunk:
     def started(self) -> None:
         pass
 
-    def _end(self, state: tuple[int, bytes, payload.Segments] | BaseException) -> None:
+    def _end(self, state: tuple[int, bytes, payload.Buffers] | BaseException) -> None:
         if self._state is not None:
             return
         self._state = state
@@ -123,17 +126,17 @@ class Chunk:
         if not whole._parts_open:
             whole._end((RETURNED, b"", None))
 
-    # -- what came of it ----------------------------------------------------------------------------------------------
-    def open(self) -> Results:
+    # -- decoding -----------------------------------------------------------------------------------------------------
+    def decode(self) -> Results:
         if self._decoded is None:
-            self._decoded = self._open()
+            self._decoded = self._decode()
         return self._decoded
 
-    def _open(self) -> Results:
+    def _decode(self) -> Results:
         if self.parts:
-            opened = [part.open() for part in self.parts]
-            failures = {place: failed[0] for place, (_, failed) in enumerate(opened) if failed}
-            return [results[0] for results, _ in opened], failures
+            decoded = [part.decode() for part in self.parts]
+            failures = {index: failed[0] for index, (_, failed) in enumerate(decoded) if failed}
+            return [results[0] for results, _ in decoded], failures
         assert self._state is not None
         value: Any = None
         if isinstance(self._state, BaseException):
@@ -149,73 +152,53 @@ class Chunk:
         return results, failures
 
 
-def check_arguments(iterables: tuple[Iterable[Any], ...], chunksize: int | None, buffersize: int | None = None) -> None:
-    """Raises: InvalidInput, WrongType."""
-    for name, value in (("chunksize", chunksize), ("buffersize", buffersize)):
-        if value is not None and not isinstance(value, int):
-            raise WrongType(f"{name} must be a whole number or None, not {value!r}")
-        if value is not None and value < 1:
-            raise InvalidInput(f"{name} must be at least 1")
-    if not iterables:
-        raise InvalidInput("map() needs at least one iterable")
-
-
 class Map:
-    """One call of `map`. Iterate over `results()` once; a coroutine does the same steps itself.
+    """One call of `map`. Iterate over `results()` once, or use `next_chunk`, `take` and `end` from a coroutine.
 
     Args:
-        every: make every call, whether or not somebody takes the results: the inputs are read here and now.
-        buffersize: read at most so many items ahead of the results that were taken.
-        wake: for a coroutine: called, on any thread and with the lock, when a chunk is done.
+        on_chunk_done: for a coroutine. Called on any thread, with the channel's lock held.
+    Attributes:
+        batched: a task makes several calls. False with a timeout or retries, which apply to each call.
+        single: an item is the only argument, rather than a tuple of arguments.
     """
 
-    pool: Any = None
-    """Whose it is, which must live as long."""
+    backend: TaskBackend | None = None
+    """Keeps the backend, and so its connection, alive as long as the map."""
 
     def __init__(
-        self,
-        link: Link,
-        program: Program,
-        function: Callable[..., Any],
-        iterables: tuple[Iterable[Any], ...],
-        timeout: float | None,
-        chunksize: int | None,
-        *,
-        every: bool = False,
-        buffersize: int | None = None,
-        wake: Callable[[], None] | None = None,
-        options: Options = DEFAULT,
+        self, link: Link, program: Program, request: MapRequest, on_chunk_done: Callable[[], None] | None = None
     ) -> None:
+        iterables, options, buffersize = request.iterables, request.options, request.buffersize
         self.program = program
-        self.ready = program.prepare(function, options)
-        self.together = not (options.timeout_ns or options.retries)  # else these are for each call
-        self.single = self.together and len(iterables) == 1  # then an item is the argument, else a tuple of them
-        self._wake = wake
+        self.ready = program.prepare(request.function, options)
+        self.batched = not (options.timeout_ns or options.retries)
+        self.single = self.batched and len(iterables) == 1
+        self._on_chunk_done = on_chunk_done
         self._link, self.files = link, link.files
-        self._fixed = chunksize if self.together else 1
-        self._give_up = None if timeout is None else time.monotonic() + timeout
+        self._fixed = request.chunksize if self.batched else 1
+        self._deadline = None if request.timeout is None else time.monotonic() + request.timeout
         self._buffersize = buffersize
         self._only_ranges = all(type(iterable) is range for iterable in iterables)
-        if every and buffersize is None and not self._only_ranges:
+        if request.every and buffersize is None and not self._only_ranges:
             iterables = (list(iterables[0] if self.single else zip(*iterables, strict=False)),)
             self._items: Iterator[Any] = iter(iterables[0])
         else:
             self._items = iter(iterables[0]) if self.single else zip(*iterables, strict=False)
         plain = all(type(iterable) in _PLAIN for iterable in iterables)
-        self._eager = plain and wake is None and buffersize is None
+        self._eager = plain and on_chunk_done is None and buffersize is None
         self._left = min(map(len, iterables)) if plain else None  # type: ignore[arg-type]
         self._exhausted = False
-        self._put_back: list[Any] = []  # read, but too large for the chunk that they were read for
+        self._put_back: list[Any] = []  # items that were read but did not fit into their chunk
         self._chunks: deque[Chunk] = deque()
-        self._unread = 0  # items in them
-        self._on_the_way = 0
+        self._unread = 0  # the number of items in `_chunks`
+        self._in_flight = 0
         self._item_ns: float | None = None
         self._largest = 1
         self._failure: BaseException | None = None
         self.items_done = 0
         self.pump()
 
-    # -- cutting ------------------------------------------------------------------------------------------------------
+    # -- chunking -----------------------------------------------------------------------------------------------------
     def measured(self, nanoseconds: int, items: int) -> None:
         if items:
             each = max(1.0, nanoseconds / items)
@@ -229,14 +212,14 @@ class Map:
             size = max(1, min(int(CHUNK_NS / self._item_ns), GROWTH * self._largest, ITEMS_MAX))
         for items in (self._left, self._buffersize):
             if items is not None:
-                # Finer parts balance the end better, but are not worth their messages if all the rest is little work.
+                # Smaller chunks balance the end better, but are not worth their messages if little work remains.
                 is_little = self._item_ns is not None and items * self._item_ns < CHUNK_NS and self._buffersize is None
                 size = min(size, max(1, items // (self._link.workers * (1 if is_little else 2))))
         return size
 
     def arguments_for(self, items: list[Any]) -> tuple[Any, ...]:
-        """The arguments of the task that makes the calls for these items; see `payload.run_call`."""
-        if not self.together:
+        """Return the arguments of the task that makes the calls for `items`; see `calls.run_call`."""
+        if not self.batched:
             return cast(tuple[Any, ...], items[0])
         if len(items) == 1:
             return [payload.set_apart((items[0],) if self.single else items[0])], payload.ALONE
@@ -248,38 +231,38 @@ class Map:
         # With `chunksize` a callable is unpickled once for each chunk, as in concurrent.futures: it may be large.
         return (calls,) if self._fixed is None else (calls, payload.ONE_CALLABLE)
 
-    def _enough(self) -> int:
-        """Chunks that should be on the way."""
-        each = CHUNKS_PER_WORKER if self.together else SINGLE_PER_WORKER
+    def _in_flight_target(self) -> int:
+        """Return how many chunks should be in flight."""
+        each = CHUNKS_PER_WORKER if self.batched else SINGLE_PER_WORKER
         if self._fixed is not None and self._item_ns is not None:
             chunk_ns = self._item_ns * self._fixed + CHUNK_COST_NS
             each = max(each, min(int(AHEAD_NS / chunk_ns), CHUNKS_PER_WORKER_MAX))
         return each * self._link.workers
 
     def pump(self) -> None:
-        """Put chunks until enough are on the way; only when half of them are back, so that many travel together."""
-        enough = self._enough()
-        if self._on_the_way > enough // 2 and self._on_the_way > CHUNKS_PER_WORKER * self._link.workers:
+        """Submit chunks up to the target. Wait until half have returned, so that many chunks share a message."""
+        target = self._in_flight_target()
+        if self._in_flight > target // 2 and self._in_flight > CHUNKS_PER_WORKER * self._link.workers:
             return
         with self._link.channel.lock:
-            while not self._exhausted and self._on_the_way < enough:
-                if self._on_the_way and self._link.is_loaded():
+            while not self._exhausted and self._in_flight < target:
+                if self._in_flight and self._link.is_loaded():
                     break
                 size = self._size()
                 if self._buffersize is not None:
                     size = min(size, self._buffersize - self._unread)
-                if size <= 0 or (not self._eager and len(self._chunks) >= UNREAD * enough):
+                if size <= 0 or (not self._eager and len(self._chunks) >= UNREAD * target):
                     break
                 self._largest = max(self._largest, size)
                 self._read(size)
             self._link.flush()
 
     def _read(self, size: int) -> None:
-        """Put the next items; if there are none, or fewer because the user's iterable fails, that was all."""
+        """Submit up to `size` items. The input is exhausted when it yields none; its exception is raised later."""
         items = self._put_back[:size]
         del self._put_back[:size]
         try:
-            items.extend(islice(self._items, size - len(items)))  # what came before a failure stays in the list
+            items.extend(islice(self._items, size - len(items)))  # keeps the items read before an exception
         except Exception as error:
             self._items, self._failure = iter(()), error
         self._exhausted = not items
@@ -291,7 +274,7 @@ class Map:
             for chunk in chunks:
                 if not chunk.done():
                     self._link.put(chunk, gather=True)
-                    self._on_the_way += 1
+                    self._in_flight += 1
                 self._chunks.append(chunk)
                 self._unread += chunk.count
         except Exception as error:  # a closed pool
@@ -300,7 +283,7 @@ class Map:
             self._left -= len(items)
 
     def _pickled(self, items: list[Any]) -> list[Chunk]:
-        """One chunk; if an item cannot be pickled, one for each, and that one fails."""
+        """Return one chunk. If an item cannot be pickled, return a chunk per item, so that only that item fails."""
         if not items:
             return []
         try:
@@ -309,7 +292,7 @@ class Map:
             return [Chunk(self, [item]) for item in items]
 
     def put_parts(self, parts: list[Chunk]) -> None:
-        """Needs the lock."""
+        """Submit the single calls of a lost chunk. Requires the channel's lock."""
         for part in parts:
             try:
                 self._link.put(part, gather=True)
@@ -318,14 +301,14 @@ class Map:
         self._link.flush()
 
     def chunk_done(self, chunk: Chunk) -> None:
-        self._on_the_way -= 1
+        self._in_flight -= 1
         self.items_done += chunk.count
         if self._eager and not self._exhausted:
             if self._item_ns is None or chunk.count >= self._largest:
-                chunk.open()
+                chunk.decode()
             self.pump()
-        if self._wake is not None:
-            self._wake()
+        if self._on_chunk_done is not None:
+            self._on_chunk_done()
 
     # -- results ------------------------------------------------------------------------------------------------------
     def results(self) -> Iterator[Any]:
@@ -334,7 +317,7 @@ class Map:
             while (chunk := self.next_chunk()) is not None:
                 if not wait_for(self._link, chunk, self.left_s()):
                     raise TimeoutError()
-                del chunk  # who takes a result may want its memory back before the next one
+                del chunk  # let the consumer free each result before it takes the next
                 results, failure = self.take()
                 results.reverse()
                 yield from map(results.pop, repeat(-1, len(results)))
@@ -346,13 +329,8 @@ class Map:
         finally:
             self.end(running)
 
-    def results_with_progress(self, total: int | None) -> Iterator[Any]:
-        """The same below a progress bar."""
-        with bar(lambda: self.items_done, total):
-            yield from self.results()
-
     def next_chunk(self) -> Chunk | None:
-        """To be waited for. None: that was all. Raises: what ended the input, after all that came before."""
+        """Return the next chunk to wait for, or None at the end. An exception of the input is raised at the end."""
         if not self._eager:
             self.pump()
         if self._chunks:
@@ -362,10 +340,10 @@ class Map:
         return None
 
     def take(self) -> tuple[list[Any], BaseException | None]:
-        """Results of the next chunk, which is done, up to the first failure, and that."""
+        """Remove the next chunk, which must be done. Return its results before the first failure, and that failure."""
         chunk = self._chunks.popleft()
         self._unread -= chunk.count
-        results, failures = chunk.open()
+        results, failures = chunk.decode()
         if not failures:
             return results, None
         first = min(failures)
@@ -373,15 +351,15 @@ class Map:
         return results[:first], payload.load_exception(failure) if isinstance(failure, bytes) else failure
 
     def left_s(self) -> float | None:
-        return None if self._give_up is None else max(0.0, self._give_up - time.monotonic())
+        return None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
 
     def cancel(self) -> None:
-        """What has not been read yet is not to be done either. Needs the lock."""
+        """Cancel the items that have not been read yet. Requires the channel's lock."""
         if not self._exhausted:
             self._exhausted, self._failure = True, CancelledError()
 
     def end(self, running: bool = False) -> None:
-        """Nobody wants the rest; with `running`, not even what workers have begun with."""
+        """Cancel the remaining chunks. With `running`, also stop those that have started."""
         self._exhausted = True
         if running and self._chunks and not self._link.closed:
             calls = [part for chunk in self._chunks for part in chunk.parts or (chunk,)]
@@ -391,5 +369,5 @@ class Map:
             with self._link.channel.lock:
                 for chunk in self._chunks:
                     for part in chunk.parts or (chunk,):
-                        self._link.claim(part, lambda _: None)  # taken back, and that is all
+                        self._link.claim(part, lambda _: None)  # take it back and drop it
             self._chunks.clear()

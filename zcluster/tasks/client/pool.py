@@ -1,114 +1,122 @@
-"""`TaskPool`: submit and map, for threads. `zcluster.tasks.client.aio` is the same for event loops."""
+"""The blocking facade for tasks, `TaskPool`, and the part that it shares with the async one (`aio.AsyncTasks`)."""
 
 from __future__ import annotations
 
 import os
-import threading
-import weakref
 from collections.abc import Callable, Iterable, Iterator
+from copy import copy
 from operator import length_hint
 from types import TracebackType
-from typing import Any, Final, ParamSpec, TypeVar, cast
-
-import msgspec
+from typing import Any, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from zcluster.config import ClusterSpec
-from zcluster.errors import Closed, InvalidInput
-from zcluster.tasks import protocol as p
-from zcluster.tasks.client import progress as shown
-from zcluster.tasks.client.connection import NOT_READY, ROUTER_S, Link
-from zcluster.tasks.client.futures import TaskFuture, cancel_calls, wait_for_memory
-from zcluster.tasks.client.map import Chunk, Map, check_arguments
-from zcluster.tasks.client.retirement import retire
-from zcluster.tasks.protocol import DEFAULT, KEYWORDS, NAME_MAX, NO_RERUN
-from zcluster.tasks.shipping.payload import NO_ARGUMENTS, dump_atoms
+from zcluster.errors import Closed
+from zcluster.tasks.client.backend import MapRequest, RunningMap, TaskBackend, TaskFuture, check_map_arguments
+from zcluster.tasks.client.cluster import ClusterBackend
+from zcluster.tasks.client.printing import show_output_on_stderr
+from zcluster.tasks.client.progress import bar
+from zcluster.tasks.options import TaskOptions, apply_options
+from zcluster.tasks.protocol import DEFAULT, NO_RERUN
 from zcluster.tasks.shipping.program import Program
-from zcluster.transport import liveness
 
 P = ParamSpec("P")
 T = TypeVar("T")
+B = TypeVar("B", bound=TaskBackend)
 
 
-class TaskPool:
-    """The workers of a running cluster. Safe for many threads; a forked child opens its own connection.
+class TaskFacade(Generic[B]):
+    """A backend together with the options for its tasks.
 
-    Args:
-        program: whose functions they are; default: this process.
     Attributes:
-        chosen: options of its tasks.
+        task_options: apply to every task that is submitted through this object.
     """
 
-    def __init__(self, spec: ClusterSpec, program: Program | None = None) -> None:
-        self.spec = spec
-        self._program = program if program is not None else Program.current()
-        self.chosen = DEFAULT
-        self._origin: TaskPool | None = None  # whose connection this one uses
-        self._link: Link | None = None
-        self._on_output = shown.show_output
+    def __init__(self, backend: B) -> None:
+        self.backend = backend
+        self.task_options = DEFAULT
+        self._owner: TaskFacade[B] | None = None  # set in a view: the facade that closes the backend
         self._closed = False
 
-    def options(self, **changes: Any) -> TaskPool:
-        """A pool with other options, see `change_options`, that uses the connection of this one and ends with it."""
-        found = TaskPool(self.spec, self._program)
-        found.chosen = change_options(self.chosen, **changes)
-        found._origin = self if self._origin is None else self._origin
-        return found
+    def options(self, **options: Unpack[TaskOptions]) -> Self:
+        """Return a view with other task options. The view shares this object's backend and ends with it.
 
-    def _open(self) -> Link:
-        if self._closed:
-            raise Closed("this pool is closed")
-        if self._origin is not None:
-            self._link = self._origin._open()
-            return self._link
-        link = self._link
-        if link is None or link.forks != liveness.forks:
-            link = self._link = Link(self.spec)
-            link.on_output = self._on_output
-            weakref.finalize(self, _close_aside, link).atexit = False
-        return link
+        Raises: InvalidInput, WrongType, NotSupported.
+        """
+        view = copy(self)
+        view.task_options = apply_options(self.task_options, options, self.backend.name)
+        view._owner = self._owner or self
+        return view
 
-    def get_ready(self) -> None:
-        """Let the workers import what this program uses, before its first task."""
-        self._open().announce(self._program.definition())
+    def scatter(self, value: T) -> T:
+        """Send `value` to the workers once. The returned handle stands for it in the arguments of any task."""
+        handle: T = self.backend.scatter(value)
+        return handle
+
+    def close(self) -> None:
+        """Disconnect. Idempotent.
+
+        Unfinished futures fail with Closed. If there are none, the call waits briefly for the runners' clean-up.
+        """
+        self._closed = True
+        if self._owner is None:
+            self.backend.close()
+
+    def _open_backend(self) -> B:
+        if self._closed or (self._owner is not None and self._owner._closed):
+            raise Closed("this pool is closed; make a new client with zcluster.connect()")
+        return self.backend
+
+    @property
+    def _link(self) -> Any:
+        return getattr(self.backend, "link", None)
+
+    def _open(self) -> Any:
+        return getattr(self.backend, "open")()  # noqa: B009
+
+    @property
+    def spec(self) -> Any:
+        return getattr(self.backend, "spec")  # noqa: B009
+
+
+def pop_flags(kwargs: dict[str, Any]) -> int:
+    """Remove the keyword `rerun` from the keywords of `submit`, and return the task flags that it asks for."""
+    return 0 if kwargs.pop("rerun", True) else NO_RERUN
+
+
+class TaskPool(TaskFacade[TaskBackend]):
+    """Runs tasks on workers. Safe for many threads.
+
+    Args:
+        workers: a backend, or the specification of a running cluster.
+        program: with a specification, the program that the tasks belong to. The default is this process.
+    """
+
+    def __init__(self, workers: TaskBackend | ClusterSpec, program: Program | None = None) -> None:
+        super().__init__(ClusterBackend(workers, program) if isinstance(workers, ClusterSpec) else workers)
+
+    def sibling(self, program: Program | None) -> TaskPool:
+        """Return a pool with the same workers and options that is shut down separately. Raises: NotSupported."""
+        pool = TaskPool(self.backend.sibling(program))
+        pool.task_options = self.task_options
+        return pool
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> TaskFuture[T]:
         """Run `function(*args, **kwargs)` on a worker, at least once. Blocks while the router's queue is full.
 
-        The keyword `rerun=False` is ours: should the worker die, the task is not run again but fails with WorkerDied.
+        The keyword `rerun=False` is not passed to the function. With it, a task whose worker dies fails with WorkerDied
+        instead of running again.
 
-        Raises: Unpicklable, Closed; Conflict when the cluster runs another version of Python.
+        Raises: Unpicklable, Closed; Conflict, if the cluster runs another version of Python.
         """
-        return self.submit_call(function, args, kwargs, 0 if kwargs.pop("rerun", True) else NO_RERUN)
+        return self.submit_call(function, args, kwargs, pop_flags(kwargs) if kwargs else 0)
 
     def submit_call(
         self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], flags: int = 0
     ) -> TaskFuture[T]:
-        """The same with all keywords for the function; `flags`: see `protocol`."""
-        link = self._link
-        if link is None or link.forks != liveness.forks or self._closed or link.closed:
-            link = self._open()
-        if kwargs:
-            flags |= KEYWORDS
-        if link.files.lent:
-            wait_for_memory(link)
-        ready, segments = self._program.prepare(function, self.chosen), None
-        kept: object = function
-        data = None if kwargs else dump_atoms(args) if args else NO_ARGUMENTS
-        if data is None:
-            ready, data, segments = self._program.add_arguments(ready, args, kwargs, link.files)
-            kept = (function, args, kwargs) if segments is None else None  # large data are not kept twice
-        future: TaskFuture[T] = TaskFuture(link, ready, data, segments, flags)
-        future.pool, future.arguments = self, kept
-        if link.room <= 0:
-            link.wait_for_room()
-        link.put(future)
-        return future
-
-    def fail(self, error: Exception) -> TaskFuture[Any]:
-        """The future of a call that cannot be submitted because of `error`."""
-        future: TaskFuture[Any] = TaskFuture(self._open(), NOT_READY, b"", None, 0)
-        future.settle_error(error)
-        return future
+        """Submit a call whose keywords all belong to the function. `flags` are the task flags of `protocol`."""
+        # The check is inlined for the usual case, because every submit passes here.
+        backend = self._open_backend() if self._closed or self._owner is not None else self.backend
+        return backend.submit(function, args, kwargs, self.task_options, flags)
 
     def map(
         self,
@@ -120,79 +128,40 @@ class TaskPool:
         every: bool = False,
         progress: bool = False,
     ) -> Iterator[T]:
-        """Like the built-in `map`, over all workers; results in order, each as soon as it and those before it are in.
+        """Like the built-in `map`, over all workers. See `MapRequest` for the keywords.
 
         Args:
-            timeout: seconds from now for everything; then TimeoutError is raised.
-            chunksize: items in one task; None: chosen from the time they take.
-            buffersize: items that are read, at most, before their results are taken; None: a few for each worker.
-            every: read all items now and make every call, even if nobody takes the results.
-            progress: show a progress bar while results are taken.
+            progress: show a progress bar while the results are consumed.
         """
-        check_arguments(iterables, chunksize, buffersize)
-        found = Map(
-            self._open(),
-            self._program,
-            function,
-            iterables,
-            timeout,
-            chunksize,
-            every=every,
-            buffersize=buffersize,
-            options=self.chosen,
-        )
-        found.pool = self
-        if not progress:
-            return found.results()
-        return found.results_with_progress(min(map(length_hint, iterables)) or None)
+        check_map_arguments(iterables, chunksize, buffersize)
+        total = min(map(length_hint, iterables)) if progress else 0
+        request = MapRequest(function, iterables, self.task_options, timeout, chunksize, buffersize, every)
+        running = self._open_backend().map(request)
+        return _with_progress(running, total or None) if progress else running.results()
 
-    def scatter(self, value: T) -> T:
-        """Send `value` to the workers once. What is returned stands for it in the arguments of any task."""
-        return cast(T, self._program.scatter(value))
+    def cancel(self, running: bool = False) -> None:
+        """Cancel all tasks that have not started, or with `running` all tasks."""
+        self.backend.cancel(running)
+
+    def finish(self) -> None:
+        """Wait until all submitted tasks have ended."""
+        self.backend.finish()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """No more submits. Pending tasks are cancelled, waited for, or (neither) go on until `close`."""
+        """Accept no more tasks. A view does nothing else.
+
+        Args:
+            wait: wait for the pending tasks, then disconnect. Otherwise they go on until `close`.
+            cancel_futures: first cancel the tasks that have not started.
+        """
         self._closed = True
-        link = self._link
-        if link is None or link.forks != liveness.forks or link.closed or self._origin is not None:
+        if self._owner is not None:
             return
         if cancel_futures:
             self.cancel()
         if wait:
             self.finish()
-            retire(link, unlimited=True)
-            link.close()
-
-    def finish(self) -> None:
-        """Wait until everything that was submitted has ended, and its callbacks."""
-        link = self._link
-        if link is None or link.forks != liveness.forks or link.closed:
-            return
-        link.flush()
-        while not link.channel.wait(lambda: not link.calls and link.callbacks.done(), ROUTER_S):
-            if link.router_lost():
-                break  # nobody will ever say how they ended
-
-    def cancel(self, running: bool = False) -> None:
-        """Cancel everything that nobody has started, or with `running` everything."""
-        link = self._link
-        if link is None or link.forks != liveness.forks or link.closed:
-            return
-        with link.channel.lock:
-            pending = list(link.calls.values())
-            for owner in {call.owner for call in pending if isinstance(call, Chunk)}:
-                owner.cancel()
-        cancel_calls(link, pending, running)
-
-    def close(self) -> None:
-        """End the connection. Futures that are not done fail with Closed; if there are none, the runners' clean-up is
-        waited for, briefly. Idempotent."""
-        self._closed = True
-        if self._link is not None and self._origin is None:
-            try:
-                retire(self._link, unlimited=False)
-            finally:
-                self._link.close()
+            self.backend.close(graceful=True)
 
     def __enter__(self) -> TaskPool:
         return self
@@ -204,55 +173,18 @@ class TaskPool:
         self.close()
 
     def __repr__(self) -> str:
-        return f"<TaskPool of {self.spec.name!r}, process {os.getpid()}>"
+        return f"<TaskPool of {self.backend}, process {os.getpid()}>"
+
+
+def _with_progress(running: RunningMap, total: int | None) -> Iterator[Any]:
+    with bar(lambda: running.items_done, total):
+        yield from running.results()
 
 
 def shared_pool(spec: ClusterSpec) -> TaskPool:
-    """For functions that are named on a command line: such commands share the processes that run them, and have
-    another use for their standard output than what tasks print."""
-    pool = TaskPool(spec, Program.shared())
-    pool._on_output = shown.show_output_on_stderr
-    return pool
+    """Return a pool for functions that are named on a command line.
 
-
-def _close_aside(link: Link) -> None:
-    """Of a pool that nobody has any more. The last one to hold it may have been the connection itself."""
-    threading.Thread(target=link.close, name="zcluster-close", daemon=True).start()
-
-
-# -- options ----------------------------------------------------------------------------------------------------------
-OUTPUTS: Final = {"lines": p.OUTPUT_LINES, "prefix": p.OUTPUT_PREFIX, "log": p.OUTPUT_LOG}
-_SECONDS_MAX: Final = 1e9
-
-
-def change_options(
-    options: p.Options,
-    *,
-    timeout: float | None = None,
-    retries: int | None = None,
-    backoff: float | None = None,
-    priority: int | None = None,
-    name: str | None = None,
-    output: str | None = None,
-) -> p.Options:
-    """These options with others in their place; None: as it was. Times in seconds. Raises: InvalidInput."""
-    changes: dict[str, Any] = {}
-    for field, value in (("timeout", timeout), ("backoff", backoff)):
-        if value is not None:
-            if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 <= value <= _SECONDS_MAX:
-                raise InvalidInput(f"{field} must be seconds, 0 for none, not {value!r}")
-            changes[f"{field}_ns"] = int(value * 1e9)
-    for field, value, lowest in (("retries", retries, 0), ("priority", priority, -(2**31))):
-        if value is not None:
-            if type(value) is not int or not lowest <= value < 2**31:
-                raise InvalidInput(f"{field} must be a whole number{' from 0' * (lowest == 0)}, not {value!r}")
-            changes[field] = value
-    if name is not None:
-        if not isinstance(name, str):
-            raise InvalidInput(f"the name of tasks must be text, not {name!r}")
-        changes["name"] = name[:NAME_MAX]
-    if output is not None:
-        if output not in OUTPUTS:
-            raise InvalidInput(f"output must be one of {', '.join(OUTPUTS)}, not {output!r}")
-        changes["output"] = OUTPUTS[output]
-    return msgspec.structs.replace(options, **changes)
+    All such commands share the same runners. The output of their tasks goes to standard error, because standard output
+    carries the result.
+    """
+    return TaskPool(ClusterBackend(spec, Program.shared(), show_output_on_stderr))

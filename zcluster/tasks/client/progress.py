@@ -1,5 +1,4 @@
-"""What people see of tasks: what these write, on the program's `sys.stdout` and `sys.stderr`, so that notebooks and
-`redirect_stdout` get it too; and progress bars, on standard error or in a notebook, nothing where nobody looks."""
+"""Progress bars, drawn on standard error or in a notebook. Nothing is drawn if standard error is not a terminal."""
 
 from __future__ import annotations
 
@@ -20,16 +19,19 @@ REFRESH_S: Final = 0.1
 
 
 def progress(futures: Iterable[Future[T]], description: str = "") -> list[Future[T]]:
-    """Show how many of these are done until all are, and return them. Ctrl-C ends the waiting, not the tasks."""
-    found = list(futures)
-    with bar(lambda: sum(future.done() for future in found), len(found), description):
-        wait(found)
-    return found
+    """Show a progress bar until all `futures` are done, and return them as a list.
+
+    Ctrl-C ends the wait but does not cancel the tasks.
+    """
+    watched = list(futures)
+    with bar(lambda: sum(future.done() for future in watched), len(watched), description):
+        wait(watched)
+    return watched
 
 
 @contextmanager
 def bar(done: Callable[[], int], total: int | None, description: str = "") -> Iterator[None]:
-    """Show `done()` of `total` (None: not known) as long as the block lasts."""
+    """Show `done()` out of `total` while the block runs. `total` is None if it is unknown."""
     if _in_notebook():
         with _notebook_bar(done, total, description):
             yield
@@ -48,7 +50,7 @@ def _make(done: Callable[[], int], total: int | None, description: str, **settin
     from rich import progress as rich
 
     class Bar(rich.Progress):
-        """One that asks how far things are whenever it is drawn."""
+        """Calls `done` each time it is drawn."""
 
         def get_renderables(self) -> Iterable[Any]:
             if self.tasks:
@@ -62,9 +64,9 @@ def _make(done: Callable[[], int], total: int | None, description: str, **settin
         rich.TimeElapsedColumn(),
         rich.TimeRemainingColumn(),
     )
-    found = Bar(*columns, refresh_per_second=1 / REFRESH_S, **settings)
-    found.add_task(escape(description), total=total)
-    return found
+    widget = Bar(*columns, refresh_per_second=1 / REFRESH_S, **settings)
+    widget.add_task(escape(description), total=total)
+    return widget
 
 
 def _in_notebook() -> bool:
@@ -75,16 +77,16 @@ def _in_notebook() -> bool:
 
 @contextmanager
 def _notebook_bar(done: Callable[[], int], total: int | None, description: str) -> Iterator[None]:
-    """The same as a display that is updated; rich itself would need widgets that not everybody has."""
+    """Draw the bar as an IPython display. Rich's own notebook support needs ipywidgets, which may be missing."""
     from IPython.display import display
 
-    found = _make(done, total, description, auto_refresh=False)
-    handle = display(found, display_id=True)
+    widget = _make(done, total, description, auto_refresh=False)
+    handle = display(widget, display_id=True)
     over = threading.Event()
 
     def refresh() -> None:
         while not over.wait(REFRESH_S):
-            handle.update(found)
+            handle.update(widget)
 
     thread = threading.Thread(target=refresh, name="zcluster-progress", daemon=True)
     thread.start()
@@ -93,29 +95,4 @@ def _notebook_bar(done: Callable[[], int], total: int | None, description: str) 
     finally:
         over.set()
         thread.join()
-        handle.update(found)
-
-
-# -- output ------------------------------------------------------------------------------------------------------------
-def show_output(worker: str, stream: int, lines: bytes) -> None:
-    """For `Link.on_output`."""
-    _write(sys.stdout if stream == 1 else sys.stderr, lines)
-
-
-def show_output_on_stderr(worker: str, stream: int, lines: bytes) -> None:
-    """The same for a program whose standard output has another use."""
-    _write(sys.stderr, lines)
-
-
-def _write(target: Any, lines: bytes) -> None:
-    if target is None:  # as under pythonw, or closed by a daemon
-        return
-    try:
-        target.write(lines.decode())
-    except UnicodeDecodeError:  # a task has written binary data, or text in another encoding
-        if hasattr(target, "buffer"):
-            target.flush()
-            target.buffer.write(lines)
-        else:
-            target.write(lines.decode(errors="replace"))
-    target.flush()
+        handle.update(widget)

@@ -14,7 +14,7 @@ from typing import Any
 
 from zcluster import syscalls
 from zcluster.tasks.shared_files import private_copy, write_parts
-from zcluster.tasks.shipping import arrays
+from zcluster.tasks.shipping.pickling import arrays
 
 
 @dataclass
@@ -25,7 +25,7 @@ class _Sighting:
 
 
 class RepeatedArrays:
-    """Notices arrays that several tasks get. Such an array must not change while this object lives.
+    """Detects arrays that are passed to several tasks. Such an array must not change while this object lives.
 
     Args:
         scatter: sends a value to the workers once and returns its handle.
@@ -38,7 +38,7 @@ class RepeatedArrays:
         self._sightings: dict[int, _Sighting] = {}
 
     def reduce(self, task: int, array: Any) -> Any:
-        """How to pickle an array among the arguments of the task with this number."""
+        """Return the pickle reduction of an array among the arguments of task number `task`."""
         if array.nbytes <= self._bytes_min or array.dtype.hasobject:
             return arrays.reduce_copy(array)
         sightings, key = self._sightings, id(array)

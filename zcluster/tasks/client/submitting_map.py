@@ -24,7 +24,7 @@ def submitting_map(
     progress: bool,
 ) -> Iterator[Any]:
     """Submit one task for each chunk, `buffersize` ahead of the results or all at once, and yield results in order."""
-    give_up = None if timeout is None else time.monotonic() + timeout
+    deadline = None if timeout is None else time.monotonic() + timeout
     items = zip(*iterables, strict=False)
     chunks = iter(lambda: list(islice(items, chunksize)), [])
     submissions = ((submit(partial(_call_each, function), chunk), len(chunk)) for chunk in chunks)
@@ -36,7 +36,7 @@ def submitting_map(
         try:
             with bar(lambda: done, total) if progress else nullcontext():
                 while pending:
-                    values = pending[0][0].result(None if give_up is None else max(0, give_up - time.monotonic()))
+                    values = pending[0][0].result(None if deadline is None else max(0, deadline - time.monotonic()))
                     done += pending.popleft()[1]
                     pending.extend(islice(submissions, 1))
                     yield from values

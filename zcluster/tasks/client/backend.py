@@ -1,0 +1,147 @@
+"""The interface between the task facades and the systems that run tasks.
+
+    TaskPool (blocking) ----.                    .-- ClusterBackend    a zcluster cluster, through its router
+                             >-- TaskBackend ---<
+    AsyncTasks (asyncio) ---'                    '-- AdapterBackend    Dask or Ray (zcluster.adapters)
+
+The facades own everything that is the same everywhere: options, argument checks, progress bars and the steps of a
+shutdown. A backend only carries calls to workers and results back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from concurrent.futures import Future
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from zcluster.errors import InvalidInput, WrongType
+from zcluster.tasks.protocol import DEFAULT, Options
+from zcluster.tasks.shipping.program import Program
+
+T = TypeVar("T")
+
+
+class TaskFuture(Future[T]):
+    """The future of a task: a `concurrent.futures.Future` that can also stop a running task.
+
+    `result` raises the task's own exception, or WorkerDied, TaskTimeout, CancelledError or Closed.
+    """
+
+    def cancel(self, running: bool = False) -> bool:
+        """Cancel the task if it has not started, and return whether the future is cancelled.
+
+        The call waits briefly for the router's answer. Inside an event loop it does not wait, so the future may still
+        become cancelled after False was returned.
+
+        Args:
+            running: also stop the task if it is running. Other tasks are not affected.
+        Raises: NotSupported, where Dask or Ray cannot cancel in this way.
+        """
+        return super().cancel()
+
+
+class MapRequest(NamedTuple):
+    """The arguments of one call of `map`.
+
+    Attributes:
+        timeout: seconds for all results, from the start of the map.
+        chunksize: calls per task. None lets the backend choose.
+        buffersize: maximum number of items read ahead of the consumer. None lets the backend choose.
+        every: make every call even if the results are never consumed. Without `buffersize`, this reads all inputs at
+            the start.
+    """
+
+    function: Callable[..., Any]
+    iterables: tuple[Iterable[Any], ...]
+    options: Options = DEFAULT
+    timeout: float | None = None
+    chunksize: int | None = None
+    buffersize: int | None = None
+    every: bool = False
+
+
+def check_map_arguments(
+    iterables: tuple[Iterable[Any], ...], chunksize: int | None, buffersize: int | None = None
+) -> None:
+    """Check the arguments that all forms of `map` share. Raises: InvalidInput, WrongType."""
+    for name, value in (("chunksize", chunksize), ("buffersize", buffersize)):
+        if value is not None and not isinstance(value, int):
+            raise WrongType(f"{name} must be a whole number or None, not {value!r}")
+        if value is not None and value < 1:
+            raise InvalidInput(f"{name} must be at least 1")
+    if not iterables:
+        raise InvalidInput("map() needs at least one iterable")
+
+
+class RunningMap(Protocol):
+    """A map whose first tasks have been submitted."""
+
+    items_done: int
+
+    def results(self) -> Iterator[Any]:
+        """Yield the results in order, and raise the first failure in its place. Call this once."""
+
+
+class TaskBackend(Protocol):
+    """A connection to workers that run tasks. Safe for many threads."""
+
+    @property
+    def name(self) -> str:
+        """The name in `TaskOption.backends` and in messages."""
+
+    @property
+    def address(self) -> str:
+        """The argument of `connect` that reaches the same workers from another process. Raises: NotSupported."""
+
+    def count_workers(self) -> int:
+        """Return how many tasks can run at the same time."""
+
+    def sibling(self, program: Program | None) -> TaskBackend:
+        """Return a backend on the same workers whose tasks are awaited, cancelled and closed separately.
+
+        Args:
+            program: sets up the processes that run its tasks. None means this process's own program.
+        Raises: NotSupported, if the backend cannot set up its processes.
+        """
+
+    def warm_up(self) -> None:
+        """Let the workers prepare for this program before its first task."""
+
+    def submit(
+        self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int
+    ) -> TaskFuture[T]:
+        """Submit one call. `flags` are the task flags of `protocol`. Raises: Unpicklable, Closed, NotSupported."""
+
+    def failed_future(self, error: Exception) -> TaskFuture[Any]:
+        """Return a future that has already failed with `error`."""
+
+    def map(self, request: MapRequest) -> RunningMap:
+        """Start a map whose arguments have been checked."""
+
+    def scatter(self, value: object) -> Any:
+        """Send a value to the workers once, and return a handle that arrives in a task as the value."""
+
+    def cancel(self, running: bool) -> None:
+        """Cancel all tasks that have not started, or with `running` all tasks. Raises: NotSupported."""
+
+    def finish(self) -> None:
+        """Wait until all submitted tasks have ended."""
+
+    def close(self, graceful: bool = False) -> None:
+        """Disconnect, and fail unfinished futures with Closed. Idempotent.
+
+        Args:
+            graceful: wait without a time limit for the clean-up of the processes that ran the tasks.
+        """
+
+
+class AsyncTaskBackend(TaskBackend, Protocol):
+    """A backend that also serves coroutines. A separate protocol, so that blocking programs never import asyncio."""
+
+    async def run(
+        self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int
+    ) -> T:
+        """Submit one call as `submit` does, and return its result or raise its exception."""
+
+    def map_async(self, request: MapRequest) -> AsyncGenerator[Any, None]:
+        """Yield the results of a map in order. The map starts with the first step of the iteration."""

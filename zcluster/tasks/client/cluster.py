@@ -1,0 +1,156 @@
+"""The task backend for a zcluster cluster: pickles calls and hands them to the connection to the router."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from zcluster.config import ClusterSpec
+from zcluster.errors import Closed
+from zcluster.tasks.client.backend import MapRequest
+from zcluster.tasks.client.connection import NOT_READY, ROUTER_S, Link
+from zcluster.tasks.client.futures import ClusterFuture, cancel_calls, wait_for_memory
+from zcluster.tasks.client.map import Chunk, Map
+from zcluster.tasks.client.printing import show_output
+from zcluster.tasks.client.retirement import retire
+from zcluster.tasks.options import CLUSTER
+from zcluster.tasks.protocol import KEYWORDS, Options
+from zcluster.tasks.shipping.payload import NO_ARGUMENTS, dump_atoms
+from zcluster.tasks.shipping.program import Program
+from zcluster.transport import liveness
+
+T = TypeVar("T")
+
+
+class ClusterBackend:
+    """A `TaskBackend` that connects on first use. A forked child opens a connection of its own.
+
+    Futures and maps refer to their backend. When nothing refers to it any more, the connection is closed.
+
+    Args:
+        program: the program that the tasks belong to. The default is this process.
+        on_output: receives the output of tasks as (worker, stream, whole lines).
+    Attributes:
+        link: the connection, once it has been opened.
+    """
+
+    name = CLUSTER
+
+    def __init__(
+        self,
+        spec: ClusterSpec,
+        program: Program | None = None,
+        on_output: Callable[[str, int, bytes], None] = show_output,
+    ) -> None:
+        self.spec = spec
+        self.link: Link | None = None
+        self._program = program if program is not None else Program.current()
+        self._on_output = on_output
+        self._closed = False
+
+    def __str__(self) -> str:
+        return repr(self.spec.name)
+
+    @property
+    def address(self) -> str:
+        return self.spec.directory
+
+    def count_workers(self) -> int:
+        return len(self.spec.nodes) * self.spec.settings.workers
+
+    def sibling(self, program: Program | None) -> ClusterBackend:
+        return ClusterBackend(self.spec, program)
+
+    def open(self) -> Link:
+        """Return this process's connection, and open it if necessary. Raises: Closed."""
+        if self._closed:
+            raise Closed("this pool is closed; make a new client with zcluster.connect()")
+        link = self.link
+        if link is None or link.forks != liveness.forks:
+            link = self.link = Link(self.spec)
+            link.on_output = self._on_output
+            weakref.finalize(self, _close_in_background, link).atexit = False
+        return link
+
+    def _live_link(self) -> Link | None:
+        """Return the connection if this process has opened it and it is still open."""
+        link = self.link
+        return None if link is None or link.forks != liveness.forks or link.closed else link
+
+    def is_broken(self) -> bool:
+        """Return whether all further tasks will be refused, for example after a failed initializer."""
+        return self.link is not None and self.link.refused is not None
+
+    def warm_up(self) -> None:
+        self.open().announce(self._program.definition())
+
+    def submit(
+        self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int
+    ) -> ClusterFuture[T]:
+        link = self.link
+        if link is None or link.forks != liveness.forks or self._closed:
+            link = self.open()
+        if kwargs:
+            flags |= KEYWORDS
+        if link.files.lent:
+            wait_for_memory(link)
+        prepared, buffers = self._program.prepare(function, options), None
+        kept: object = function
+        data = None if kwargs else dump_atoms(args) if args else NO_ARGUMENTS
+        if data is None:
+            prepared, data, buffers = self._program.add_arguments(prepared, args, kwargs, link.files)
+            kept = (function, args, kwargs) if buffers is None else None  # do not keep large data twice
+        future: ClusterFuture[T] = ClusterFuture(link, prepared, data, buffers, flags)
+        future.backend, future.arguments = self, kept
+        if link.room <= 0:
+            link.wait_for_room()
+        link.put(future)
+        return future
+
+    def failed_future(self, error: Exception) -> ClusterFuture[Any]:
+        future: ClusterFuture[Any] = ClusterFuture(self.open(), NOT_READY, b"", None, 0)
+        future.settle_error(error)
+        return future
+
+    def map(self, request: MapRequest) -> Map:
+        running = Map(self.open(), self._program, request)
+        running.backend = self
+        return running
+
+    def scatter(self, value: object) -> Any:
+        return self._program.scatter(value)
+
+    def cancel(self, running: bool) -> None:
+        link = self._live_link()
+        if link is None:
+            return
+        with link.channel.lock:
+            pending = list(link.calls.values())
+            for owner in {call.owner for call in pending if isinstance(call, Chunk)}:
+                owner.cancel()
+        cancel_calls(link, pending, running)
+
+    def finish(self) -> None:
+        """Wait for all tasks, and for the callbacks of their futures."""
+        link = self._live_link()
+        if link is None:
+            return
+        link.flush()
+        while not link.channel.wait(lambda: not link.calls and link.callbacks.done(), ROUTER_S):
+            if link.router_lost():
+                break  # the results will never arrive
+
+    def close(self, graceful: bool = False) -> None:
+        self._closed = True
+        if self.link is not None:
+            try:
+                retire(self.link, unlimited=graceful)
+            finally:
+                self.link.close()
+
+
+def _close_in_background(link: Link) -> None:
+    """Close the connection of a collected backend. The connection's own thread may have dropped the last reference."""
+    threading.Thread(target=link.close, name="zcluster-close", daemon=True).start()

@@ -1,0 +1,204 @@
+"""The cluster backend for coroutines.
+
+All calls made in one iteration of an event loop leave in one frame. All results that the connection receives together
+reach the loop in one wake-up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import CancelledError
+from typing import Any, Final, Protocol, TypeVar
+
+from zcluster.tasks.client.backend import MapRequest
+from zcluster.tasks.client.cluster import ClusterBackend
+from zcluster.tasks.client.connection import NOT_READY, Link
+from zcluster.tasks.client.futures import reclaim_in_thread
+from zcluster.tasks.client.map import Chunk, Map
+from zcluster.tasks.protocol import KEYWORDS, Options
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.definitions import PreparedCall
+from zcluster.tasks.worker import runner
+
+T = TypeVar("T")
+
+MEMORY_POLL_S: Final = 0.005
+
+
+class AsyncCall:
+    """A task that a coroutine waits for."""
+
+    number = 0
+    sent = False
+    claim: Callable[[Any], None] | None = None
+
+    def __init__(
+        self, inbox: LoopInbox, ready: PreparedCall, data: bytes, segments: payload.Buffers, flags: int
+    ) -> None:
+        self.ready = ready
+        self.payload = data
+        self.segments = segments
+        self.flags = flags
+        self.inbox = inbox
+        self.future: asyncio.Future[Any] = inbox.loop.create_future()
+        self._outcome: tuple[int, bytes, payload.Buffers] | BaseException | None = None
+
+    def done(self) -> bool:
+        return self._outcome is not None
+
+    def settle(self, status: int, data: bytes, segments: payload.Buffers) -> None:
+        self._finished((status, data, segments))
+
+    def settle_error(self, error: BaseException) -> None:
+        self._finished(error)
+
+    def settle_cancelled(self) -> None:
+        self._finished(CancelledError())
+
+    def started(self) -> None:
+        pass
+
+    def _finished(self, outcome: tuple[int, bytes, payload.Buffers] | BaseException) -> None:
+        if self._outcome is None:
+            self._outcome = outcome
+            self.ready, self.payload, self.segments = NOT_READY, b"", None
+            self.inbox.add(self)
+
+    def deliver(self) -> None:
+        """Complete the asyncio future. Runs in the loop's thread."""
+        if self.future.done():  # cancelled meanwhile
+            return
+        outcome = self._outcome
+        assert outcome is not None
+        result, error = (None, outcome) if isinstance(outcome, BaseException) else payload.outcome(*outcome)
+        if error is None:
+            self.future.set_result(result)
+        elif isinstance(error, CancelledError):
+            self.future.cancel(str(error))
+        elif isinstance(error, StopIteration):  # an asyncio future cannot hold this exception
+            failure = RuntimeError("the task raised StopIteration")
+            failure.__cause__ = error
+            self.future.set_exception(failure)
+        else:
+            self.future.set_exception(error)
+
+
+class Deliverable(Protocol):
+    def deliver(self) -> None:
+        """Hand the outcome to its waiter. Runs in the loop's thread."""
+
+
+class LoopInbox:
+    """Finished calls on their way to one event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self.flush_planned = False
+        self._finished: list[Deliverable] = []
+        self._submitting = asyncio.Lock()
+
+    def add(self, call: Deliverable) -> None:
+        """Queue a finished call. Runs in the thread that drives the channel, with the channel's lock held."""
+        self._finished.append(call)
+        if len(self._finished) == 1:
+            try:
+                self.loop.call_soon_threadsafe(self._deliver)
+            except RuntimeError:  # the loop is closed, so the calls have no waiter
+                self._finished.clear()
+
+    async def wait_for_memory(self, link: Link) -> None:
+        """Wait while too much data is in flight. Waiters resume one at a time, to keep the excess small."""
+        if link.is_loaded():
+            async with self._submitting:
+                while link.is_loaded():
+                    await asyncio.sleep(MEMORY_POLL_S)
+
+    def _deliver(self) -> None:
+        finished, self._finished = self._finished, []
+        for call in finished:
+            call.deliver()
+
+
+class ChunkSignal:
+    """Wakes a coroutine whenever a chunk of its map is done."""
+
+    def __init__(self, inbox: LoopInbox) -> None:
+        self._inbox = inbox
+        self._event = asyncio.Event()
+
+    def notify(self) -> None:
+        self._inbox.add(self)
+
+    def deliver(self) -> None:
+        self._event.set()
+
+    async def wait(self, running: Map, chunk: Chunk) -> None:
+        """Wait until `chunk` is done, and keep submitting later chunks meanwhile. Raises: TimeoutError."""
+        await asyncio.sleep(0)  # let other coroutines run even if results are always ready
+        while not chunk.done():
+            self._event.clear()
+            async with asyncio.timeout(running.left_s()):
+                await self._event.wait()
+            running.pump()
+
+
+class AsyncClusterBackend(ClusterBackend):
+    """An `AsyncTaskBackend` for a cluster. Several event loops may use it, in turn or at the same time."""
+
+    _inbox: LoopInbox | None = None
+
+    def _current_inbox(self) -> LoopInbox:
+        loop = asyncio.get_running_loop()
+        inbox = self._inbox
+        if inbox is None or inbox.loop is not loop:
+            inbox = self._inbox = LoopInbox(loop)
+        return inbox
+
+    async def run(
+        self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int
+    ) -> T:
+        link = self.open()
+        inbox = self._current_inbox()
+        if kwargs:
+            flags |= KEYWORDS
+        if link.files.lent:
+            await inbox.wait_for_memory(link)
+        call = AsyncCall(inbox, *self._program.prepare_call(function, args, kwargs, options, link.files), flags)
+        link.put(call, gather=True)
+        if not inbox.flush_planned:
+            inbox.flush_planned = True
+            inbox.loop.call_soon(_flush, link, inbox)
+        if runner.inside:
+            link.flush()
+            reclaim_in_thread(link, call)
+        try:
+            result: T = await call.future
+        except asyncio.CancelledError:
+            link.claim(call, lambda _: None)
+            raise
+        return result
+
+    async def map_async(self, request: MapRequest) -> AsyncGenerator[Any, None]:
+        link, signal = self.open(), ChunkSignal(self._current_inbox())
+        running = Map(link, self._program, request, on_chunk_done=signal.notify)
+        try:
+            while (chunk := running.next_chunk()) is not None:
+                if runner.inside:
+                    reclaim_in_thread(link, chunk)
+                await signal.wait(running, chunk)
+                del chunk
+                results, failure = running.take()
+                results.reverse()
+                while results:
+                    yield results.pop()
+                if failure is not None:
+                    raise failure
+        finally:
+            running.end()
+
+
+def _flush(link: Link, inbox: LoopInbox) -> None:
+    inbox.flush_planned = False
+    if not link.closed:
+        link.flush()

@@ -1,0 +1,239 @@
+"""Task options, each declared once.
+
+One entry of `TaskOptions` gives an option's name, type, validation, default, description, the backends that support it
+and the way its value travels. The signature and help of `Client.options`, the checks of every pool, the refusals of
+Dask and Ray and the table in the manual all come from these entries.
+
+    client.options(retries=2) --apply_options--> Options --in the task's context--> router, worker, runner
+
+A value travels in the field of `Options` that its declaration names. Without a field it travels in `Options.extra`,
+where the router's gate of the same name receives it (`router.gates`) and other code reads it with `Options.get`.
+
+A feature in a package of its own declares its options in a TypedDict like `TaskOptions`, and calls `declare` with it.
+"""
+
+# No `from __future__ import annotations`: `declare` reads the annotations as objects.
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypedDict, TypeVar
+
+import msgspec
+
+from zcluster.errors import InvalidInput, NotSupported, WrongType
+from zcluster.tasks.protocol import NAME_MAX, OUTPUT_LINES, OUTPUT_LOG, OUTPUT_PREFIX, Options, OptionValue
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+# The names of the task backends.
+CLUSTER: Final = "zcluster"
+DASK: Final = "Dask"
+RAY: Final = "Ray"
+
+SECONDS_MAX: Final = 1e9
+
+Encoder = Callable[[str, object], OptionValue]
+"""Takes an option's name and a user's value, and returns the value that travels. Raises: InvalidInput."""
+
+
+class TaskOption(NamedTuple):
+    """The declaration of one task option.
+
+    Attributes:
+        description: for `help` and the manual.
+        encode: validates a value and converts it for the wire.
+        default: the value of tasks that do not set the option, as a user would write it.
+        field: the field of `Options` that carries the value. Empty: `Options.extra`, under the option's name.
+        backends: the backends that support the option. The others raise NotSupported.
+        alternatives: backend -> why it lacks the option, and what to do instead.
+    """
+
+    description: str
+    encode: Encoder
+    default: object
+    field: str = ""
+    backends: tuple[str, ...] = (CLUSTER,)
+    alternatives: Mapping[str, str] = {}
+
+
+# -- encoders ---------------------------------------------------------------------------------------------------------
+def seconds(name: str, value: object) -> int:
+    """Encode a duration in seconds as nanoseconds."""
+    if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 <= value <= SECONDS_MAX:
+        raise InvalidInput(f"{name} must be a number of seconds, or 0 for none, not {value!r}")
+    return int(value * 1e9)
+
+
+def integer(name: str, value: object) -> int:
+    """Accept a signed 32-bit integer."""
+    if type(value) is not int or not -(2**31) <= value < 2**31:
+        raise InvalidInput(f"{name} must be a whole number from {-(2**31)} to {2**31 - 1}, not {value!r}")
+    return value
+
+
+def count(name: str, value: object) -> int:
+    """Accept a signed 32-bit integer that is not negative."""
+    if type(value) is not int or not 0 <= value < 2**31:
+        raise InvalidInput(f"{name} must be a whole number from 0 to {2**31 - 1}, not {value!r}")
+    return value
+
+
+def label(name: str, value: object) -> str:
+    """Accept a string for display, and cut it to NAME_MAX characters."""
+    if not isinstance(value, str):
+        raise InvalidInput(f"{name} must be a string, not {value!r}")
+    return value[:NAME_MAX]
+
+
+def one_of(**codes: OptionValue) -> Encoder:
+    """Return an encoder that accepts the given words and replaces each with its code."""
+
+    def encode(name: str, value: object) -> OptionValue:
+        if not isinstance(value, str) or value not in codes:
+            raise InvalidInput(f"{name} must be one of {', '.join(codes)}, not {value!r}")
+        return codes[value]
+
+    return encode
+
+
+# -- declarations -----------------------------------------------------------------------------------------------------
+class TaskOptions(TypedDict, total=False):
+    """The keywords of `Client.options`. None leaves an option unchanged."""
+
+    timeout: Annotated[
+        float | None,
+        TaskOption(
+            "seconds that one run of a task may take before it is stopped and raises TaskTimeout; 0 means no limit",
+            seconds,
+            default=0,
+            field="timeout_ns",
+            alternatives={
+                DASK: "it cannot stop a running task; limit the time inside the function",
+                RAY: "it has no time limit for tasks; limit the time inside the function",
+            },
+        ),
+    ]
+    retries: Annotated[
+        int | None,
+        TaskOption(
+            "maximum number of reruns after an exception, a timeout or the loss of the worker",
+            count,
+            default=0,
+            field="retries",
+            backends=(CLUSTER, DASK, RAY),
+        ),
+    ]
+    backoff: Annotated[
+        float | None,
+        TaskOption(
+            "seconds to wait before the first retry; the wait doubles with each further retry",
+            seconds,
+            default=0,
+            field="backoff_ns",
+            backends=(CLUSTER, DASK, RAY),
+        ),
+    ]
+    priority: Annotated[
+        int | None,
+        TaskOption(
+            "tasks with a higher priority start first",
+            integer,
+            default=0,
+            field="priority",
+            backends=(CLUSTER, DASK),
+            alternatives={RAY: "it starts tasks in the order of submission; submit urgent ones first"},
+        ),
+    ]
+    name: Annotated[
+        str | None,
+        TaskOption(
+            "the name that `zcluster tasks` shows instead of the function's",
+            label,
+            default="",
+            field="name",
+            backends=(CLUSTER, DASK, RAY),
+        ),
+    ]
+    output: Annotated[
+        Literal["lines", "prefix", "log"] | None,
+        TaskOption(
+            'where printed output goes: "lines" to this program, "prefix" to this program with the worker\'s name '
+            'before each line, "log" only to the worker\'s log',
+            one_of(lines=OUTPUT_LINES, prefix=OUTPUT_PREFIX, log=OUTPUT_LOG),
+            default="lines",
+            field="output",
+            alternatives={
+                DASK: "the output of tasks is in the logs of its workers",
+                RAY: "it shows output with the name of the process; configure that with ray.init(log_to_driver=...)",
+            },
+        ),
+    ]
+
+
+DECLARED: Final[dict[str, TaskOption]] = {}
+"""All options by name, in the order of their declaration."""
+
+
+def declare(keywords: type) -> None:
+    """Register the options of a TypedDict whose entries are `name: Annotated[type, TaskOption(...)]`.
+
+    Raises: InvalidInput, if a name is taken or an entry has another form. No option is registered in that case.
+    """
+    options = {}
+    for name, annotation in keywords.__annotations__.items():
+        option = getattr(annotation, "__metadata__", (None,))[0]
+        if not isinstance(option, TaskOption):
+            raise InvalidInput(
+                f"declare the task option {name!r} as Annotated[type, TaskOption(...)], in a module without "
+                "`from __future__ import annotations`"
+            )
+        if name in DECLARED:
+            raise InvalidInput(f"the task option {name!r} is already declared; choose another name")
+        options[name] = option
+    DECLARED.update(options)
+
+
+declare(TaskOptions)
+
+
+# -- uses of the declarations -----------------------------------------------------------------------------------------
+def apply_options(options: Options, changes: Mapping[str, object], backend: str = CLUSTER) -> Options:
+    """Return `options` with `changes` applied. A value of None changes nothing.
+
+    Raises: WrongType (unknown option), InvalidInput (bad value), NotSupported (the backend lacks the option).
+
+    >>> apply_options(Options(retries=1), {"timeout": 2, "retries": None}) == Options(timeout_ns=2 * 10**9, retries=1)
+    True
+    """
+    for name in changes.keys() - DECLARED.keys():
+        raise WrongType(f"there is no task option {name!r}; the options are {', '.join(DECLARED)}")
+    given = {name: value for name, value in changes.items() if value is not None}
+    encoded = {name: DECLARED[name].encode(name, value) for name, value in given.items()}
+    fields: dict[str, OptionValue] = {}
+    extra = dict(options.extra)
+    for name, value in given.items():
+        option = DECLARED[name]
+        switches_off = not value and value == option.default  # every backend can do that, as with timeout=0
+        if backend not in option.backends and not switches_off:
+            alternative = option.alternatives.get(backend, "leave it out, or run these tasks on a zcluster cluster")
+            raise NotSupported(f"{backend} does not support the task option {name!r}: {alternative}")
+        if option.field:
+            fields[option.field] = encoded[name]
+        elif value == option.default:
+            extra.pop(name, None)
+        else:
+            extra[name] = encoded[name]
+    return msgspec.structs.replace(options, **fields, extra=tuple(sorted(extra.items())))
+
+
+def lists_options(method: F) -> F:
+    """Spell out `**options: Unpack[TaskOptions]` in a method's signature and docstring, for `help` and `inspect`."""
+    signature = inspect.signature(method)
+    instance, _ = signature.parameters.values()
+    keywords = [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation.__origin__)
+        for name, annotation in TaskOptions.__annotations__.items()
+    ]
+    vars(method)["__signature__"] = signature.replace(parameters=[instance, *keywords])
+    lines = [f"    {keyword.name}: {DECLARED[keyword.name].description}." for keyword in keywords]
+    method.__doc__ = "\n".join([inspect.getdoc(method) or "", "", "Args:", *lines])
+    return method
