@@ -18,7 +18,6 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.client.kv.blocking import bounded
     from zcluster.client.kv.lease import Lease
     from zcluster.client.kv.watch import Change
-    from zcluster.client.requests import Versioned
     from zcluster.errors import (
         Busy,
         Closed,
@@ -51,6 +50,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
         WrongType,
     )
     from zcluster.executor import Executor
+    from zcluster.machines.kv.operations import Versioned
     from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.progress import progress
     from zcluster.tasks.worker.startup import worker_number
@@ -108,7 +108,7 @@ _MODULES = {
     "Lease": "zcluster.client.kv.lease",
     "LocalCluster": "zcluster.admin.local",
     "TaskFuture": "zcluster.tasks.client.backend",
-    "Versioned": "zcluster.client.requests",
+    "Versioned": "zcluster.machines.kv.operations",
     "bounded": "zcluster.client.kv.blocking",
     "connect": "zcluster.api",
     "progress": "zcluster.tasks.client.progress",

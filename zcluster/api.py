@@ -375,9 +375,7 @@ def connect(name: str | os.PathLike[str] | None = None, *, kv: str | os.PathLike
 
         return connect_adapter(address, kv)
     if kv is not None:
-        raise InvalidInput(
-            "kv= only goes with a dask:// or ray:// address; a cluster has its own store, so leave it out"
-        )
+        raise InvalidInput("kv= only goes with a dask:// or ray:// address; leave it out for a cluster")
     check_descriptors(CLIENT_DESCRIPTORS)
     directory = find_directory(name)
     spec = load_spec(directory)

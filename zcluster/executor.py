@@ -131,7 +131,7 @@ class Executor(concurrent.futures.Executor):
             raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
     @typed_map
-    def map(
+    def map(  # type: ignore[override]  # stricter than the base class, which accepts any argument types
         self,
         fn: Callable[..., T],
         *iterables: Iterable[Any],

@@ -67,9 +67,7 @@ def check(backend: str, address: str) -> None:
 
 
 @pytest.mark.parametrize("backend", ["dask", "ray"])
-def test_backend_that_another_program_started_keeps_the_promises(
-    backend: str, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_server_of_another_program_keeps_the_promises(backend: str, capfd: pytest.CaptureFixture[str]) -> None:
     if reason := missing(backend):
         pytest.skip(reason)
     run(backend)

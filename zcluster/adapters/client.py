@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn, Unpack, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Unpack
 
 from zcluster.adapters import ADAPTERS, adapter_for, needs
 from zcluster.adapters.etcd.address import parse
 from zcluster.api import AsyncClient, Client, connect
+from zcluster.client.kv.blocking import KV
 from zcluster.errors import InvalidInput, NotSupported
 from zcluster.tasks.options import DASK, TaskOptions
 from zcluster.transport import liveness
@@ -21,7 +22,6 @@ from zcluster.transport import liveness
 if TYPE_CHECKING:
     from zcluster.adapters.tasks import AdapterBackend
     from zcluster.client.kv.aio import AsyncKV
-    from zcluster.client.kv.blocking import KV
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.pool import TaskPool
 
@@ -38,9 +38,7 @@ def connect_adapter(address: str, kv: Where | None = None) -> Client:
     adapter = adapter_for(address)
     if adapter.name == "etcd":
         if kv is not None:
-            raise InvalidInput(
-                "kv= only goes with a dask:// or ray:// address; etcd is a store itself, so leave it out"
-            )
+            raise InvalidInput("kv= only goes with a dask:// or ray:// address; leave it out for etcd")
         return StoreClient(address)
     store = None if kv is None else connect(kv)  # connect to the store first, which is quicker
     try:
@@ -96,31 +94,34 @@ class StoreClient(AdapterClient):
         super().__init__(address)
         self._parsed = parse(address)
         with needs(self._adapter):
-            from zcluster.adapters.etcd.threads import EtcdKV
-        store = EtcdKV(self._parsed)
+            from zcluster.adapters.etcd.threads import EtcdBackend
+        store = EtcdBackend(self._parsed)
         try:
             store.check_running()
         except BaseException:
             store.close()
             raise
-        self._kv = cast("KV", store)
+        self._kv = KV.from_backend(store)
 
     @property
     def kv(self) -> KV:
         self._check_open()
         if self._kv is None:  # in a forked child
-            from zcluster.adapters.etcd.threads import EtcdKV
+            from zcluster.adapters.etcd.threads import EtcdBackend
 
-            self._kv = cast("KV", EtcdKV(self._parsed))
+            self._kv = KV.from_backend(EtcdBackend(self._parsed))
         return self._kv
 
     @property
     def aio(self) -> AsyncClient:
         self._check_open()
         if self._aio is None:
-            from zcluster.adapters.etcd.loops import AsyncEtcdKV
+            from zcluster.adapters.etcd.loops import AsyncEtcdBackend
+            from zcluster.client.kv.aio import AsyncKV
 
-            self._aio = AsyncAdapterClient(cast("AsyncKV", AsyncEtcdKV(self._parsed)), None, self._adapter.name)
+            self._aio = AsyncAdapterClient(
+                AsyncKV.from_backend(AsyncEtcdBackend(self._parsed)), None, self._adapter.name
+            )
         return self._aio
 
     @property
@@ -175,9 +176,7 @@ class TaskClient(AdapterClient):
     def pool(self) -> TaskPool:
         self._check_open()
         if self._pool is None:
-            raise NotSupported(
-                f"{self._adapter.name} cannot be used in a forked process: call zcluster.connect() there"
-            )
+            raise NotSupported(f"{self._adapter.name} cannot be used after a fork: call zcluster.connect() again")
         return self._pool
 
     def options(self, **options: Unpack[TaskOptions]) -> Client:

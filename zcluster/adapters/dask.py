@@ -235,7 +235,7 @@ class DaskAdapter(TaskAdapter):
         except ValueError:
             return
         raise NotSupported(
-            "a task on Dask cannot wait for other tasks, which would block its worker; use dask.distributed.worker_client"
+            "a task on Dask cannot wait for other tasks, which would block its worker; use distributed.worker_client"
         )
 
     def close(self) -> None:

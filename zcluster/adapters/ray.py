@@ -184,7 +184,7 @@ class RayAdapter(TaskAdapter):
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
         if not running:
             raise NotSupported(
-                "Ray cannot cancel a task without stopping it if it is running: use cancel(running=True), or let it go on"
+                "Ray cannot cancel a task without stopping it if it runs: use cancel(running=True), or let it go on"
             )
         for reference in started:
             if reference is not None:
