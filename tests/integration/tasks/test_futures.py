@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.integration.tasks.test_processes import square, touch_and_wait, wait_for
 from zcluster.errors import Unpicklable
@@ -180,10 +181,9 @@ def test_cancelling_in_an_event_loop_does_not_wait_for_the_router(
     async def main() -> Future[int]:
         queued = pool.submit(square, 3)
         wrapped = asyncio.wrap_future(queued)
-        assert pool._link is not None
-        pool._link.flush()
+        link_of(pool).flush()
         with monkeypatch.context() as patch:
-            patch.setattr(pool._link.channel, "wait", lambda *_: pytest.fail("waits for the router"))
+            patch.setattr(link_of(pool).channel, "wait", lambda *_: pytest.fail("waits for the router"))
             wrapped.cancel()
             await asyncio.sleep(0)
         with pytest.raises(asyncio.CancelledError):
