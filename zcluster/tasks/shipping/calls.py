@@ -1,4 +1,12 @@
-"""x"""
+"""Run one task: unpickle its arguments, call its function, and pickle the result or the exception.
+
+Anything that a task raises becomes its outcome, including `SystemExit` and `MemoryError`. So does a result that cannot
+be pickled.
+
+A task with the `CHUNK` flag is several calls of one function. They succeed or fail separately and share nothing: their
+arguments are pickled separately (`payload.Separate`), and each result is pickled before the next call begins
+(`payload.PickledResult`). Immutable values need neither.
+"""
 
 from __future__ import annotations
 
@@ -61,10 +69,10 @@ def run_call(
     chunk_failures: list[bytes] | None = None,
     reload: Callable[[], Any] | None = None,
 ) -> Outcome:
-    """Call it. Returns: (status, payload, segments). Never raises.
+    """Call the function with the pickled arguments. Never raises.
 
     Args:
-        files: where arguments may be, and the result may go.
+        files: where large arguments may be, and where a large result may go.
         chunk_failures: receives the failures of a chunk's calls, which the status does not show.
         reload: unpickles `function` again, if it carries data as a `partial` or a bound method does.
     """
@@ -113,17 +121,17 @@ def _load_arguments(data: bytes, buffers: Buffers, files: RunnerFiles | None) ->
 
 
 def failed_call(error: BaseException, dump_by_value: DumpByValue = dump_by_value) -> Outcome:
-    """The outcome of a task that raised `error`."""
+    """Return the outcome of a task that raised `error`."""
     return Outcome(RAISED, _failure(error, dump_by_value), None)
 
 
 def run_chunk(
     function: Callable[..., Any], items: Iterable[tuple[Any, ...]], dump_by_value: DumpByValue, alone: bool = False
 ) -> ChunkResult:
-    """(nanoseconds, results, {place: failure}); None stands at the places of failures.
+    """Call the function once for each item. Raises: Interrupted.
 
     Args:
-        alone: there is only one call, so no other can change its result.
+        alone: there is only one call, so no other call can change its result.
     """
     results: list[Any] = []
     failures: dict[int, bytes] = {}
@@ -135,7 +143,8 @@ def run_chunk(
                 for argument in remaining:
                     value = function(argument)
                     results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone))
-            for arguments in remaining:  # may unpickle them, which is part of the call
+            # Iterating may unpickle the arguments, and a failure of that belongs to the call.
+            for arguments in remaining:
                 value = function(*arguments)
                 results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone))
             return ChunkResult(time.monotonic_ns() - began, results, failures)
@@ -147,7 +156,7 @@ def run_chunk(
 
 
 def _preserve(value: Any, dump_by_value: DumpByValue, alone: bool) -> Any:
-    """A result that later calls of the chunk cannot change. Raises: Unpicklable; what a coroutine raises."""
+    """Return the result in a form that later calls cannot change. Raises: Unpicklable; a coroutine's exception."""
     if type(value) is CoroutineType:
         value = run_coroutine(value)
     if alone or (type(value) is tuple and ATOMS.issuperset(map(type, value))):
@@ -159,7 +168,7 @@ def _preserve(value: Any, dump_by_value: DumpByValue, alone: bool) -> Any:
 
 
 def _without_unpicklable(chunk: ChunkResult, dump_by_value: DumpByValue) -> ChunkResult:
-    """Some result of a chunk cannot be pickled: that one fails, the others do not."""
+    """Turn each result that cannot be pickled into a failure, and keep the others."""
     for index, value in enumerate(chunk.results):
         try:
             dump(value, dump_by_value)
@@ -176,19 +185,19 @@ def _unpicklable(value: Any, error: BaseException) -> Unpicklable:
 
 
 def _failure(error: BaseException, dump_by_value: DumpByValue) -> bytes:
-    # The first frame of the traceback is ours and says nothing to the user.
+    # The first frame of the traceback is zcluster's and means nothing to the user.
     if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
         error.__traceback__ = error.__traceback__.tb_next
     return dump_exception(error, dump_by_value)
 
 
 def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine in an event loop of its own, as `asyncio.run` does. Raises: its exception."""
+    """Run a coroutine to completion in an event loop of its own, as `asyncio.run` does."""
     import asyncio  # slow to import, and most programs have no such tasks
 
     if asyncio._get_running_loop() is None:
         return asyncio.run(coroutine)
-    # A coroutine blocks on a nested task, and runs that task itself. A thread has one running loop at most.
+    # A coroutine is waiting for a nested task and runs it itself, but a thread can run only one loop.
     from concurrent.futures import ThreadPoolExecutor
 
     with ThreadPoolExecutor(1) as thread:

@@ -89,8 +89,8 @@ def read(blob: bytes) -> ProgramDescription:
 
 
 def modules_in_use() -> list[str]:
-    """Installed packages that the program's own modules name."""
-    found: dict[str, None] = {}
+    """Return the installed packages that the script and the program's own modules refer to."""
+    names: dict[str, None] = {}
     for module in list(sys.modules.values()):
         file = getattr(module, "__file__", None)
         if module is not sys.modules["__main__"] and (not isinstance(file, str) or is_installed(file)):
@@ -100,5 +100,5 @@ def modules_in_use() -> list[str]:
             name = value.__name__ if type(value) is types.ModuleType else getattr(named, "__module__", None)
             used = sys.modules.get(name) if isinstance(name, str) else None
             if used is not None and "-packages" in str(getattr(used, "__file__", "")):
-                found[used.__name__] = None
-    return [name for name in found if name.partition(".")[0] not in ("zcluster", "pytest", "_pytest")]
+                names[used.__name__] = None
+    return [name for name in names if name.partition(".")[0] not in ("zcluster", "pytest", "_pytest")]

@@ -1,19 +1,13 @@
-"""Arguments, results and exceptions as bytes, and a call from the one to the other.
+"""Convert arguments, results and exceptions to bytes and back.
 
     dump((1, "a"))        pickle, None
     dump(large_array)     b"", [pickle, buffer]
     load(*dump(value))    an equal value
-    run_call(abs, ...)    arguments in, result or failure out; nothing escapes
 
-Whatever a task raises is its result, `SystemExit` and `MemoryError` included; so is a result that cannot be pickled.
+Buffers of 64 KiB and more, such as those of NumPy arrays, travel outside the pickle: as separate frames, or in a file
+(see `shared_files`). So do large `bytes` that are themselves an argument or the result. Buffers arrive writable.
 
-Buffers of 64 KiB and more (of NumPy arrays, for example) are carried beside the pickle, as segments or in a file (see
-`shared_files`), and so are large `bytes` that are themselves an argument or the result. Buffers arrive writable.
-
-Calls that travel in one chunk share nothing: their arguments are pickled separately (`Separate`), and each result is
-pickled before the next call begins (`Pickled`). Immutable values need neither.
-
-Not here: functions and what they need (see `program`), messages and sockets.
+Not here: the function and its globals (`program`), running the call (`calls`), messages and sockets.
 """
 
 from __future__ import annotations
@@ -43,13 +37,10 @@ from zcluster.tasks.protocol import (
 from zcluster.tasks.shipping.pickling.plain import Keep as Keep  # noqa: PLC0414
 from zcluster.tasks.shipping.pickling.plain import dump_plain
 
-if TYPE_CHECKING:
-    pass
-
 _loads = pickle.loads
 _dumps = pickle.dumps
 Buffers = list[bytes] | None
-"""x"""
+"""A large value as its pickle followed by its out-of-band buffers; None for a value that fits inline."""
 ATOMS: Final = frozenset((type(None), bool, int, float, str, bytes))
 """Immutable types that refer to nothing else."""
 NO_ARGUMENTS: Final = _dumps((), 5)
@@ -63,15 +54,18 @@ ONE_CALLABLE: Final = "one callable"
 
 # -- values -----------------------------------------------------------------------------------------------------------
 DumpByValue = Callable[[Any, Keep | None, bool], bytes]
-"""Pickles what the receiver cannot import. If lenient, what cannot be pickled is replaced by something that says so."""
+"""A pickler for what the receiver cannot import. Takes (value, buffer callback, lenient).
+
+If lenient, it writes a placeholder for each part that cannot be pickled.
+"""
 BY_NAME: Final = b"_main__"
-"""In every pickle that names something of `__main__`, or of `__mp_main__`."""
+"""Occurs in every pickle that names something in `__main__` or `__mp_main__`."""
 _CONNECTION: Final = b"multiprocessing.connection"
-"""Connections pickle as the bare number of a descriptor: the receiver's under that number is another one."""
+"""The standard pickler writes a connection as its descriptor number, which means another file in the receiver."""
 
 
 def dump_by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
-    """Functions and classes of the script with their code."""
+    """Pickle a value together with the code of the script's functions and classes in it."""
     from zcluster.tasks.shipping.pickling.pickler import Pickler
 
     file = io.BytesIO()
@@ -80,18 +74,21 @@ def dump_by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
 
 
 def dump(value: Any, by_value: DumpByValue = dump_by_value) -> tuple[bytes, Buffers]:
-    """(pickle, None), or (b"", [pickle, buffer, ...]) when it is large. Raises: whatever pickling raises."""
+    """Return (pickle, None), or (b"", [pickle, buffer, ...]) for a large value. Raises: any error of pickling."""
     data, views = dump_parts(value, by_value)
     return (data, None) if views is None else (b"", [data, *map(bytes, views)])
 
 
 def dump_parts(
-    value: Any, by_value: DumpByValue = dump_by_value, names: bool = False
+    value: Any, by_value: DumpByValue = dump_by_value, is_arguments: bool = False
 ) -> tuple[bytes, list[memoryview] | None]:
-    """(pickle, its buffers where they lie); None: it is small. Raises: whatever pickling raises.
+    """Return the pickle and views of its large buffers, without copying; None for the views if the value fits inline.
 
     Args:
-        names: the value is a call's arguments, and the receiver has what the pickle names of `__main__`.
+        is_arguments: the value is a call's arguments, so the receiver has whatever the pickle names in `__main__`.
+
+    Raises:
+        Exception: any error of pickling.
     """
     kind = type(value)
     if kind is bytes:
@@ -110,11 +107,11 @@ def dump_parts(
         return False
 
     try:
-        data = dump_plain(value, keep_inline, "argument" if names else "result")
-        whole = (names or data.find(BY_NAME) < 0) and data.find(_CONNECTION) < 0  # quicker than `in`
+        data = dump_plain(value, keep_inline, "argument" if is_arguments else "result")
+        loadable = (is_arguments or data.find(BY_NAME) < 0) and data.find(_CONNECTION) < 0  # faster than `in`
     except Exception:
-        whole = False
-    if not whole:  # what the receiver cannot import goes by value; a mere mention of the name does no harm
+        loadable = False
+    if not loadable:  # if the name was merely mentioned in a string, pickling by value does no harm
         buffers.clear()
         data = by_value(value, keep_inline, False)
     if not buffers and len(data) < INLINE_BYTES_MAX:
@@ -123,7 +120,7 @@ def dump_parts(
 
 
 def dump_atoms(args: tuple[Any, ...]) -> bytes | None:
-    """The pickle of arguments that are numbers or short texts, which need nothing of the program; else None."""
+    """Pickle arguments that are all numbers or short strings, which need no definitions. Return None for others."""
     for one in args:
         if type(one) not in ATOMS or (type(one) in _SIZED and len(one) > SHORT_MAX):
             return None
@@ -132,7 +129,7 @@ def dump_atoms(args: tuple[Any, ...]) -> bytes | None:
 
 
 class Singles:
-    """Items of a chunk that are one argument each. A tuple for each would take several times as long, on both sides."""
+    """The items of a chunk whose calls take one argument each. A tuple for each would be several times slower."""
 
     def __init__(self, items: list[Any]) -> None:
         self.items = items
@@ -142,13 +139,13 @@ class Singles:
 
 
 class Separate:
-    """The arguments of a chunk's calls, each call's in a pickle of its own. Must be the task's first argument.
+    """The arguments of a chunk's calls, pickled separately for each call. Must be the task's first argument.
 
-    Arrives as an iterator that unpickles one call's arguments at a time, and goes on after a failure.
+    It unpickles as an iterator that loads one call's arguments at a time, and can continue after a failure.
 
     Args:
-        bytes_max: the items behind the one that exceeds this size are left out; `count` tells how many were taken.
-        beside: lists with a value for each call, which are pickled together and zipped in front of the items.
+        bytes_max: stop after the item that takes the total beyond this size; `count` says how many items were taken.
+        beside: lists with one value for each call, which are pickled together and zipped in front of the items.
     """
 
     def __init__(self, items: list[Any], bytes_max: float, beside: Sequence[list[Any]] = ()) -> None:
@@ -184,7 +181,7 @@ def _load_separately(pickles: list[bytes], buffers: dict[int, list[Any]], beside
 
 
 class PickledResult:
-    """A result as it was when its call returned. Unpickles as that value, with the standard library alone."""
+    """A result as it was when its call returned. Unpickles as that value, using only the standard library."""
 
     __slots__ = ("_buffers", "_data")
 
@@ -199,7 +196,7 @@ class PickledResult:
 
 
 def set_apart(args: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The same arguments, for pickling, with large `bytes` beside the pickle."""
+    """Return the arguments with large `bytes` wrapped, so that they are not copied into the pickle."""
     for one in args:
         if type(one) is bytes and len(one) >= INLINE_BYTES_MAX:
             return tuple(
@@ -209,7 +206,7 @@ def set_apart(args: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 class LargeBytes:
-    """Pickles as these bytes, which are not copied into the pickle."""
+    """Pickles as the given bytes, in an out-of-band buffer."""
 
     def __init__(self, value: bytes) -> None:
         self._value = value
@@ -219,15 +216,15 @@ class LargeBytes:
 
 
 def load(data: bytes, buffers: Sequence[Any] | None) -> Any:
-    """What `dump` made. Raises: whatever unpickling raises."""
+    """Unpickle the output of `dump`. Raises: any error of unpickling."""
     if buffers is None:
         return _loads(data)
-    own = [bytearray(part) if type(part) is bytes else part for part in buffers[1:]]
-    return _loads(buffers[0], buffers=own)
+    writable = [bytearray(part) if type(part) is bytes else part for part in buffers[1:]]
+    return _loads(buffers[0], buffers=writable)
 
 
 def culprit(args: tuple[Any, ...], kwargs: dict[str, Any], by_value: DumpByValue = dump_by_value) -> str:
-    """Which argument it is that cannot be pickled."""
+    """Name the argument that cannot be pickled, for an error message."""
     for label, value in [*((f"argument {i + 1}", v) for i, v in enumerate(args)), *kwargs.items()]:
         try:
             dump(value, by_value)
@@ -238,7 +235,7 @@ def culprit(args: tuple[Any, ...], kwargs: dict[str, Any], by_value: DumpByValue
 
 # -- exceptions -------------------------------------------------------------------------------------------------------
 class RemoteTraceback(Exception):
-    """The worker's traceback, as the cause of the exception that a task raised."""
+    """The traceback from the runner, attached as the cause of the exception that a task raised."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -248,15 +245,21 @@ class RemoteTraceback(Exception):
         return f"\n{self.text}"
 
 
+class _Failure(msgspec.Struct, array_like=True, frozen=True):
+    pickled: bytes | None  # the exception with its chain; None if it does not survive pickling
+    shown: str  # its repr
+    traceback: str
+
+
 _encode_failure = msgspec.msgpack.Encoder().encode
-_decode_failure = msgspec.msgpack.Decoder(tuple[bytes | None, str, str]).decode
+_decode_failure = msgspec.msgpack.Decoder(_Failure).decode
 CHAIN_MAX: Final = 20
 Links = list[tuple[int | None, int | None, bool]]
-"""Of each exception: which one is its cause, which its context, and whether that one is hidden."""
+"""For each exception of a chain: the index of its cause, the index of its context, and `__suppress_context__`."""
 
 
 def dump_exception(error: BaseException, by_value: DumpByValue = dump_by_value) -> bytes:
-    """The exception if it survives pickling, its repr, and its traceback as text. Never raises."""
+    """Encode an exception with its repr and its traceback, which survive even if it cannot be pickled. Never raises."""
     import traceback
 
     try:
@@ -277,49 +280,50 @@ def dump_exception(error: BaseException, by_value: DumpByValue = dump_by_value) 
         except Exception:
             continue
     shown, text = (part.encode(errors="backslashreplace").decode() for part in (shown[:10_000], text[-100_000:]))
-    return _encode_failure((pickled, shown, text))
+    return _encode_failure(_Failure(pickled, shown, text))
 
 
 def _chain(error: BaseException) -> tuple[list[BaseException], Links]:
-    """The exception, its causes and contexts, and how they belong together."""
-    found = [error]
+    """Return the exception with its causes and contexts, and the links between them."""
+    chain = [error]
     links: Links = []
 
-    def place(other: BaseException | None) -> int | None:
-        if other is None or len(found) >= CHAIN_MAX:
+    def index_of(other: BaseException | None) -> int | None:
+        if other is None or len(chain) >= CHAIN_MAX:
             return None
-        for i, one in enumerate(found):
+        for i, one in enumerate(chain):
             if one is other:
                 return i
-        found.append(other)
-        return len(found) - 1
+        chain.append(other)
+        return len(chain) - 1
 
-    for one in found:  # which grows meanwhile
-        links.append((place(one.__cause__), place(one.__context__), one.__suppress_context__))
-    return found, links
+    for one in chain:  # the list grows during the loop
+        links.append((index_of(one.__cause__), index_of(one.__context__), one.__suppress_context__))
+    return chain, links
 
 
 def exception_texts(payload: bytes) -> tuple[str, str]:
     """Return the repr and the traceback that `dump_exception` has stored, without unpickling anything."""
-    return _decode_failure(payload)[1:]
+    failure = _decode_failure(payload)
+    return failure.shown, failure.traceback
 
 
 def load_exception(payload: bytes) -> BaseException:
-    """The original exception, or `Unpicklable` which tells about it. The remote traceback is the last of its causes."""
-    pickled, shown, text = _decode_failure(payload)
+    """Return the original exception, or an `Unpicklable` that describes it. Its last cause is the remote traceback."""
+    failure = _decode_failure(payload)
     error: BaseException | None = None
-    if pickled is not None:
+    if failure.pickled is not None:
         try:
-            error = _join(*_loads(pickled))
+            error = _join(*_loads(failure.pickled))
         except Exception:
             error = None
     if not isinstance(error, BaseException):
-        error = Unpicklable(f"the task raised {shown}, which cannot be carried over to this process")
+        error = Unpicklable(f"the task raised {failure.shown}, which cannot be recreated in this process")
     last, seen = error, {id(error)}
     while last.__cause__ is not None and id(last.__cause__) not in seen:
         last = last.__cause__
         seen.add(id(last))
-    last.__cause__ = RemoteTraceback(text)
+    last.__cause__ = RemoteTraceback(failure.traceback)
     return error
 
 
@@ -331,35 +335,35 @@ def _join(errors: list[BaseException], links: Links) -> BaseException:
     return errors[0]
 
 
-# -- what a caller gets -----------------------------------------------------------------------------------------------
+# -- outcomes, in the client -------------------------------------------------------------------------------------------
 _ERRORS: Final = {
     TIMED_OUT: "TaskTimeout",
     OVER_MEMORY: "OverMemory",
     UNPREPARED: "InitializerFailed",
 }
-"""Loaded when one is raised."""
+"""The exception for each status, by name, because `errors` loads these classes on first use."""
 
 
 HANDED_OVER: Final = b"multiprocessing."
-"""In the pickle of a result that has a descriptor or shared memory of the worker, which may end before it is read."""
+"""Occurs in the pickle of a result that holds a descriptor or shared memory of the runner, which may exit soon."""
 SEARCHED_BYTES_MAX: Final = 1 << 20
 
 
 class Loaded(list[bytes]):
-    """In the place of the segments of a result that had to be unpickled when it arrived."""
+    """Replaces the buffers of a result that had to be unpickled on arrival."""
 
     def __init__(self, data: bytes, buffers: Buffers) -> None:
         self.outcome = outcome(RETURNED, data, buffers)
 
 
 def load_if_urgent(data: bytes, buffers: Buffers) -> Buffers:
-    """The segments of a result that has just arrived, or `Loaded`. Other results are unpickled when they are read."""
+    """Unpickle a result now if it depends on its runner, and return it as `Loaded`. Otherwise return `buffers`."""
     pickled = bytes(buffers[0][:SEARCHED_BYTES_MAX]) if buffers else data
     return Loaded(data, buffers) if pickled.find(HANDED_OVER) >= 0 else buffers
 
 
 def outcome(status: int, data: bytes, buffers: Buffers) -> tuple[Any, BaseException | None]:
-    """(result, exception) of a task."""
+    """Decode how a task has ended. Return (result, None) or (None, exception)."""
     if type(buffers) is Loaded:
         return buffers.outcome
     if status == RETURNED:

@@ -1,28 +1,19 @@
-"""Preparing submits: what a call needs is found and pickled once, then only what has changed.
+"""The client's entry to this package: turn a submitted function into definitions and a context.
 
     rate = 2                               `Variable` --.
-    def price(n): return n * rate          `Variable` --+--> Selection --> Scope, a context
-    pool.submit(price, 3)                  `Target`: what is called -----> Ready
+    def price(n): return n * rate          `Variable` --+--> Selection --> context --.
+    pool.submit(price, 3)                  `Target`, the function that is called ----+--> PreparedCall
 
 The path of a submit:
 
-    prepare_call --> prepare --> `Prepared`: nothing has changed, the same `Ready` as before, in a few microseconds
-         |              '------> _prepare: look_around, _find_target, _select, _scope
-         '---------> add_arguments --> payload.dump; then _widen, if they refer to something of the program
+    prepare_call --> prepare --> nothing has changed: the cached `PreparedCall`, in a few microseconds
+         |              '------> _prepare: scan the globals, _find_target, _select, _context
+         '---------> add_arguments --> payload.dump_parts; then _widen, if the arguments refer to the program
 
-A function that can reach nothing that changes (its code names functions, classes, constants and harmless modules) has a
-selection of its own. All others share one: every function and class of the program, since a task may come by them in
-many ways (by an object that an earlier task has left, by `pickle`), with the data that they read. Data that is big is
-only in it once something submitted reads it by name, and is compared only for the functions that read it. Functions
-that use reflection (`globals()`, `eval`) share a third kind of selection, which has all globals.
+`globals.selection` explains which globals go into a context. Not here: pickling the globals (`globals.variables`), and
+describing modules and settings (`setup`).
 
-Not here: looking at the program's globals (`variables`), and at its modules and settings (`preparation`).
-
-Invariants:
-  * No task sees stale data: at every submit the selection is compared with the program as it is (`watch`).
-  * A definition never changes. What has changed gets another one under a new key, so a task that starts late still gets
-    the state of its submit.
-  * Any thread may submit. `_lock` guards the tables of all programs; the quick path reads `_prepared` without it.
+Threads: any thread may submit. `_lock` guards the tables of all programs; the fast path reads `_cached` without it.
 """
 
 from __future__ import annotations
@@ -68,23 +59,24 @@ K = TypeVar("K")
 V = TypeVar("V")
 TARGETS_MAX: Final = 256
 TARGETS_BYTES_MAX: Final = 64 << 20
-"""Functions are remembered up to these bounds: each may hold much, as `lambda: use(image)` does."""
+"""Bounds on the cache of submitted functions. One function may hold much data, as `lambda: use(image)` does."""
 CONTEXTS_MAX: Final = 16
 SLOW_S: Final = 0.001
 
 _BY_VALUE: Final = rebuild.__name__.encode()
-"""In every pickle that refers to a global or a handle, or has code in it."""
+"""Occurs in every pickle that contains code, or refers to a global or to a scattered value."""
 
 
 class Target:
     """A function that was submitted.
 
     Attributes:
-        function: gives it, as long as somebody else keeps it: it may hold much.
-        watch: None where it cannot be told by its parts whether it has changed.
-        reads: globals that it was pickled with.
-        harmless: it gives no way to anything but those.
+        function: a weak reference to it, because it may hold much data.
+        detector: None if it holds mutable data, so that only pickling it again reveals a change.
+        reads: the globals that its pickle refers to.
+        harmless: it can reach nothing but those globals; see `globals.reach`.
         reflective: it may look globals up without naming them.
+        handles: the scattered values that it refers to.
     """
 
     __slots__ = ("definition", "detector", "function", "handles", "harmless", "reads", "reflective")
@@ -99,24 +91,28 @@ class Target:
 
 
 class _CachedCall(NamedTuple):
-    """The answer to the next submit of a function, if nothing has changed."""
+    """The answer to the next submit of a function, provided that nothing has changed."""
 
     function: Callable[..., Any]
     options: Options
     prepared: PreparedCall
     selection: Selection
-    detector: ChangeDetector | None  # None: all that it consists of is in the selection
+    detector: ChangeDetector | None  # None if the selection covers all parts of the function
     big: list[Snapshot]  # the big data that it reads
 
 
 class Program:
-    """This program, as its homes are to know it. One a process, or one for each pool with an initializer.
+    """The running program, as its runners need to know it.
+
+    A process has one (`current`), and another for each pool that needs runners of its own, such as one with an
+    initializer.
 
     Args:
-        initializer: called once in each home, before its first task, with `initargs`.
-        tasks_max: a home ends after so many tasks.
-        environment: variables that its homes have instead of the program's own.
-        seeds: a seed that the top of the script gives to `numpy.random` holds in the homes, as with `multiprocessing`.
+        initializer: called with `initargs` once in each runner, before its first task.
+        tasks_max: a runner exits after this many tasks.
+        environment: environment variables that replace the program's own in its runners.
+        seeds: a seed that the top of the script gives to `numpy.random` also applies in the runners, as it does with
+            `multiprocessing`.
     """
 
     _current: Program | None = None
@@ -137,53 +133,53 @@ class Program:
         self._tasks_max = tasks_max
         self._shared = False
         self._warned = False
-        self._begin()
-        with _lock:  # others may be going through them
+        self._reset()
+        with _lock:  # another thread may be iterating over the set
             _programs.add(self)
 
-    def _begin(self) -> None:
-        """Know nothing yet. Also after a fork: the child is a program of its own."""
+    def _reset(self) -> None:
+        """Start with empty caches. Also called after a fork, because the child is a separate program."""
         self._variables = Variables()
         self._fork_address = ""
         self._setup = SetupDescriber(self._variables, self._seeds)
         self._setup_due = True
         self._seen_code: set[int] = set()  # of functions that were submitted since the set-up was read
         self._definition: Definition | None = None
-        self._initializer_definitions: list[Definition] = []  # in every context: the initializer
+        self._initializer_definitions: list[Definition] = []  # in every context
         self._environment = Environment()
         self._changed_environment: Definition | None = None
         self._log_code: list[Definition] = []  # in every context
         self._log_code_of: Environment | None = None
-        self._log_code_reads = False  # it refers to globals of the program
+        self._log_code_reads = False  # the log code refers to globals of the program
         self._first_log_number = 0
-        self._opened: set[bytes] = set()  # functions that were given objects of the program
-        self._whole: dict[bool, Selection] = {}  # by whether it is reflective
+        self._given_objects: set[bytes] = set()  # keys of the functions that were called with objects of the program
+        self._whole: dict[bool, Selection] = {}  # the selections of all functions, by `reflective`
         self._closed: OrderedDict[tuple[GlobalName, ...], Selection] = OrderedDict()
         self._targets: OrderedDict[int, Target] = OrderedDict()
         self._cached: dict[int, _CachedCall] = {}
-        self._equal: OrderedDict[bytes, Definition] = OrderedDict()  # functions by what they are as bytes
+        self._by_blob: OrderedDict[bytes, Definition] = OrderedDict()  # lets equal functions share a definition
 
     @classmethod
     def current(cls) -> Program:
-        """The one of this process."""
+        """Return the default program of this process."""
         if Program._current is None:
-            with _making:
+            with _creating_lock:
                 if Program._current is None:
                     Program._current = Program()
         return Program._current
 
     @classmethod
     def shared(cls) -> Program:
-        """For functions that are named on a command line: the same program for all commands in equal surroundings."""
+        """Return a program for functions named on a command line. Commands with equal environments share runners."""
         program = cls()
         program._shared = True
         return program
 
     def before_fork(self, address: str) -> None:
-        """Note the program's state just before the fork from which its homes will descend.
+        """Record the program's state just before the fork from which its runners will descend.
 
         Args:
-            address: where the forked process takes requests for homes.
+            address: where the forked process accepts requests for runners.
         """
         self._fork_address = address
         self._first_log_number = logs.before_fork()
@@ -194,18 +190,19 @@ class Program:
             inheritance = Inheritance(address, initializer)
             self._environment = Environment()
             self._variables.inherit(inheritance)
-            with suppress(Exception):  # too big to look through: later changes of the globals that it reads are missed
+            # If they are too big to survey, later changes of the globals that they read are missed.
+            with suppress(Exception):
                 self._variables.wanted.update(self._variables.survey(self._initializer).reads)
                 self._variables.survey(self._initargs, LIGHT_BYTES_MAX)
             self._setup.inherit(inheritance)
             inheritance.surveying = False
 
-    # -- what callers use ---------------------------------------------------------------------------------------------
+    # -- preparing calls -----------------------------------------------------------------------------------------------
     def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> PreparedCall:
-        """What a call of `function` needs, as it is at this moment. Raises: Unpicklable."""
-        known = self._cached.get(id(function))
-        if known is not None and known.function is function and known.options is options:
-            _, _, prepared, selection, detector, big = known
+        """Return the definitions that a call of `function` needs at this moment. Raises: Unpicklable."""
+        cached = self._cached.get(id(function))
+        if cached is not None and cached.function is function and cached.options is options:
+            _, _, prepared, selection, detector, big = cached
             if (
                 selection.detector.unchanged()
                 and self._environment.unchanged()
@@ -224,15 +221,22 @@ class Program:
         options: Options = DEFAULT,
         files: ClientFiles | None = None,
     ) -> tuple[PreparedCall, bytes, Buffers]:
-        """The same, and the arguments as bytes. Raises: Unpicklable."""
+        """Do `prepare` and then `add_arguments`. Raises: Unpicklable."""
         return self.add_arguments(self.prepare(function, options), args, kwargs, files)
 
     def add_arguments(
         self, prepared: PreparedCall, args: tuple[Any, ...], kwargs: dict[str, Any], files: ClientFiles | None = None
     ) -> tuple[PreparedCall, bytes, Buffers]:
-        """Arguments for a function that is prepared; they may need more than it does. Raises: Unpicklable.
+        """Pickle the arguments for a prepared function.
 
-        files: where large ones go.
+        Args:
+            files: where to put large arguments.
+
+        Returns:
+            The call, with a wider context if the arguments need one, then the data and the buffers of the arguments.
+
+        Raises:
+            Unpicklable: an argument cannot be pickled.
         """
         if not args and not kwargs:
             return prepared, payload.NO_ARGUMENTS, None
@@ -248,7 +252,7 @@ class Program:
             with recording() as references:
                 data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
             prepared = self._widen(prepared, data, references)
-        elif payload.BY_NAME in data or (self._variables.others and self._variables.names_something(data)):
+        elif payload.BY_NAME in data or (self._variables.others and self._variables.may_name_own_code(data)):
             prepared = self._widen(prepared, data, References())
         if views is None:
             return prepared, data, None
@@ -257,7 +261,7 @@ class Program:
         return prepared, *files.lend([data, *views])
 
     def scatter(self, value: Any, name: str = "") -> Any:
-        """Data for many tasks, sent once to each home: see `Scattered`. Raises: Unpicklable."""
+        """Return a `Scattered` handle for a value that is sent only once to each runner. Raises: Unpicklable."""
         with _lock:
             try:
                 data = self._variables.dump_by_value(value, None, False)
@@ -269,7 +273,7 @@ class Program:
         return handle
 
     def run_here(self, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int) -> Outcome:
-        """Run a call in this process and thread, as a home would. Returns: (status, payload, segments)."""
+        """Run a call in this process and thread, as a runner would."""
         if isinstance(buffers, Lent):
             buffers = buffers.read()
         try:
@@ -279,8 +283,9 @@ class Program:
         reload = partial(load_definition, prepared.function) if prepared.function.blob[0] == Kind.FRESH else None
         return calls.run_call(function, data, buffers, flags, dump_for_here, reload=reload)
 
-    # -- looking at the program ---------------------------------------------------------------------------------------
+    # -- checking for changes ------------------------------------------------------------------------------------------
     def _big_unchanged(self, big: list[Snapshot]) -> bool:
+        """Compare big data, and tell the user once if that is slow."""
         began = time.perf_counter()
         unchanged = all_unchanged(big)
         if not self._warned and time.perf_counter() - began > SLOW_S:
@@ -290,8 +295,8 @@ class Program:
             import logging
 
             logging.getLogger("zcluster").info(
-                "Looking for changes in the global %s takes more than a millisecond at each submit. If it does not "
-                "change any more, scatter() it and pass the handle to the tasks.",
+                "Checking the global %s for changes takes more than a millisecond at each submit. If it no longer "
+                "changes, scatter() it and pass the handle to the tasks.",
                 name.variable if name else f"a {type(slowest.value).__name__}",
             )
         return unchanged
@@ -305,7 +310,7 @@ class Program:
         self._closed.clear()
         self._cached.clear()
 
-    # -- functions that are submitted ---------------------------------------------------------------------------------
+    # -- the slow path: something is new or has changed ----------------------------------------------------------------
     def _prepare(self, function: Callable[..., Any], options: Options) -> PreparedCall:
         if forgotten := forget_old_modules():
             for program in _programs:
@@ -319,7 +324,7 @@ class Program:
             if self._definition is not None:
                 data = plain_pickle(self._environment.describe(self._overrides))
                 self._changed_environment = self._variables.define(Kind.ENVIRONMENT, UNNAMED, data)
-        self._introduce()
+        self._own_definition()
         self._refresh_setup(function)
         if self._initializer is not None and not self._initializer_definitions:
             self._define_initializer()
@@ -335,15 +340,15 @@ class Program:
             )
         self._targets[id(function)] = target
         self._targets.move_to_end(id(function))
-        for key in _trim(self._targets, target.definition, lambda known: known.definition):
+        for key in _trim(self._targets, target.definition, lambda entry: entry.definition):
             self._cached.pop(key, None)
         return prepared
 
     def _refresh_setup(self, function: Callable[..., Any]) -> None:
-        """Read modules and settings again if a pool was opened, the function is new, or a watched part has changed."""
+        """Read modules and settings again if a pool was opened, the function is new, or a checked part has changed."""
         inner = getattr(function, "func", function) if type(function) is partial else function
         inner = inner.__func__ if type(inner) is types.MethodType else inner
-        key = id(inner.__code__ if type(inner) is types.FunctionType else inner if _is_lasting(inner) else type(inner))
+        key = id(inner.__code__ if type(inner) is types.FunctionType else inner if _is_reusable(inner) else type(inner))
         setup = self._setup
         if self._shared or not (self._setup_due or key not in self._seen_code or not setup.unchanged()):
             return
@@ -356,16 +361,17 @@ class Program:
         self._cached.clear()
 
     def _find_target(self, function: Callable[..., Any]) -> Target:
-        known = self._targets.get(id(function))
-        if known is not None and known.function() is not function:
-            known = None
-        if known is not None and known.detector is not None and known.detector.unchanged():
-            return known
-        lasting = _is_lasting(function)
-        if lasting and (type(function) is types.BuiltinFunctionType or is_importable(function)):
+        """Return the cached target if the function is unchanged, or else pickle it. Raises: Unpicklable."""
+        cached = self._targets.get(id(function))
+        if cached is not None and cached.function() is not function:
+            cached = None
+        if cached is not None and cached.detector is not None and cached.detector.unchanged():
+            return cached
+        reusable = _is_reusable(function)
+        if reusable and (type(function) is types.BuiltinFunctionType or is_importable(function)):
             target = Target(
-                _weak(function, self._targets),
-                self._define_target(function, plain_pickle(function), known, True),
+                _weak_reference(function, self._targets),
+                self._define_target(function, plain_pickle(function), cached, True),
                 ChangeDetector(),
             )
             target.harmless = is_harmless_import(function)
@@ -387,9 +393,9 @@ class Program:
         detector = ChangeDetector()
         held, harmless = track_code(detector, pickler)
         is_reference = bool(pickler.reads) and not pickler.functions
-        definition = self._define_target(function, file.getvalue(), known, lasting and not is_reference)
-        steady = lasting and all(map(is_frozen, held))
-        target = Target(_weak(function, self._targets), definition, detector if steady else None)
+        definition = self._define_target(function, file.getvalue(), cached, reusable and not is_reference)
+        steady = reusable and all(map(is_frozen, held))
+        target = Target(_weak_reference(function, self._targets), definition, detector if steady else None)
         target.reflective = is_reflective(pickler)
         target.reads = (*pickler.reads, *(names_in_strings(pickler) if target.reflective else ()))
         target.handles = tuple(references.handles)
@@ -399,72 +405,76 @@ class Program:
         return target
 
     def _define_target(
-        self, function: Callable[..., Any], data: bytes, known: Target | None, single: bool
+        self, function: Callable[..., Any], data: bytes, known: Target | None, unique: bool
     ) -> Definition:
-        """The definition that was sent before, if this is the same.
+        """Return a definition for a pickled function, reusing an earlier one that has the same bytes.
 
         Args:
-            single: functions that look the same may differ: they have a state in the home, or were imported anew.
+            unique: reuse only this function's own. Another with the same bytes may still differ, because it has its own
+                state in the runner or was imported again.
         """
-        kind = Kind.FUNCTION if _is_lasting(function) else Kind.FRESH
+        kind = Kind.FUNCTION if _is_reusable(function) else Kind.FRESH
         blob = pack(kind, UNNAMED, data)
         if known is not None and known.definition.blob == blob:
             return known.definition
-        definition = Definition(self._variables.key(), blob, _shown_name(function))
-        if single:
+        definition = Definition(self._variables.key(), blob, _display_name(function))
+        if unique:
             return definition
-        definition = self._equal.setdefault(blob, definition)
-        self._equal.move_to_end(blob)
-        _trim(self._equal, definition, lambda known: known)
+        definition = self._by_blob.setdefault(blob, definition)
+        self._by_blob.move_to_end(blob)
+        _trim(self._by_blob, definition, lambda known: known)
         return definition
 
     def _select(self, target: Target) -> tuple[Selection, list[Snapshot]]:
-        """Return the variables that a call may come by, and the big data among them that it reads."""
+        """Return the variables that a call can reach, and the big data among them that it reads."""
         reached = self._variables.collect(target.reads, True)
-        closed = target.harmless and not self._initializer_definitions and target.definition.key not in self._opened
+        closed = (
+            target.harmless and not self._initializer_definitions and target.definition.key not in self._given_objects
+        )
         closed = closed and not self._log_code_reads and all(variable.closed for variable in reached.values())
         if self._setup.reads:
             reached = self._variables.collect([*target.reads, *self._setup.reads], True)
         if not closed:
             return self._select_whole(reached, target.reflective)
-        known = self._closed.get(target.reads)
-        if known is None or known.variables != reached:
-            known = self._closed[target.reads] = Selection(reached)
+        selection = self._closed.get(target.reads)
+        if selection is None or selection.variables != reached:
+            selection = self._closed[target.reads] = Selection(reached)
             if len(self._closed) > TARGETS_MAX:
                 self._closed.popitem(last=False)
-        return known, []
+        return selection, []
 
     def _select_whole(self, reached: dict[GlobalName, Variable], reflective: bool) -> tuple[Selection, list[Snapshot]]:
-        known = self._variables
+        """Do `_select` for a function that may reach any function or class of the program."""
+        table = self._variables
         reflective = reflective or self._setup.reflective or any(variable.reflective for variable in reached.values())
-        known.wanted.update(dict.fromkeys(reached))
+        table.wanted.update(dict.fromkeys(reached))
         everything = (
             [GlobalName(MAIN, name) for name in globals_of(MAIN).copy() if name[:2] != "__"] if reflective else []
         )
-        if reflective or not known.stored.isdisjoint(reached):  # objects that tasks have left there may read anything
-            reached = known.collect(known.wanted, True)
-        variables = known.collect([*known.functions, *known.wanted, *everything], False, reflective)
+        if reflective or not table.stored.isdisjoint(reached):  # objects that tasks have left there may read anything
+            reached = table.collect(table.wanted, True)
+        variables = table.collect([*table.functions, *table.wanted, *everything], False, reflective)
         whole = self._whole.get(reflective)
         if whole is None or whole.variables != variables or not whole.detector.keys_unchanged():
             unchanged = whole is not None and whole.variables == variables
             self._whole[reflective] = self._with_fresh_detector(
                 whole if whole and unchanged else Selection(variables, reflective)
             )
-            self._cached.clear()  # they hold what was before
+            self._cached.clear()  # the cached calls hold the previous selection
         read = [variables[name] for name in (variables if reflective else reached) if name in variables]
         return self._whole[reflective], [big for variable in read for big in variable.detector.big]
 
     def _with_fresh_detector(self, selection: Selection) -> Selection:
-        """Return a selection like this one that also notices new globals, and changes of the set-up."""
-        made = Selection(selection.variables, selection.reflective)
-        made.contexts, made.common = selection.contexts, selection.common
+        """Return a copy of the selection that also detects new globals and changes of the set-up."""
+        copy = Selection(selection.variables, selection.reflective)
+        copy.contexts, copy.common = selection.contexts, selection.common
         for module in self._variables.modules:
-            made.detector.add_keys(globals_of(module))
-        made.detector.add(self._setup.detector)
-        return made
+            copy.detector.add_keys(globals_of(module))
+        copy.detector.add(self._setup.detector)
+        return copy
 
     def _context(self, selection: Selection, options: Options, handles: Iterable[Scattered]) -> ResolvedContext:
-        """The context of a selection. Values that were scattered are in it for those who refer to them."""
+        """Return the context for a selection, with the scattered values that its variables or `handles` refer to."""
         environment = [] if self._changed_environment is None else [self._changed_environment]
         common = [*environment, *self._setup.definitions, *self._log_code, *self._initializer_definitions]
         if [one.key for one in common] != [one.key for one in selection.common]:
@@ -484,28 +494,28 @@ class Program:
         return ResolvedContext(wire, (self._definition, *needs))
 
     def _add_handles(self, context: ResolvedContext, handles: Iterable[Scattered]) -> ResolvedContext:
-        """The context lives as long as the handle, so that the data can go with it."""
+        """Return the context with the scattered values added. Each handle owns its contexts, so they go with it."""
         for handle in handles:
             if handle.definition.key not in context.wire.needs:
-                found = handle.contexts.get(context.wire.key)
-                if found is None:
+                extended = handle.contexts.get(context.wire.key)
+                if extended is None:
                     if len(handle.contexts) >= CONTEXTS_MAX:
                         handle.contexts.clear()
-                    found = self._make_context([*context.definitions[1:], handle.definition], context.wire.options)
-                    handle.contexts[context.wire.key] = found
-                context = found
+                    extended = self._make_context([*context.definitions[1:], handle.definition], context.wire.options)
+                    handle.contexts[context.wire.key] = extended
+                context = extended
         return context
 
-    # -- what arguments need ------------------------------------------------------------------------------------------
+    # -- arguments that refer to the program ---------------------------------------------------------------------------
     def _widen(self, prepared: PreparedCall, data: bytes, references: References) -> PreparedCall:
-        """The context for arguments that need something of the program."""
+        """Return the call with a context that also has what its pickled arguments refer to."""
         reads = references.reads
         context, handles = prepared.context, references.handles
-        if reads or self._variables.names_something(data):
+        if reads or self._variables.may_name_own_code(data):
             whole = next((one for one in list(self._whole.values()) if context in one.contexts.values()), None)
             if reads or whole is None or whole.lacks(data):
                 with _lock:
-                    self._open(prepared.function)
+                    self._mark_given_objects(prepared.function)
                     self._variables.scan()
                     own = next((t for t in list(self._targets.values()) if t.definition is prepared.function), None)
                     handles = [*handles, *(own.handles if own else ())]
@@ -520,24 +530,28 @@ class Program:
                     context = self._context(self._select_whole(reached, reflective)[0], context.wire.options, ())
         return PreparedCall(prepared.function, self._add_handles(context, handles))
 
-    def _open(self, function: Definition) -> None:
-        """It is called with objects of the program: from now on all of the program is looked at for it."""
-        if function.key not in self._opened:
-            if len(self._opened) > 2 * TARGETS_MAX:  # whoever is missing is opened again
-                self._opened &= {target.definition.key for target in list(self._targets.values())}
-            self._opened.add(function.key)
+    def _mark_given_objects(self, function: Definition) -> None:
+        """Note that a function is called with objects of the program, through which it may reach any global."""
+        if function.key not in self._given_objects:
+            # A function that is dropped here is marked again at its next such call.
+            if len(self._given_objects) > 2 * TARGETS_MAX:
+                self._given_objects &= {target.definition.key for target in list(self._targets.values())}
+            self._given_objects.add(function.key)
             self._cached.clear()
 
-    # -- introducing the program --------------------------------------------------------------------------------------
+    # -- definitions that every context has ----------------------------------------------------------------------------
     def definition(self) -> Definition:
-        """Return what its homes are made from, for a pool that is being opened. The next submit reads the set-up."""
+        """Return the definition from which runners are started, for a pool that is being opened.
+
+        The next submit reads the set-up again.
+        """
         with _lock:
             self._setup.pools += 1
             self._setup_due = True
             self._cached.clear()
-            return self._introduce()
+            return self._own_definition()
 
-    def _introduce(self) -> Definition:
+    def _own_definition(self) -> Definition:
         if self._definition is None:
             self._definition = self._describe_program()
         return self._definition
@@ -559,7 +573,7 @@ class Program:
         self._log_code_of, self._log_code_reads = self._environment, bool(references.reads)
 
     def _define_initializer(self) -> None:
-        """As it is when the first task is submitted. Raises: Unpicklable."""
+        """Pickle the initializer as it is at the first submit. Raises: Unpicklable."""
         if self._fork_address:
             self._initializer_definitions = [self._variables.define(Kind.INITIALIZER, UNNAMED, b"")]
             return
@@ -577,23 +591,23 @@ class Program:
 
 
 _programs: weakref.WeakSet[Program] = weakref.WeakSet()
-_making = threading.Lock()
+_creating_lock = threading.Lock()
 _lock = threading.RLock()
 
 
 def _after_fork() -> None:
-    """A forked child is another program: what it and its parent set must not meet in one home."""
-    global _making, _lock
-    _making, _lock = threading.Lock(), threading.RLock()
+    """Make a forked child a separate program: its globals and its parent's must not meet in one runner."""
+    global _creating_lock, _lock
+    _creating_lock, _lock = threading.Lock(), threading.RLock()
     for program in _programs:
-        program._begin()
+        program._reset()
 
 
 os.register_at_fork(after_in_child=_after_fork)
 
 
-def _weak(value: Any, table: dict[int, Target]) -> Callable[[], Any]:
-    """Gives the value, without keeping it. When it goes, so does its entry."""
+def _weak_reference(value: Any, table: dict[int, Target]) -> Callable[[], Any]:
+    """Return a weak reference that removes the value's entry from `table`, or a strong one if the type has none."""
     key = id(value)
     try:
         return weakref.ref(value, lambda _: table.pop(key, None))
@@ -602,31 +616,31 @@ def _weak(value: Any, table: dict[int, Target]) -> Callable[[], Any]:
 
 
 def _trim(recent: OrderedDict[K, V], newest: Definition, definition_of: Callable[[V], Definition]) -> list[K]:
-    """Keep a table of functions within its bounds. Returns: the keys of what was used the longest ago, and is gone."""
-    gone: list[K] = []
+    """Evict the least recently used functions until the cache is within its bounds. Return their keys."""
+    evicted: list[K] = []
     if len(newest.blob) <= LIGHT_BYTES_MAX:
         return [recent.popitem(last=False)[0] for _ in range(len(recent) - TARGETS_MAX)]
-    total = sum(len(definition_of(known).blob) for known in list(recent.values()))
+    total = sum(len(definition_of(entry).blob) for entry in list(recent.values()))
     while len(recent) > 1 and (len(recent) > TARGETS_MAX or total > TARGETS_BYTES_MAX):
-        key, known = recent.popitem(last=False)
-        total -= len(definition_of(known).blob)
-        gone.append(key)
-    return gone
+        key, entry = recent.popitem(last=False)
+        total -= len(definition_of(entry).blob)
+        evicted.append(key)
+    return evicted
 
 
-def _size(found: Snapshot) -> int:
-    return len(found.value) if hasattr(found.value, "__len__") else 0
+def _size(snapshot: Snapshot) -> int:
+    return len(snapshot.value) if hasattr(snapshot.value, "__len__") else 0
 
 
-def _is_lasting(function: Any) -> bool:
-    """Is it known by its parts, so that a home may keep it? Others carry data, as arguments do."""
+def _is_reusable(function: Any) -> bool:
+    """Return whether a runner may keep the callable between calls. Others carry data, as arguments do."""
     if type(function) is types.BuiltinFunctionType:
         return isinstance(function.__self__, (types.ModuleType, type, types.NoneType))
     return is_frozen(function)
 
 
-def _shown_name(function: Any) -> str:
-    """`module:name`, as `zcluster submit` takes it; of a callable object its type's."""
+def _display_name(function: Any) -> str:
+    """Return `module:name`, as `zcluster submit` takes it. A callable object is named after its type."""
     named = function if isinstance(getattr(function, "__qualname__", None), str) else type(function)
     return f"{getattr(named, '__module__', None) or 'builtins'}:{named.__qualname__}"[:NAME_MAX]
 

@@ -1,6 +1,7 @@
-"""Read the program's source without running it: the names that it mentions, and the statements that have run.
+"""Read the program's source without running it, and tell its own files from installed ones.
 
-Notebooks and interactive sessions have no source. There, the functions of `__main__` stand in for it.
+`Script` holds the names that the source mentions and finds the statements that have run. Notebooks and interactive
+sessions have no source; there, the functions in `__main__` take its place.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambd
 
 
 def path_of(node: ast.AST) -> DottedName:
-    """Return the path that an expression consists of; empty for any other expression."""
+    """Return the dotted name that an expression consists of, or an empty tuple for any other expression."""
     if isinstance(node, ast.Name):
         return (node.id,)
     if isinstance(node, ast.Attribute) and (owner := path_of(node.value)):
@@ -67,14 +68,16 @@ class Script:
     """The source of `__main__`.
 
     Attributes:
-        body: its statements; none if there is no source.
+        body: its statements; empty if there is no source.
         mentioned: the attribute names and imported names in it.
         names: the names that its functions use.
         imported: the modules from which it imports names.
+        imports: its import statements.
         assigned: the attributes that it assigns anywhere.
         changed: the globals whose objects it may change in place.
+        guarded: it has an `if __name__ == "__main__":` at the top level.
         unseeded: the globals to which it assigns a random generator without a seed.
-        edited: the file has changed since the program started, so its source is lost.
+        edited: the file has changed since the program started, so the source is lost.
     """
 
     def __init__(self, file: str, tree: ast.Module | None, edited: bool = False) -> None:
@@ -103,7 +106,7 @@ class Script:
         return keywords
 
     def current_line(self) -> int:
-        """Return the line of the top-level statement that is running; beyond the last line if none is."""
+        """Return the line of the top-level statement that is running, or a line beyond the last if none is."""
         frame = _top_frame()
         return sys.maxsize if frame is None or frame.f_code.co_filename != self.file else frame.f_lineno
 
@@ -141,7 +144,7 @@ def _unseeded(nodes: list[ast.AST]) -> set[str]:
 
 
 def _makes_unseeded(node: ast.expr) -> bool:
-    """Return whether the expression makes a generator, and has no operand but `None` and calls without one."""
+    """Return whether the expression makes a random generator from no arguments, `None` or unseeded generators."""
     if not isinstance(node, ast.Call) or GENERATORS.isdisjoint(path_of(node.func)[-1:]):
         return False
     return all(
@@ -175,6 +178,7 @@ def may_be_edited(file: str) -> bool:
 
 
 def current() -> Script:
+    """Return the source of the running program, which is read once."""
     return _read(vars(sys.modules["__main__"]).get("__file__"))
 
 
@@ -199,7 +203,7 @@ def _read(file: Any) -> Script:
 
 
 def parse(source: bytes, file: str) -> ast.Module:
-    """Raises: SyntaxError, ValueError."""
+    """Parse source without warnings. Raises: SyntaxError, ValueError."""
     tree: ast.Module = compile_quietly(source, file, ast.PyCF_ONLY_AST)
     return tree
 
@@ -212,9 +216,9 @@ def compile_quietly(source: bytes | ast.Module, file: str, flags: int = 0) -> An
         return compile(source, file, "exec", flags, dont_inherit=True)
 
 
-_INSTALLED: Final = ("site-packages", "dist-packages")
+_PACKAGE_DIRECTORIES: Final = ("site-packages", "dist-packages")
 _paths = sysconfig.get_paths()
-_LEFT_OUT: Final = tuple(
+_INTERPRETER_DIRECTORIES: Final = tuple(
     {
         resolve(_paths[name]) + os.sep
         for name in ("stdlib", "platstdlib", "purelib", "platlib")
@@ -227,7 +231,9 @@ _ZCLUSTER: Final = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) +
 @functools.lru_cache(maxsize=20_000)
 def is_installed(path: str) -> bool:
     """Return whether the file belongs to the interpreter, to zcluster or to an installed package."""
-    if path.startswith((*_LEFT_OUT, _ZCLUSTER)) or any(f"{os.sep}{name}{os.sep}" in path for name in _INSTALLED):
+    if path.startswith((*_INTERPRETER_DIRECTORIES, _ZCLUSTER)) or any(
+        f"{os.sep}{name}{os.sep}" in path for name in _PACKAGE_DIRECTORIES
+    ):
         return True
     entries = [entry for entry in sys.path if isinstance(entry, str) and path.startswith(entry + os.sep)]
     return any(path[len(entry) + 1 :].partition(os.sep)[0] in _installed_into(entry) for entry in entries)

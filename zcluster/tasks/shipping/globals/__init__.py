@@ -1,1 +1,13 @@
-"""Keep the globals of a program current in its runners."""
+"""Keep the program's globals current in its runners. The manual of `shipping` follows one change through these files.
+
+in the client    variables     pickle each global as a definition, and again when it has changed
+                 selection     the variables that go into one context
+                 changes       detect changes quickly; `pages` does it for large buffers
+                 reach         which globals a function can get at
+                 references    which globals and scattered values a pickle refers to
+                 exports       globals whose values the runner can import
+                 aliases       objects that several globals contain
+in a runner      binding       put the values into the runner's modules
+                 merging       combine the program's change of an object with the runner's own
+in both          inherited     what a runner that is a fork of the program already has
+"""

@@ -1,9 +1,10 @@
-"""Keep an object that several globals contain one object in a home, although each global is pickled on its own.
+"""Preserve the identity of an object that several globals contain, although each global is pickled separately.
 
     shared = []; left = {"log": shared}; right = [shared]; del shared
 
-Each pickle holds a full copy of the object, with a token. A home keeps the first copy that it loads under a token, and
-uses it for all. When the object changes it gets a new token, and all globals that contain it are pickled again.
+Each pickle holds a full copy of the object, with a token. A runner keeps the first copy that it loads under a token,
+and uses it in all these globals. When the object changes it gets a new token, and all globals that contain it are
+pickled again.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Aliases:
         self._drop_unused(self._contents.pop(name, {}))
 
     def _drop_unused(self, released: dict[int, Any]) -> None:
-        """An id may belong to another object once no global keeps the first one alive."""
+        """Drop the tokens of objects that no global keeps alive, because their ids may be reused."""
         unused = released.keys() & self.tokens.keys()
         for held in self._contents.values() if unused else ():
             unused -= unused & held.keys()

@@ -1,21 +1,21 @@
-"""Noticing that functions, classes and data have changed since they were pickled.
+"""Detect that functions, classes and data have changed since they were pickled.
 
-    watch = Watch()
-    watch.add_function(price)
-    watch.same()                 True, until somebody changes its code, defaults, cells or attributes
+    detector = ChangeDetector()
+    detector.add_function(price)
+    detector.unchanged()         True until the function's code, defaults, cells or attributes change
 
-A task must never see stale data, so the program looks at each submit, and that has to be quick:
+A task must never see stale data, so the program checks at each submit, and the check has to be fast:
 
-    names, code, defaults, cells, attributes     are they the same objects?    about 50 ns each
-    small data that can change in place          is its pickle the same?       about 1 µs
-    long lists, sets, dictionaries of plain      is the same in it?            2 to 5 ms for 200,000 entries; of a
-                                                                               dictionary on Python 3.11 no time at all
-    large buffers (arrays, data frames)          was a page written?           see `pages`
-    other big data                               is its pickle the same?
+    names, code, defaults, cells, attributes    the same objects?     about 50 ns each
+    small data that can change in place         the same pickle?      about 1 µs
+    long lists, sets and dictionaries of        the same entries?     2 to 5 ms for 200,000 entries; no time at all
+    plain values                                                      for a dictionary on Python 3.11
+    large buffers (arrays, data frames)         no page written?      see `pages`
+    other big data                              the same pickle?
 
 Big data is compared only for the functions that read it.
 
-Invariant: what cannot be compared counts as changed, so the worst that happens is that it is sent again.
+Invariant: what cannot be compared counts as changed, so at worst it is sent again.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from typing import Any, Final
 from zcluster.tasks.shipping.pickling.plain import Keep, dump_plain, is_being_changed
 from zcluster.tasks.shipping.pickling.value_types import ABSENT, PLAIN
 
-LONG: Final = 1000
-"""Entries from which a container of plain values is compared without pickling it."""
+LONG_ENTRIES: Final = 1000
+"""A container of plain values with more entries is compared without pickling it."""
 BIG_BYTES: Final = 8 << 10
 """Data with a longer pickle is big."""
 TRACKED_BYTES: Final = 64 << 10
@@ -43,7 +43,7 @@ TRACKED_BYTES: Final = 64 << 10
 
 # -- data that can change in place ------------------------------------------------------------------------------------
 Fingerprint = Callable[[Any, Keep | None], bytes]
-"""Gives the same bytes for the same content. Takes the value and a `buffer_callback` of `pickle`."""
+"""Returns equal bytes for equal content. Takes the value and a `buffer_callback` for `pickle`."""
 
 
 class PickleSnapshot:
@@ -87,7 +87,7 @@ class PickleSnapshot:
         )
 
     def copy(self) -> Any:
-        """Return the value as it was. Raises: whatever unpickling raises; always if it has large buffers."""
+        """Return the value as it was. Raises: any error of unpickling, and always if the value has large buffers."""
         return pickle.loads(self.data)
 
     @property
@@ -97,38 +97,38 @@ class PickleSnapshot:
 
 @functools.cache
 def _version_reader() -> Callable[[int], Any] | None:
-    """CPython 3.11 numbers the states of its dictionaries (PEP 509): each change gives a number never used before.
+    """Return a function that reads the version of the dictionary at an address, or None if there are no versions.
 
-    Later versions do not promise that any more, and there is no way to ask but to look. So it is tried first, and where
-    it does not hold, entries are compared.
+    In CPython 3.11 each change gives a dictionary a version that was never used before (PEP 509). Later releases do not
+    promise that, and no API exposes it. So the reader is tried on a sample first; without it, entries are compared.
     """
     if sys.implementation.name != "cpython" or sys.version_info[:2] != (3, 11):
         return None
     import ctypes
 
-    behind = 3 * ctypes.sizeof(ctypes.c_void_p)  # reference count, type, length
+    offset = 3 * ctypes.sizeof(ctypes.c_void_p)  # after the reference count, the type and the length
 
     def read(address: int) -> Any:
-        return ctypes.c_uint64.from_address(address + behind).value
+        return ctypes.c_uint64.from_address(address + offset).value
 
     sample: dict[int, int] = {1: 1}
     seen = [read(id(sample))]
     for change in (lambda: sample.update({1: 2}), lambda: sample.pop(1), lambda: sample.setdefault(1, 1), sample.clear):
         if read(id(sample)) != seen[-1]:
-            return None  # it changes by itself
+            return None  # the field changes although the dictionary does not
         change()
         seen.append(read(id(sample)))
     return read if len(set(seen)) == len(seen) and seen == sorted(seen) else None
 
 
 def _version(value: Any) -> int:
-    """0: unknown."""
+    """Return the version of a dictionary, or 0 if it is unknown."""
     read = _version_reader() if type(value) is dict else None
     return 0 if read is None else read(id(value))
 
 
 class EntriesSnapshot:
-    """Remembers what is in a container of plain values."""
+    """Remembers the entries of a container of plain values."""
 
     __slots__ = ("_entries", "_keys", "_same_entries", "_same_keys", "_version", "value")
     big = True
@@ -138,7 +138,7 @@ class EntriesSnapshot:
         self._version = _version(value)
         self._keys = list(value)
         self._entries = list(value.values()) if type(value) is dict else []
-        # Keys that are equal find the same entries.
+        # Equality is enough for keys, because equal keys find the same entries.
         self._same_keys = _are_equal if type(value) is dict else _comparison(self._keys)
         self._same_entries = _comparison(self._entries)
 
@@ -164,7 +164,7 @@ class EntriesSnapshot:
 
 
 def _are_equal(new: list[Any], old: list[Any]) -> bool:
-    """Quick, since it looks at objects that are not the same ones only."""
+    """Compare by equality, which is fast because it skips identical objects."""
     return new == old
 
 
@@ -173,7 +173,7 @@ def _are_identical(new: list[Any], old: list[Any]) -> bool:
 
 
 def _comparison(values: list[Any]) -> Callable[[list[Any], list[Any]], bool]:
-    """Text is what equals it; a number may equal one of another type."""
+    """Choose equality for strings, and identity for numbers, because a number may equal one of another type."""
     return _are_equal if _TEXT.issuperset(map(type, values)) else _are_identical
 
 
@@ -182,8 +182,8 @@ Snapshot = PickleSnapshot | EntriesSnapshot
 
 
 def is_long_and_plain(value: Any) -> bool:
-    """A container whose content can only change by putting something else in."""
-    if type(value) not in (dict, list, set) or len(value) <= LONG:
+    """Return whether the value is a long container whose entries are all immutable plain values."""
+    if type(value) not in (dict, list, set) or len(value) <= LONG_ENTRIES:
         return False
     return PLAIN.issuperset(map(type, value)) and (
         type(value) is not dict or PLAIN.issuperset(map(type, value.values()))
@@ -195,12 +195,12 @@ def _plain_fingerprint(value: Any, keep: Keep | None) -> bytes:
 
 
 def _array_fingerprint(value: Any, keep: Keep | None) -> bytes:
-    """The content of a mapped file is left out: the homes map the same file."""
+    """Pickle without the content of mapped files, because the runners map the same files."""
     return dump_plain(value, keep, "global")
 
 
 def snapshot(value: Any, by_value: Fingerprint) -> Snapshot:
-    """Raises: whatever pickling raises."""
+    """Return the fastest kind of snapshot that suits the value. Raises: any error of pickling."""
     if is_long_and_plain(value):
         return EntriesSnapshot(value)
     try:
@@ -211,11 +211,11 @@ def snapshot(value: Any, by_value: Fingerprint) -> Snapshot:
         return PickleSnapshot(value, by_value)
     has_arrays = b"zcluster" in taken.data or b"numpy" in taken.data
     if not taken.big and not has_arrays and taken.data == pickle.dumps(value, 5):
-        taken.dump = _plain_fingerprint  # quicker
+        taken.dump = _plain_fingerprint  # faster
     return taken
 
 
-# -- all that something was made from ---------------------------------------------------------------------------------
+# -- everything that a definition was made from ------------------------------------------------------------------------
 _PARTS: Final = (attrgetter("__code__"), attrgetter("__defaults__"), attrgetter("__kwdefaults__"))
 _get_attributes: Final = attrgetter("__dict__")
 _get_content: Final = attrgetter("cell_contents")
@@ -224,38 +224,53 @@ _absent: Final = repeat(ABSENT)
 
 
 class ChangeDetector:
-    """What some definitions were made from. Add to it, then ask as often as needed whether all is the `same`."""
+    """Remembers the objects that some definitions were made from. Add them, then call `unchanged` at each submit.
 
-    __slots__ = ("_getters", "_holders", "_keys", "_mappings", "_names", "_plain", "_values", "big", "small")
+    Attributes:
+        small, big: the snapshots of mutable data.
+    """
+
+    __slots__ = (
+        "_getters",
+        "_holders",
+        "_keys",
+        "_mappings",
+        "_names",
+        "_values",
+        "_without_attributes",
+        "big",
+        "small",
+    )
 
     def __init__(self) -> None:
+        # Plain tuples and parallel lists, so that `unchanged` can compare without a Python call for each object.
         self._names: list[tuple[Callable[[str, object], Any], list[str], list[Any]]] = []
         self._getters: list[Callable[[Any], Any]] = []
         self._holders: list[Any] = []
         self._values: list[Any] = []
-        self._plain: list[types.FunctionType] = []  # functions without attributes
+        self._without_attributes: list[types.FunctionType] = []
         self._mappings: list[tuple[Mapping[str, Any], list[Any]]] = []
         self._keys: list[tuple[dict[str, Any], list[str]]] = []
         self.small: list[Snapshot] = []
         self.big: list[Snapshot] = []
 
     def __bool__(self) -> bool:
-        """Does it watch anything?"""
+        """Return whether there is anything to compare."""
         return bool(self._names or self._getters or self._mappings or self.small or self.big)
 
     def add_names(self, namespace: dict[str, Any], names: list[str], values: list[Any]) -> None:
-        """Globals, ABSENT for those that do not exist."""
+        """Track the values of globals. ABSENT stands for a global that does not exist."""
         self._names.append((namespace.get, names, values))
 
     def add_keys(self, namespace: dict[str, Any]) -> None:
-        """Names that come or go are changes as well."""
+        """Count it as a change when a global is added or deleted."""
         self._keys.append((namespace, list(namespace)))
 
     def keys_unchanged(self) -> bool:
         return all(list(namespace) == keys for namespace, keys in self._keys)
 
     def add_function(self, function: types.FunctionType) -> list[Any]:
-        """Returns: the values that it holds."""
+        """Track the parts of a function. Return the values that it holds."""
         held: list[Any] = []
         for get in _PARTS:
             self.add_part(get, function, get(function))
@@ -264,66 +279,66 @@ class ChangeDetector:
                 held.append(cell.cell_contents)
                 self.add_part(_get_content, cell, cell.cell_contents)
             except ValueError:
-                pass  # empty
+                pass  # the cell is empty
         if function.__dict__:
             self.add_mapping(function.__dict__)
             held += function.__dict__.values()
         else:
-            self._plain.append(function)
+            self._without_attributes.append(function)
         return [*held, *(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
 
     def add_class(self, cls: type) -> list[Any]:
-        """Returns: the values that it holds."""
+        """Track the attributes of a class. Return the values that it holds."""
         self.add_mapping(vars(cls))
         if isinstance(cls, enum.EnumType):
             return []
-        return [value for name, value in vars(cls).items() if name[:2] != "__" and name not in _MADE_BY_PYTHON]
+        return [value for name, value in vars(cls).items() if name[:2] != "__" and name not in _CREATED_BY_PYTHON]
 
     def add_module(self, module: types.ModuleType) -> None:
-        """A module that is imported elsewhere: `importlib.reload` gives it a new specification."""
+        """Track reloads of a module that the runner imports. `importlib.reload` gives it a new `__spec__`."""
         self.add_part(_get_specification, module, getattr(module, "__spec__", None))
 
     def add_mapping(self, mapping: Mapping[str, Any]) -> None:
         self._mappings.append((mapping, list(mapping.values())))
 
-    def add_snapshot(self, found: Snapshot) -> None:
-        (self.big if found.big else self.small).append(found)
+    def add_snapshot(self, taken: Snapshot) -> None:
+        (self.big if taken.big else self.small).append(taken)
 
     def add(self, other: ChangeDetector) -> None:
-        """All that `other` watches."""
+        """Track everything that `other` tracks."""
         self._names += other._names
         self._getters += other._getters
         self._holders += other._holders
         self._values += other._values
-        self._plain += other._plain
+        self._without_attributes += other._without_attributes
         self._mappings += other._mappings
         self.small += other.small
         self.big += other.big
 
     def add_part(self, getter: Callable[[Any], Any], holder: Any, value: Any) -> None:
-        """`getter(holder)` must stay `value`."""
+        """Require `getter(holder)` to stay the object `value`."""
         self._getters.append(getter)
         self._holders.append(holder)
         self._values.append(value)
 
     def unchanged(self) -> bool:
-        """Has nothing changed? Big data is left out: see `same_big`."""
+        """Return whether nothing has changed, apart from big data: see `big_unchanged`."""
         try:
             for get, names, values in self._names:
                 if not all(map(is_, map(get, names, _absent), values)):
                     return False
             if self._getters and not all(map(is_, map(call, self._getters, self._holders), self._values)):
                 return False
-            if self._plain and any(map(_get_attributes, self._plain)):
+            if self._without_attributes and any(map(_get_attributes, self._without_attributes)):
                 return False
             for mapping, entries in self._mappings:
                 if len(mapping) != len(entries) or not all(map(is_, mapping.values(), entries)):
                     return False
-            for found in self.small:
-                if not found.unchanged():
+            for taken in self.small:
+                if not taken.unchanged():
                     return False
             return not self._keys or self.keys_unchanged()
-        except Exception:  # another thread changes it, or it cannot be pickled any more
+        except Exception:  # another thread is changing the data, or it has become unpicklable
             return False
 
     def big_unchanged(self) -> bool:
@@ -333,8 +348,10 @@ class ChangeDetector:
 def all_unchanged(snapshots: list[Snapshot]) -> bool:
     try:
         return all(taken.unchanged() for taken in snapshots)
-    except Exception:  # another thread changes it, or it cannot be pickled any more
+    except Exception:  # another thread is changing the data, or it has become unpicklable
         return False
 
 
-_MADE_BY_PYTHON: Final = frozenset(("_abc_impl", "_field_defaults", "_fields", "_is_protocol", "_is_runtime_protocol"))
+_CREATED_BY_PYTHON: Final = frozenset(
+    ("_abc_impl", "_field_defaults", "_fields", "_is_protocol", "_is_runtime_protocol")
+)

@@ -1,9 +1,9 @@
 """Find the importable name of an object that the program's globals refer to.
 
-    from settings import CONFIG       the global is `settings.CONFIG` in a home, too, and not a second dictionary
+    from settings import CONFIG       in a runner the global is `settings.CONFIG` too, and not a second dictionary
     from random import random         a method of the module's own generator, which differs between processes
 
-Only names that an import provides count. An object that the program has put into a module travels by value.
+Only names that an import provides count. An object that the program has put into a module is sent by value.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ class Exports:
                     self._libraries.setdefault(id(value), []).append(GlobalName(name, attribute))
 
     def name_of(self, value: Any) -> GlobalName | None:
+        """Return the name under which a runner can import the value, or None."""
         kind = type(value)
         if kind in _BY_VALUE or issubclass(kind, type):
             return None

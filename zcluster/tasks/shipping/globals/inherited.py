@@ -1,9 +1,9 @@
-"""The objects that the homes of a program have from its fork (`mp_context` of "fork"), and need not be sent.
+"""Track the objects that runners inherit from a fork of the program (the "fork" context), which need not be sent.
 
-Just before the fork the program surveys its globals. It notes enough to notice later changes, and keeps the objects
-that no pickle can stand for: open files, locks, shared mappings, classes without an importable name. A fork keeps all
-addresses, so both sides know these by their `id`. A global that changes later travels as in the default mode, and
-refers to such objects inside it.
+Just before the fork, the program surveys its globals. It records enough to detect later changes, and keeps the objects
+that cannot be pickled: open files, locks, shared mappings, and classes without an importable name. A fork preserves
+addresses, so both sides know these objects by their `id`. A global that changes later is sent as usual, with references
+to any such objects inside it.
 """
 
 from __future__ import annotations
@@ -44,16 +44,18 @@ def at(address: str) -> Inheritance:
 
 
 def find(address: str, key: int) -> Any:
+    """Return an inherited object. Pickles call this."""
     return _by_address[address].objects[key]
 
 
 class Inheritance:
-    """The state of a program at its fork.
+    """The state of a program at its fork. Implements `pickler.InheritedObjects`.
 
     Attributes:
-        objects: by id, all that a pickle may refer to.
+        objects: everything that a pickle may refer to, by `id`.
         values, snapshots, serials: of the globals.
         initializer: (function, arguments), or None.
+        surveying: the fork has not happened yet.
     """
 
     def __init__(self, address: str, initializer: tuple[Any, tuple[Any, ...]] | None) -> None:
@@ -81,6 +83,7 @@ class Inheritance:
         return find, (self.address, id(value))
 
     def is_opaque(self, value: Any) -> bool:
+        """Return whether the object is a resource, or shared memory, that a copy cannot replace."""
         kind = type(value)
         package = str(kind.__module__).partition(".")[0]
         if id(value) in self._opaque or package in _RESOURCES:
@@ -102,7 +105,7 @@ class Inheritance:
         Surveyor(file, names, keep, self).dump(value)
         return file.getvalue()
 
-    # -- after it -----------------------------------------------------------------------------------------------------
+    # -- after the fork ------------------------------------------------------------------------------------------------
     def reduction(self, value: Any) -> tuple[Any, ...] | None:
         return (find, (self.address, id(value))) if id(value) in self._opaque else None
 
@@ -110,7 +113,7 @@ class Inheritance:
         return id(cls) in self._classes
 
     def changes_of(self, cls: type) -> tuple[dict[str, Any], list[str]]:
-        """Return the attributes of a class that have ever differed from those at the fork: set ones, deleted ones."""
+        """Return the attributes of a class that have ever differed since the fork: those set, and those deleted."""
         before = self._attributes.get(id(cls))
         if before is None:
             return {}, []
@@ -123,7 +126,7 @@ class Inheritance:
         return {name: now[name] for name in sorted(changed) if name in now}, sorted(changed - now.keys())
 
     def enter(self) -> None:
-        """In a home: let results name these classes, which the program has."""
+        """Prepare a new runner: its results can refer to the inherited classes, which the program has too."""
         own_classes.clear()
         for cls in self._classes.values():
             classes.received[cls] = {}
@@ -151,7 +154,7 @@ def _classes_without_a_name() -> dict[int, type]:
 
 
 def _address(value: Any) -> int:
-    """Return where the data of an array or of a `ctypes` object lies; 0 for other objects."""
+    """Return the address of the data of an array or a `ctypes` object, or 0 for other objects."""
     kind = type(value)
     if kind is memoryview:
         return pages.address_of(value) if value.contiguous else 0
@@ -163,13 +166,13 @@ def _address(value: Any) -> int:
 
 
 def ignore(value: Any, state: Any) -> None:
-    """Set no state: a surveyor writes it only to notice its changes."""
+    """Discard the state, which a surveyor writes only in order to detect its changes."""
 
 
 class Surveyor(TaskPickler):
     """Writes a fingerprint of any value, and notes the script's functions and classes in it.
 
-    A home can load the fingerprint, which gives a copy of the value as it was at the fork.
+    A runner can unpickle the fingerprint, which gives a copy of the value as it was at the fork.
     """
 
     def __init__(

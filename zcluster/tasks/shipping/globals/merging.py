@@ -1,11 +1,11 @@
-"""Combine a change that the program made to a value with the changes that a home made to its own copy.
+"""Merge the program's change to a value with the changes that a runner has made to its own copy.
 
     base     {"submitted": 0}                       the value that was sent before
-    ours     {"submitted": 0, "model": "loaded"}    the home's copy, after its initializer
-    theirs   {"submitted": 1}                       the value that is sent now
+    ours     {"submitted": 0, "model": "loaded"}    the runner's copy, after its initializer
+    theirs   {"submitted": 1}                       the value that is being sent
     merged   {"submitted": 1, "model": "loaded"}
 
-Parts that the program did not change stay the home's own objects.
+Parts that the program did not change remain the runner's own objects.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _DICTIONARIES: Final = (dict, collections.OrderedDict, collections.defaultdict, 
 
 
 def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) -> bool:
-    """Return whether two values have the same content. A placeholder in `new` is like any object."""
+    """Return whether two values have the same content. A placeholder in `new` matches any object."""
     kind = type(old)
     if old is new:
         return True
@@ -53,7 +53,7 @@ def alike(old: Any, new: Any, seen: dict[tuple[int, int], Any] | None = None) ->
 
 
 def _is_same_definition(old: Any, new: Any) -> bool:
-    """A class that a module makes at import, and that has no importable name, arrives as a second class."""
+    """Match classes by name: one that a module creates without an importable name arrives as a second class."""
     if not isinstance(old, type) or old.__module__ == "__main__":
         return False
     return (old.__module__, old.__qualname__) == (new.__module__, new.__qualname__)
@@ -93,7 +93,7 @@ def merge(ours: Any, base: Any, theirs: Any, keep_ours: bool = False) -> Any:
     """Return `theirs` with the changes of `ours`, or `ours` if the program has changed nothing. Modifies `theirs`.
 
     Args:
-        keep_ours: where both sides have changed the same part, the home's wins instead of the program's.
+        keep_ours: where both sides have changed the same part, the runner's change wins instead of the program's.
     """
     return _Merge(keep_ours).value(ours, base, theirs)
 

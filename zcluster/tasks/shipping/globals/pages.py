@@ -1,7 +1,7 @@
 """Detect writes to a large buffer without reading it.
 
     memory = Memory(buffer)
-    memory.same(buffer)       about 20 µs for 100 MB
+    memory.unchanged(buffer)  about 20 µs for 100 MB
 
 Linux 6.7 and later can write-protect pages and lift the protection at the first write, without a signal or a handler
 (`userfaultfd` in asynchronous mode); the `PAGEMAP_SCAN` ioctl then lists the pages that were written. Where that is not
@@ -46,7 +46,7 @@ class _Descriptors(NamedTuple):
 
 @functools.cache
 def _descriptors() -> _Descriptors | None:
-    """Return None where the kernel cannot track writes."""
+    """Open the kernel's interfaces, or return None if it cannot track writes."""
     number = _USERFAULTFD.get(os.uname().machine)
     faults = -1 if number is None else ctypes.CDLL(None).syscall(number, os.O_CLOEXEC | _USER_MODE_ONLY)
     if faults < 0:
@@ -60,7 +60,7 @@ def _descriptors() -> _Descriptors | None:
 
 
 def address_of(view: memoryview) -> int:
-    """Return where a contiguous buffer begins."""
+    """Return the address at which a contiguous buffer begins."""
     described = (ctypes.c_void_p * _PY_BUFFER_WORDS)()
     ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(view), described, 0)
     address: int = described[0] or 0
@@ -91,7 +91,7 @@ class _Pages:
     """A range of whole pages that are write-protected."""
 
     def __init__(self, descriptors: _Descriptors, start: int, end: int) -> None:
-        """Raises: OSError."""
+        """Protect the pages from `start` to `end`. Raises: OSError."""
         self._descriptors, self._start, self._end = descriptors, start, end
         self._written = False
         with _lock:
@@ -113,7 +113,7 @@ class _Pages:
         return int(fcntl.ioctl(self._descriptors.pagemap, _PAGEMAP_SCAN, bytearray(request)))
 
     def written(self) -> bool:
-        """Return True also if it cannot be known: the memory was mapped again, or this is a forked child."""
+        """Return whether a page was written. Also True if unknown: the memory was remapped, or this is a fork."""
         try:
             return self not in _protected or bool(self._scan(0, 1)) or self._written
         except OSError:
@@ -131,7 +131,7 @@ _lock = threading.RLock()
 
 
 def _after_fork() -> None:
-    """The inherited descriptors refer to the parent's memory."""
+    """Drop the inherited descriptors, which refer to the parent's memory."""
     global _lock
     _lock = threading.RLock()
     _protected.clear()

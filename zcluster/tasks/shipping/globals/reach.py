@@ -1,4 +1,8 @@
-"""x"""
+"""Judge from bytecode which globals a function can reach.
+
+A function is *harmless* if it can reach only the globals that it names; a submit then compares only those. It is
+*reflective* if it may look globals up by a computed name; its tasks then get all of them.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ _HARMLESS_NAMES: Final = """
     struct subprocess tarfile tempfile textwrap threading time tomllib traceback typing unicodedata urllib uuid
     warnings xml zipfile zlib zoneinfo"""
 HARMLESS_MODULES: Final = frozenset(_HARMLESS_NAMES.split())
-"""Modules through which nobody comes by a function or an object of the script."""
+"""Modules that give no access to the functions or objects of the script."""
 _REFLECTIVE: Final = frozenset(("eval", "exec", "globals", "locals", "vars", "compile", "__import__", "breakpoint"))
 _FINDS_GLOBALS: Final = frozenset(("eval", "exec", "globals", "__main__"))
 _FINDS_GLOBALS_AS_ATTRIBUTE: Final = frozenset(("__subclasses__", "__globals__", "f_globals", "getmodule"))
@@ -50,7 +54,11 @@ def names_in_strings(pickler: Pickler) -> list[GlobalName]:
 
 
 def track_code(detector: ChangeDetector, pickler: Pickler) -> tuple[list[Any], bool]:
-    """(the values that these functions and classes hold, whether their code gives way to nothing else)."""
+    """Add the functions and classes that were pickled to the detector.
+
+    Returns:
+        The values that they hold, and whether their code is harmless.
+    """
     held: list[Any] = []
     for function in pickler.functions:
         held += detector.add_function(function)
@@ -68,6 +76,7 @@ def track_code(detector: ChangeDetector, pickler: Pickler) -> tuple[list[Any], b
 
 
 def is_harmless_import(function: Any) -> bool:
+    """Return whether a function that the runner imports gives no access to the script."""
     if type(function) is types.FunctionType and not function.__closure__:
         code = analyze(function.__code__)
         plain = all(hasattr(builtins, name) and name not in function.__globals__ for name in code.reads)

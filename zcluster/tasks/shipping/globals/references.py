@@ -1,4 +1,4 @@
-"""x"""
+"""Record which globals and scattered values a pickle refers to, so that the task's context can include them."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from zcluster.tasks.shipping.pickling.rebuild import find_scattered
 
 
 class Scattered:
-    """Data that is sent ahead, once for each home. Pass it to tasks: they get the value itself, always the same object.
+    """A handle for a value that is sent only once to each runner.
 
-    The value must not change any more. It is dropped everywhere when nothing refers to this handle.
+    Pass it to tasks as an argument: they receive the value itself, and always the same object. The value must not
+    change afterwards. It is dropped everywhere when the last reference to this handle is gone.
     """
 
     __slots__ = ("__weakref__", "contexts", "definition")
@@ -34,7 +35,7 @@ class Scattered:
 
 
 class References:
-    """What a pickle refers to: handles, and globals."""
+    """The scattered values and the globals that a pickle refers to."""
 
     def __init__(self) -> None:
         self.handles: list[Scattered] = []
@@ -43,7 +44,7 @@ class References:
 
 
 class _Pickling(threading.local):
-    """This thread's pickling, if somebody wants to know what it refers to."""
+    """The references that the current thread is recording, if any."""
 
     references: References | None = None
 
@@ -53,7 +54,7 @@ _pickling = _Pickling()
 
 @contextmanager
 def recording() -> Iterator[References]:
-    """What is pickled meanwhile on this thread is noted."""
+    """Record the references of everything that this thread pickles inside the block."""
     before, _pickling.references = _pickling.references, References()
     try:
         yield _pickling.references
@@ -62,4 +63,5 @@ def recording() -> Iterator[References]:
 
 
 def being_recorded() -> References | None:
+    """Return the record of this thread's innermost `recording` block, or None outside any."""
     return _pickling.references

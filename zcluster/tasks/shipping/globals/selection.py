@@ -1,4 +1,13 @@
-"""x"""
+"""The set of globals that goes into a context. There are three kinds:
+
+* A *closed* selection belongs to one function that can reach nothing mutable: its code names only functions,
+  constants and harmless modules (`reach`). It has just the globals that the function reads.
+* The *whole* selection is shared by all other functions. It has every function and class of the program, with the
+  data that they read, because a task can get at them in many ways: through an object that an earlier task has left
+  behind, or through `pickle`. Big data is included only once a submitted function reads it by name, and is compared
+  only for the functions that read it.
+* The *reflective* selection is shared by the functions that use `globals()` or `eval`. It has all globals.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +22,13 @@ from zcluster.tasks.shipping.pickling.modules import globals_of, goes_by_value
 
 
 class Selection:
-    """Variables that belong together, and the contexts that were made of them.
+    """Variables that are sent together, and the contexts that were made of them.
 
     Attributes:
-        reflective: it has all globals, and homes bind them before a task runs.
-        around: the definitions other than globals for which the contexts hold.
+        reflective: it has all globals, and runners bind them before a task runs.
+        contexts: by the task options in them.
+        common: the definitions other than globals that those contexts contain.
+        detector: detects a change of any of the variables.
     """
 
     def __init__(self, variables: dict[GlobalName, Variable], reflective: bool = False) -> None:
@@ -25,32 +36,34 @@ class Selection:
         self.reflective = reflective
         self.contexts: dict[Options, ResolvedContext] = {}
         self.common: list[Definition] = []
-        self._leading: list[bytes] | None = None
+        self._incomplete: list[bytes] | None = None
         self.detector = ChangeDetector()
         modules: dict[str, tuple[list[str], list[Any]]] = {}
         for (module, name), variable in variables.items():
-            names, found = modules.setdefault(module, ([], []))
+            names, values = modules.setdefault(module, ([], []))
             names.append(name)
-            found.append(variable.value)
+            values.append(variable.value)
             self.detector.add(variable.detector)
-        for module, (names, found) in modules.items():
-            self.detector.add_names(globals_of(module), names, found)
+        for module, (names, values) in modules.items():
+            self.detector.add_names(globals_of(module), names, values)
 
     def lacks(self, data: bytes) -> bool:
-        """Return whether this pickle names functions or classes that read data which was left out or not compared."""
-        if self._leading is None:
-            leading = {
+        """Return whether a pickle names functions or classes that read data which was left out or not compared."""
+        if self._incomplete is None:
+            incomplete = {
                 name
                 for name, one in self.variables.items()
                 if one.left_out or one.detector.big or (one.reflective and not self.reflective)
             }
-            grown = bool(leading)
+            grown = bool(incomplete)
             while grown:
-                more = {name for name, one in self.variables.items() if not leading.isdisjoint(one.reads)} - leading
-                leading |= more
+                more = {
+                    name for name, one in self.variables.items() if not incomplete.isdisjoint(one.reads)
+                } - incomplete
+                incomplete |= more
                 grown = bool(more)
-            self._leading = [name.variable.encode() for name in leading if callable(self.variables[name].value)]
-        return any(name in data for name in self._leading)
+            self._incomplete = [name.variable.encode() for name in incomplete if callable(self.variables[name].value)]
+        return any(name in data for name in self._incomplete)
 
     def eager(self) -> list[GlobalName]:
         """Return the globals that tasks may find without naming them, in the order of their definition."""

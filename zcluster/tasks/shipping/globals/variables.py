@@ -1,13 +1,14 @@
-"""The globals of a program, each as a definition for its homes, and whether they have changed since.
+"""Pickle each global of a program as a definition, and pickle it again when it has changed.
 
-    rate = 2                               `Variable`: its definition, what it reads, what to watch
-    def price(n): return n * rate          `Variable`, which reads `rate`
+    rate = 2                               a `Variable`: its definition, and a detector for its changes
+    def price(n): return n * rate          a `Variable` that reads `rate`
 
-`look_around` notes which functions and classes there are, and under which names objects are known; `collect` follows
-what some of them read, and pickles what is new or has changed. Big data that nothing submitted reads by name is left
-out. A variable is closed if it gives no way to anything that can change.
+At each submit that misses the fast path, `scan` notes which functions and classes exist, and under which names objects
+are known. `collect` then follows what the submitted function reads, and pickles what is new or has changed. Big data is
+left out unless a submitted function reads it by name.
 
-Not here: functions that are called, and what is sent with them (`program`). Threads: under the lock of `program`.
+Not here: the submitted function itself (`program`), and the receiving end (`binding`).
+Threads: every method but `dump_by_value` and `may_name_own_code` runs under the lock of `program`.
 """
 
 from __future__ import annotations
@@ -61,26 +62,29 @@ if TYPE_CHECKING:
 
 LIGHT_BYTES_MAX: Final = 64 << 10
 LIGHT_ITEMS_MAX: Final = 2000
-"""Data up to this size is sent though nothing that was submitted reads it by name."""
+"""Data within these limits is sent even if no submitted function reads it by name."""
 MODERATE_BYTES_MAX: Final = 1 << 20
 """The same limit for a task that looks globals up by reflection, and for the content of an imported object."""
 ATTEMPTS: Final = 50
-"""To pickle data that other threads change meanwhile."""
+"""How often to try pickling data that another thread keeps changing."""
 
 _NEVER_NOTED: Final = (types.ModuleType, types.BuiltinFunctionType, Unavailable)
 _OPAQUE_LIBRARIES: Final = ("sys", "os", "builtins", "posix")
 
 
 class Variable:
-    """A global of the program, as it was when it was last looked at.
+    """A global of the program, as it was when it was last checked.
 
     Attributes:
-        definition: None for a builtin function: the home has it as well.
-        reads: other globals that belong to it.
-        closed: it gives no way to anything that can change.
+        serial: stays the same as long as the global is the same object.
+        definition: None for the name of a builtin, which the runner has too.
+        reads: the other globals that it needs.
+        referred: the globals that its pickle refers to, each with the value that it had then.
+        closed: it gives access to nothing that can change.
         reflective: its code may look globals up without naming them.
-        referred: the globals that its pickle refers to, each with the value that it had.
+        left_out: it was not sent, because it is big.
         outdated: it must be pickled again; see `aliases`.
+        handles: the scattered values in it.
     """
 
     __slots__ = (
@@ -108,16 +112,16 @@ class Variable:
 
 
 class Variables:
-    """Those of one program.
+    """The globals of one program.
 
     Attributes:
-        modules: that go by value: their names, each with what was seen in it (name -> id of the value).
-        names: under which a global is known, by the id of its value.
-        functions: names of functions and classes.
-        wanted: names that something submitted has read.
-        others: names of modules that go by value, without `__main__`.
+        modules: for each module that is sent by value, the `id` of each global's value at the last scan.
+        names: the name under which a global is known, by the `id` of its value.
+        functions: the globals that are functions or classes.
+        wanted: the globals that a submitted function has read.
+        others: the names of the modules that are sent by value, without `__main__`.
         stored: the globals that functions assign.
-        inheritance: set if the homes are forks of the program.
+        inheritance: set if the runners are forks of the program.
     """
 
     def __init__(self) -> None:
@@ -133,22 +137,22 @@ class Variables:
         self.inheritance: Inheritance | None = None
         self._aliases = Aliases(self._snapshot)
         self._inherited: dict[GlobalName, Variable] = {}
-        self._moderate: dict[GlobalName, tuple[int, bool]] = {}  # (id of the value, whether it is)
-        self._compared: set[GlobalName] = set()  # with their big data, during one submit
+        self._moderate: dict[GlobalName, tuple[int, bool]] = {}  # (id of the value, whether its size is moderate)
+        self._compared: set[GlobalName] = set()  # compared with their big data during this submit
         self._unsettled = False  # a variable became outdated
         self._known: dict[GlobalName, Variable] = {}
         self._scattered: list[GlobalName] = []  # globals that hold handles
-        self._refreshed: dict[GlobalName, Variable] = {}  # at, during one submit
+        self._refreshed: dict[GlobalName, Variable] = {}  # already refreshed during this submit
 
     def key(self) -> bytes:
+        """Return a new key for a definition or a context."""
         return self._prefix + next(self._numbers).to_bytes(4, "big")
 
     def scan(self) -> None:
-        """At the beginning of a submit: note which functions and classes there are, and under which names objects are
-        known."""
+        """Begin a submit: note which functions and classes exist, and under which names objects are known."""
         self._refreshed.clear()
         self._compared.clear()
-        if rebuild.receiver is not None:  # a task that submits tasks: its program is the one that it runs for
+        if rebuild.receiver is not None:  # a task that submits tasks passes on the globals of its own program
             rebuild.receiver.need_all()
         for module in registered_modules():
             self.modules.setdefault(module, {})
@@ -189,10 +193,10 @@ class Variables:
     def collect(
         self, start: Iterable[GlobalName], wanted: bool, reflective: bool = False
     ) -> dict[GlobalName, Variable]:
-        """Return all variables that these lead to, as they are now.
+        """Return the globals in `start` and all that they read, directly or not, with current definitions.
 
         Args:
-            wanted: a task reads them, so big data is sent, and compared.
+            wanted: a task reads them, so even big data is sent and compared.
             reflective: a task may read any of them.
         """
         start = list(start)
@@ -216,6 +220,12 @@ class Variables:
         return self._moderate[name][1]
 
     def _refresh(self, name: GlobalName, sent: bool, with_big: bool) -> Variable:
+        """Return the variable for a global: the known one if it is unchanged, or else one that is pickled now.
+
+        Args:
+            sent: do not leave it out, even if it is big.
+            with_big: compare its big data, too.
+        """
         refreshed = self._refreshed.get(name)
         if refreshed is not None and not (sent and refreshed.left_out) and (not with_big or name in self._compared):
             return refreshed
@@ -234,12 +244,12 @@ class Variables:
         elif not sent and type(value) is not Unavailable and not is_light(value):
             variable.left_out, variable.closed = True, False
             text = (
-                f"{name.variable} was not sent with this task: no function that was submitted names it, and it is big. "
-                f"Let the function name it, pass it as an argument, or pass {FORK} to Executor"
+                f"{name.variable} was not sent with this task, because it is big and no submitted function names it. "
+                f"Name it in the function, pass it as an argument, or pass {FORK} to Executor"
             )
             variable.definition = self.define(Kind.LEFT_OUT, name, text.encode())
         else:
-            self._describe(name, variable)
+            self._define_variable(name, variable)
         inherited = self._inherited.get(name)
         if inherited is not None and inherited.value is value and issubclass(type(value), type):
             variable.reads += inherited.reads  # only its changes were pickled
@@ -247,9 +257,9 @@ class Variables:
         self._known[name] = self._refreshed[name] = variable
         return variable
 
-    # -- a fork --------------------------------------------------------------------------------------------------------
+    # -- runners that are forks of the program -------------------------------------------------------------------------
     def inherit(self, inheritance: Inheritance) -> None:
-        """Note all globals as the homes will have them."""
+        """Record all globals as the forked runners will have them."""
         self.inheritance = inheritance
         self.scan()
         named = set(script.current().names)
@@ -266,14 +276,14 @@ class Variables:
                         self._survey_global(name, variable, sys.maxsize if text in named else MODERATE_BYTES_MAX)
                 except TooBig:
                     variable.left_out, variable.closed = True, False  # sent by value if a later function names it
-                except Exception:  # nested too deeply, say: only a new assignment is noticed
+                except Exception:  # nested too deeply, for example; then only a new assignment is detected
                     variable.closed = False
                 inheritance.values[name], inheritance.serials[name] = value, variable.serial
                 if not references.handles:
                     self._known[name] = self._inherited[name] = variable
 
     def survey(self, value: Any, limit: int = sys.maxsize) -> Pickler:
-        """Return a pickler that has met the script's functions and classes in an inherited value. Raises: TooBig."""
+        """Return a pickler that has noted the script's functions and classes in an inherited value. Raises: TooBig."""
         from zcluster.tasks.shipping.globals.inherited import Surveyor  # needs ctypes, which is slow to import
 
         assert self.inheritance is not None
@@ -296,7 +306,7 @@ class Variables:
             for cls in surveyor.classes:
                 for attribute in vars(cls).keys() - CLASS_CACHES:
                     inheritance.note_attribute(cls, attribute, self._track_attribute(attribute, vars(cls)[attribute]))
-            self._note_parts(name, variable, surveyor)
+            self._track_parts(name, variable, surveyor)
 
     def _track_attribute(self, name: str, value: Any) -> ChangeDetector:
         detector = ChangeDetector()
@@ -308,15 +318,16 @@ class Variables:
         return detector
 
     def _is_comparable(self, value: Any) -> bool:
-        """After a fork, the objects that libraries put into a class (mappers, validators) are not compared."""
+        """Return False, after a fork, for the objects that libraries put into a class, such as validators."""
         kind = type(value)
         return self.inheritance is None or kind.__module__ in _DATA_MODULES or goes_by_value(kind.__module__)
 
+    # -- definitions --------------------------------------------------------------------------------------------------
     def define(self, kind: Kind, name: GlobalName, data: bytes) -> Definition:
         return Definition(self.key(), pack(kind, name, data), f"{name.module.lstrip('=')}:{name.variable}")
 
     def forget_modules(self, gone: set[str]) -> None:
-        """Let go of modules, and of all that was pickled with their names."""
+        """Drop these modules, and every variable that reads one of their globals."""
         self.modules = {module: seen for module, seen in self.modules.items() if module not in gone}
         self.names = {key: name for key, name in self.names.items() if name.module not in gone}
         for names in (self.functions, self.wanted):
@@ -330,7 +341,7 @@ class Variables:
         self._scattered = [name for name in self._scattered if name in self._known]
 
     def forget_scattered(self) -> bool:
-        """Let go of handles that the program has let go of. Returns: whether there were any."""
+        """Drop the handles that the program has dropped. Return whether there were any."""
         gone = [
             name
             for name in self._scattered
@@ -342,9 +353,9 @@ class Variables:
         self._scattered = [name for name in self._scattered if name in self._known]
         return bool(gone)
 
-    # -- one global ---------------------------------------------------------------------------------------------------
-    def _describe(self, name: GlobalName, variable: Variable) -> None:
-        """Pickle it, and note what that depends on. Raises: Unpicklable, when another thread keeps changing it."""
+    # -- pickling one global -------------------------------------------------------------------------------------------
+    def _define_variable(self, name: GlobalName, variable: Variable) -> None:
+        """Pickle a global and track what its pickle depends on. Raises: Unpicklable, if it keeps changing."""
         value = variable.value
         if type(value) in PLAIN:
             variable.definition = self.define(Kind.GLOBAL, name, plain_pickle(value))
@@ -372,7 +383,7 @@ class Variables:
         variable.definition = self.define(kind, name, data)
 
     def _dump_global(self, name: GlobalName, variable: Variable) -> tuple[Kind, bytes]:
-        """Returns: (kind of definition, data)."""
+        """Return the kind and the data of a global's definition; a placeholder if it cannot be pickled."""
         value = variable.value
         frozen = is_frozen(value)
         variable.closed = False
@@ -387,22 +398,22 @@ class Variables:
             if is_long_and_plain(value):
                 return Kind.DATA, plain_pickle(value)
             data, pickler = self._dump_with_aliases(name, variable)
-            self._note_parts(name, variable, pickler)
+            self._track_parts(name, variable, pickler)
         except Exception as error:
             if is_being_changed(error):
                 raise
             variable.detector = ChangeDetector()
-            what = "a class" if issubclass(type(value), type) else f"a {type(value).__name__}"
-            reason = f"the global {name.variable}, {what}, is not available here: {error}. {REMEDY}"
+            described = "a class" if issubclass(type(value), type) else f"a {type(value).__name__}"
+            reason = f"the global {name.variable}, {described}, is not available here: {error}. {REMEDY}"
             placeholder = (
-                Evaluated(unavailable_class, name.variable, reason) if what == "a class" else Unavailable(reason)
+                Evaluated(unavailable_class, name.variable, reason) if described == "a class" else Unavailable(reason)
             )
             return Kind.GLOBAL, plain_pickle(placeholder)
         variable.referred = pickler.referred
         return Kind.GLOBAL if frozen else Kind.DATA, data
 
     def _dump_without_content(self, name: GlobalName, variable: Variable) -> tuple[Kind, bytes] | None:
-        """Return the definition of a global that a home can get from elsewhere, or make itself."""
+        """Return the kind and data for a global that a runner can find or create itself, or None for any other."""
         value, first = variable.value, self.name_of(variable.value)
         base = self._base_of_view(value)
         if base is not None or first not in (None, name):  # a view of another global, or another name for it
@@ -410,7 +421,8 @@ class Variables:
             assert other is not None
             variable.reads, variable.referred = (other,), {other: globals_of(other.module)[other.variable]}
             variable.closed = True
-            if not is_frozen(value) and not _is_unseeded(other, value):  # to be bound again together with the other
+            # It must be bound again whenever the other one is.
+            if not is_frozen(value) and not _is_unseeded(other, value):
                 variable.detector.add_snapshot(self._snapshot(variable.referred[other]))
             reference = Reference(other)
             return Kind.GLOBAL, plain_pickle(_view(value, variable.referred[other], reference) if base else reference)
@@ -433,7 +445,7 @@ class Variables:
         return name if name in self.wanted or any(name.variable in code.reads for code in codes) else None
 
     def _content_of_imported(self, name: GlobalName, imported: GlobalName, variable: Variable) -> bytes:
-        """Return the pickle of an imported object that the program may have changed; empty to take it as imported."""
+        """Return the pickle of an imported object that the program may have changed; empty to use it as imported."""
         value = variable.value
         if is_frozen(value) or exported_method(value) or type(value).__name__ in script.GENERATORS:
             variable.closed = imported.module.partition(".")[0] in HARMLESS_MODULES
@@ -454,7 +466,7 @@ class Variables:
         return file.getvalue()
 
     def _dump_with_aliases(self, name: GlobalName, variable: Variable) -> tuple[bytes, GlobalPickler]:
-        """Parts that cannot be pickled are replaced. Raises: whatever pickling raises, if it is the value itself."""
+        """Pickle a global, with placeholders for parts that cannot be pickled. Raises if the value itself cannot."""
         for _ in range(2):  # again if the first pickle shows that it shares objects
             try:
                 pickler = self._dump(file := io.BytesIO(), name, variable, lenient=False)
@@ -480,6 +492,7 @@ class Variables:
         return pickler
 
     def fingerprint(self, value: Any, keep: Keep | None) -> bytes:
+        """Implement `changes.Fingerprint` for values that the standard pickler cannot write."""
         if self.inheritance is not None:
             return self.inheritance.fingerprint(self.names, value, keep)
         file = io.BytesIO()
@@ -492,11 +505,11 @@ class Variables:
         if is_long_and_plain(value):
             return EntriesSnapshot(value)
         if type(value) in CONTAINERS and len(value) <= LIGHT_ITEMS_MAX and is_light(value, plain=True):
-            return snapshot(value, self.fingerprint)  # quicker to compare
+            return snapshot(value, self.fingerprint)  # faster to compare
         return PickleSnapshot(value, self.fingerprint, checksum=not self.inheritance.surveying)
 
-    def _note_parts(self, name: GlobalName, variable: Variable, pickler: Pickler) -> None:
-        """Watch the functions and classes in a value that was pickled, and note what they read."""
+    def _track_parts(self, name: GlobalName, variable: Variable, pickler: Pickler) -> None:
+        """Track the functions and classes in a value that was pickled, and note what they read."""
         frozen = is_frozen(variable.value)
         variable.reflective = is_reflective(pickler)
         variable.reads = (*pickler.reads, *(names_in_strings(pickler) if variable.reflective else ()))
@@ -514,8 +527,9 @@ class Variables:
             return value.__name__.partition(".")[0] in HARMLESS_MODULES
         return name not in self.stored
 
-    # -- pickling -----------------------------------------------------------------------------------------------------
+    # -- pickling arguments --------------------------------------------------------------------------------------------
     def dump_by_value(self, value: Any, keep: Keep | None, lenient: bool) -> bytes:
+        """Implement `payload.DumpByValue`, writing the program's functions and classes as references."""
         file = io.BytesIO()
         pickler = TaskPickler(file, self.names, keep, lenient=lenient)
         pickler.inheritance = self.inheritance
@@ -525,13 +539,13 @@ class Variables:
             references.reflective |= is_reflective(pickler)
         return file.getvalue()
 
-    def names_something(self, data: bytes) -> bool:
-        """May this pickle name functions or classes that the homes cannot import?"""
+    def may_name_own_code(self, data: bytes) -> bool:
+        """Return whether a pickle may name functions or classes that the runners cannot import."""
         return payload.BY_NAME in data or any(module in data for module in self.others)
 
 
 class _Fingerprinter(TaskPickler):
-    """Arrays are written as for globals: the content of a mapped file is left out."""
+    """Writes arrays as it would for globals, which leaves out the content of a mapped file."""
 
     _use = "global"
 
@@ -572,21 +586,21 @@ def _is_moderate_data(value: Any) -> bool:
 
 
 def is_light(value: Any, plain: bool = False) -> bool:
-    """Return whether it is so little that it may be sent without need. Runs no code of the value.
+    """Return whether the value is small enough to be sent even if it is not needed. Runs no code of the value.
 
     Args:
-        plain: it must also consist of nothing but plain values and containers.
+        plain: it must also consist only of plain values and containers.
     """
-    left = LIGHT_ITEMS_MAX
+    budget = LIGHT_ITEMS_MAX
     todo = [value]
     while todo:
         one = todo.pop()
-        left -= 1
+        budget -= 1
         kind = type(one)
         if kind in (str, bytes, bytearray):
-            left -= len(one) * LIGHT_ITEMS_MAX // LIGHT_BYTES_MAX
+            budget -= len(one) * LIGHT_ITEMS_MAX // LIGHT_BYTES_MAX
         elif kind in (list, tuple, set, frozenset, dict):
-            if len(one) > left:
+            if len(one) > budget:
                 return False
             todo += one.copy() if kind in (list, set) else one
             if kind is dict:
@@ -597,6 +611,6 @@ def is_light(value: Any, plain: bool = False) -> bool:
             if not goes_by_value(kind.__module__):
                 return False
             todo += getattr(one, "__dict__", {}).values()
-        if left < 0:
+        if budget < 0:
             return False
     return True

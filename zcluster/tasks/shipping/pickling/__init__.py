@@ -1,1 +1,18 @@
-"""Pickle what another process cannot import."""
+"""Pickle what the receiver cannot import: the script's functions and classes, and objects that `pickle` refuses.
+
+This package converts single values. It does not know which of them have changed, or have been sent before.
+
+    pickler                  the sending side: writes functions, classes and references to globals
+    rebuild                  the receiving side: the functions that these pickles call
+    modules                  which modules are sent by value, and their names across processes
+    bytecode                 the names that a code object uses
+    classes                  take a class apart, and build it again
+    special_types            reducers for objects of the standard library and msgspec
+    arrays                   reducers for NumPy arrays
+    multiprocessing          reducers for locks, queues and connections, which stay shared with the program
+    reducers                 the dispatch tables, with the reducers that the program has registered
+    plain                    pickling with the standard pickler, which is tried first because it is faster
+    placeholders             stand-ins for values that cannot be sent
+    value_types              which values are immutable, and which have an identity
+    cloudpickle_internals    every use of cloudpickle's private names
+"""

@@ -1,1 +1,13 @@
-"""Repeat the set-up of a program in its runners."""
+"""Give a runner the state that the program has outside its script's globals.
+
+A child of `multiprocessing` inherits this state, or gets it by running the top of the script again. A runner does
+neither, so the program describes it. Most modules here have a half for the client and a half for the runner.
+
+    preparation            collects the next four in the client, and applies them in order in a runner
+      own_modules          the code of the program's own modules
+      module_state         the program's changes to the data in modules
+      replay_plan, replay  the imports and configuring calls at the top of the script: choose them, repeat them
+      settings             settings of the interpreter and of well-known libraries
+    environment            path, working directory, environment variables, arguments, warning filters
+      logs, log_channel    the configuration of `logging`; records on their way back to the program's handlers
+"""
