@@ -1,28 +1,28 @@
-"""Large arguments and results as files in memory, which programs and homes map: sockets carry only their names.
+"""Pass large arguments and results as files in memory, which clients and runners map. Sockets carry only their names.
 
-    program: `ClientFiles.lend`  --a1-->  home: `HomeFiles.take`        arguments
-    program: `ClientFiles.take`  <--r7.--  home: `HomeFiles.keep`       results
+    client: `ClientFiles.lend`  --a1-->  runner: `RunnerFiles.take`      arguments
+    client: `ClientFiles.take`  <--r7--  runner: `RunnerFiles.keep`      results
 
-    /dev/shm/zcluster-UID-CLUSTER/          made by the router once all workers understand it; where /dev/shm is small
-        CLIENT.PID.TICKS/                   it is run/shared in the cluster's directory (`config.shared_directories`)
-            a1                              arguments of one call
-            r7.PID.1                        what task 7 returned in that process
-            s40000064.a1                    put away: nobody needs the data, and the next file gets the memory
+    /dev/shm/zcluster-UID-CLUSTER/      made by the router; run/shared in the cluster's directory if /dev/shm is small
+        CLIENT.PID.TICKS/
+            a1                          the arguments of one call
+            r7.PID.1                    the result of task 7 from that process
+            s40000064.a1                a spare: its data is not needed, and the next file reuses its memory
 
-Who removes a file, whatever dies:
-  * All files belong to a client. It puts arguments away when their call has ended, and a result when the program has
-    dropped it. Once a second, while tasks are on the way and once after that, it removes what was put away and all
-    results of tasks that have ended: it has mapped them, or will never hear of them, since their process was killed or
-    another one was quicker.
-  * The router removes, once a second, the directories of clients whose process is gone.
-  * Whoever removes the sockets of a cluster removes all of them (`run_files.remove_sockets`). A client that goes on
-    writes again what its unfinished calls need.
+Every file is removed, whichever process dies:
+  * All files belong to a client. It releases arguments when their call has ended, and a result when the program has
+    dropped it. Once a second while tasks are in flight, and once after that, it removes the spares and all results of
+    finished tasks. It has either mapped those or will never hear of them, because their runner was killed or another
+    one was faster.
+  * Once a second, the router removes the directories of clients whose process is gone.
+  * `run_files.remove_sockets` removes all files together with the cluster's sockets. A client that continues writes the
+    arguments of its unfinished calls again.
 
-A file is written before it is named to anybody, never changed after that, and mapped privately: what a task changes in
-its arguments is its own. Its room is reserved first, for a mapping without memory behind it would end the process. If
-there is none, or no directory, or one that is not ours, the data go through the sockets.
+A file is written before its name is sent, never changed afterwards, and mapped privately, so a task's changes to its
+arguments stay its own. Its space is reserved first, because touching a mapping without memory behind it would kill the
+process. If there is no space, or no directory that belongs to this user, the data goes through the sockets.
 
-Threads: those of a client under the lock of its channel, except for `lend`.
+Threads: a client calls everything but `lend` under the lock of its channel.
 """
 
 from __future__ import annotations
@@ -46,20 +46,20 @@ from zcluster.tasks.protocol import REFERENCE, SHARED_FILES
 from zcluster.transport.liveness import start_ticks
 
 SMALL_BYTES: Final = 1 << 30
-"""Below it /dev/shm is left to others: containers often have 64 MiB."""
+"""A smaller /dev/shm is not used: containers often have only 64 MiB."""
 SPARED: Final = 8
-"""This part of a file system is left free."""
+"""One part in this many of a file system is left free."""
 LENT_BYTES_MAX: Final = 1 << 30
-"""With more arguments on the way than this, a program waits before it submits further ones..."""
+"""With more bytes of arguments in flight, a program waits before it submits further calls ..."""
 LENT_PER_WORKER: Final = 2
-"""... unless the workers have fewer tasks than this."""
+"""... unless there are fewer calls than this for each worker."""
 SPARE_BYTES_MIN: Final = 1 << 20
 SPARE_BYTES_MAX: Final = 256 << 20
-"""Files from this size on are used again, if those that wait for it are no more than that together."""
+"""Files of at least the minimum size are kept for reuse, up to the maximum in total."""
 ALIGNMENT: Final = 64
-"""Arrays are made of the parts of a file where they lie."""
+"""Arrays use the parts of a file in place, so the parts must be aligned."""
 MAPPINGS_MAX: Final = 512
-"""A process that keeps this many files mapped reads further ones: the kernel limits its mappings (vm.max_map_count)."""
+"""A process with this many mapped files reads further ones, because the kernel limits mappings (vm.max_map_count)."""
 
 _mappings: Final[set[int]] = set()  # their addresses
 
@@ -70,15 +70,15 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[str, list[int]]).decode
 
 # -- one file ----------------------------------------------------------------------------------------------------------
 def places(sizes: Sequence[int]) -> list[int]:
-    """Where each part lies in a file, and the file's size."""
-    found = [0]
+    """Return the offset of each part in a file, followed by the size of the file."""
+    offsets = [0]
     for size in sizes:
-        found.append(found[-1] + size + -size % ALIGNMENT)
-    return found
+        offsets.append(offsets[-1] + size + -size % ALIGNMENT)
+    return offsets
 
 
 def write_parts(file: int, parts: Sequence[Part]) -> list[int]:
-    """Returns: their sizes. Raises: OSError."""
+    """Write the parts at their offsets, and return their sizes. Raises: OSError."""
     sizes = [len(part) for part in parts]
     for part, at in zip(parts, places(sizes), strict=False):
         view = memoryview(part)
@@ -89,18 +89,18 @@ def write_parts(file: int, parts: Sequence[Part]) -> list[int]:
 
 
 def _reserve(file: int, size: int) -> None:
-    """Raises: OSError, if it is too much."""
-    found = os.fstatvfs(file)
-    if found.f_bavail * found.f_frsize - size < found.f_blocks * found.f_frsize // SPARED:
+    """Allocate the file's memory. Raises: OSError, if too little would be left."""
+    status = os.fstatvfs(file)
+    if status.f_bavail * status.f_frsize - size < status.f_blocks * status.f_frsize // SPARED:
         raise OSError("there is no room")
     os.posix_fallocate(file, 0, size)
 
 
 def _write(directory: str, name: str, parts: Sequence[Part]) -> bytes:
-    """Make a file. Returns: what names it to others. Raises: OSError."""
+    """Create a file, and return the reference that names it to other processes. Raises: OSError."""
     path = f"{directory}/{name}"
     size = places([len(part) for part in parts])[-1]
-    file = _use_again(directory, path, size) if size >= SPARE_BYTES_MIN else -1
+    file = _reuse_spare(directory, path, size) if size >= SPARE_BYTES_MIN else -1
     try:
         if file < 0:
             file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -115,38 +115,39 @@ def _write(directory: str, name: str, parts: Sequence[Part]) -> bytes:
             os.close(file)
 
 
-def _map(directory: str, reference: bytes, put_away: bool = False) -> list[memoryview]:
-    """The parts of a file, ours to change. Raises: OSError.
+def _map(directory: str, reference: bytes, release: bool = False) -> list[memoryview]:
+    """Return private, writable views of the parts of a file. Raises: OSError.
 
-    put_away: when nobody here needs them any more.
+    Args:
+        release: release the file when this process drops the views.
     """
     name, sizes = _decode(memoryview(reference)[1:])
-    found = places(sizes)
+    offsets = places(sizes)
     file = os.open(f"{directory}/{name}", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        whole = private_copy(file, found[-1], f"{directory}/{name}" if put_away else "")
-        os.stat(f"{directory}/{name}")  # see `_use_again`
+        whole = private_copy(file, offsets[-1], f"{directory}/{name}" if release else "")
+        os.stat(f"{directory}/{name}")  # fails if the file is being reused; see below
     finally:
         os.close(file)
-    return [whole[at : at + size] for at, size in zip(found, sizes, strict=False)]
+    return [whole[at : at + size] for at, size in zip(offsets, sizes, strict=False)]
 
 
-# -- files that are used again -----------------------------------------------------------------------------------------
-# To find memory for a file takes longer than to fill it. So what nobody needs any more is put away for a moment.
+# -- spare files -------------------------------------------------------------------------------------------------------
+# Allocating a file's memory takes longer than filling it, so a released file is kept briefly as a spare.
 #
-# That nobody has such a file open or mapped is the kernel's word: it grants a write lease. Who opens it by its former
-# name at this moment looks afterwards whether it still has that name; it has lost it before the kernel was asked.
+# The kernel grants a write lease only if no other process has the file open or mapped. A spare is renamed before that
+# check, so a process that opens it by its old name at the same moment checks afterwards that the name still exists.
 def _spares(directory: str) -> list[tuple[int, str]]:
-    """(size, name). Raises: OSError."""
+    """Return (size, name) for each spare file. Raises: OSError."""
     return [(int(name[1:].partition(".")[0]), name) for name in os.listdir(directory) if name[0] == "s"]
 
 
-def _put_away(path: str, owner: int) -> None:
-    """For the next one that needs a file; or remove it. In a forked child of the owner: neither."""
+def _release(path: str, owner: int) -> None:
+    """Turn a file into a spare, or remove it. Does nothing in a forked child of the owner."""
     if owner != os.getpid():
         return
     directory, _, name = path.rpartition("/")
-    with suppress(OSError):  # it was removed, with all others
+    with suppress(OSError):  # it was removed together with all the cluster's files
         size = os.stat(path).st_size
         if size >= SPARE_BYTES_MIN and size + sum(other for other, _ in _spares(directory)) <= SPARE_BYTES_MAX:
             os.rename(path, f"{directory}/s{size}.{name}")
@@ -154,19 +155,20 @@ def _put_away(path: str, owner: int) -> None:
             os.unlink(path)
 
 
-def _use_again(directory: str, path: str, size: int) -> int:
-    """A file of about this size, with memory, that gets this name. Returns: its descriptor, or -1. Raises: OSError."""
+def _reuse_spare(directory: str, path: str, size: int) -> int:
+    """Rename a spare of about this size to `path`. Return its descriptor, or -1. Raises: OSError."""
     for spare, name in _spares(directory):
         if size <= spare <= 2 * size:
             file = -1
             try:
                 os.rename(f"{directory}/{name}", path)
                 file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-                fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # ignored; by default one that ends the process
+                # SIGURG is ignored; the default would kill the process.
+                fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)
                 fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
                 fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
                 return file
-            except OSError:  # somebody was quicker, or has it still
+            except OSError:  # another process has taken it, or still uses it
                 with suppress(OSError):
                     os.unlink(path)
                 if file >= 0:
@@ -175,22 +177,22 @@ def _use_again(directory: str, path: str, size: int) -> int:
 
 
 @cache
-def _library() -> Any:
-    """The C library. Only programs with large data need the time for loading `ctypes`."""
+def _libc() -> Any:
+    """Load the C library. Only programs with large data pay for importing `ctypes`."""
     import ctypes
 
-    found = ctypes.CDLL(None, use_errno=True)
-    found.mmap.restype = ctypes.c_void_p
-    found.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
-    found.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
-    return found
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.mmap.restype = ctypes.c_void_p
+    libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
+    libc.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
+    return libc
 
 
 def private_copy(file: int, size: int, path: str = "") -> memoryview:
-    """A file's content, ours to change: mapped if possible, else read. Raises: OSError.
+    """Return a private, writable view of a file: mapped if possible, else read. Raises: OSError.
 
     Args:
-        path: a mapped file is put away under this name once the mapping is dropped; `sweep` removes one that was read.
+        path: if given, a mapped file is released when the view is dropped; `sweep` removes one that was read.
     """
     if len(_mappings) < MAPPINGS_MAX:
         with suppress(OSError):
@@ -202,10 +204,10 @@ def private_copy(file: int, size: int, path: str = "") -> memoryview:
 
 
 def _map_privately(file: int, size: int, path: str) -> memoryview:
-    """As `mmap.mmap`, which would keep a descriptor for as long as a program has the data. Raises: OSError."""
+    """Map a file without `mmap.mmap`, which would hold a descriptor as long as the data lives. Raises: OSError."""
     import ctypes
 
-    library = _library()
+    library = _libc()
     address = library.mmap(None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE, file, 0)
     if address == ctypes.c_void_p(-1).value:
         raise OSError(ctypes.get_errno(), "cannot map a file")
@@ -217,59 +219,59 @@ def _map_privately(file: int, size: int, path: str) -> memoryview:
 
 def _unmap(address: int, size: int, path: str, owner: int) -> None:
     _mappings.discard(address)
-    _library().munmap(address, size)
+    _libc().munmap(address, size)
     if path:
-        _put_away(path, owner)
+        _release(path, owner)
 
 
 # -- the directory of a cluster ----------------------------------------------------------------------------------------
 def _is_ours(path: str) -> bool:
-    """Whether it is a directory that nobody else can write to."""
+    """Return whether the path is a directory that only this user can access."""
     try:
-        found = os.lstat(path)
+        status = os.lstat(path)
     except OSError:
         return False
-    return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not found.st_mode & 0o077
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o077
 
 
 def find_directory(cluster: str, sockets: str) -> str | None:
-    """That of a cluster, by its own directory and that of its sockets. None: its data go through the sockets."""
+    """Return a cluster's directory of shared files, given its own and that of its sockets; None if it has none."""
     return next((path for path in shared_directories(cluster, sockets) if _is_ours(path)), None)
 
 
 def make_directory(cluster: str, sockets: str) -> None:
-    """For the router, when all workers understand references."""
+    """Create the cluster's directory of shared files, if possible. The router calls this."""
     if find_directory(cluster, sockets) is not None:
         return
     in_memory, on_disk = shared_directories(cluster, sockets)
     with suppress(OSError):
-        found = os.statvfs(os.path.dirname(in_memory))
-        small = found.f_blocks * found.f_frsize < SMALL_BYTES
+        status = os.statvfs(os.path.dirname(in_memory))
+        small = status.f_blocks * status.f_frsize < SMALL_BYTES
         os.mkdir(on_disk if small else in_memory, 0o700)
 
 
 def remove_directory(cluster: str, sockets: str) -> None:
-    """When the router ends, if no client is here: a supervisor of an older zcluster does not know of it."""
+    """Remove the cluster's directory of shared files if it is empty. The router calls this when it exits."""
     for path in shared_directories(cluster, sockets):
         with suppress(OSError):
             os.rmdir(path)
 
 
 def sweep(cluster: str, sockets: str, connected: Container[int]) -> None:
-    """Remove what clients have left whose process is gone."""
+    """Remove the files of clients whose process is gone."""
     directory = find_directory(cluster, sockets)
     names: list[str] = []
     with suppress(OSError):
         names = os.listdir(directory) if directory is not None else []
     for name in names:
-        with suppress(ValueError):  # it is not one of ours
+        with suppress(ValueError):  # not a client's directory
             client, pid, ticks = name.split(".")
             if int(client, 16) not in connected and start_ticks(int(pid)) != int(ticks):
                 _remove(f"{directory}/{name}")
 
 
 def _remove(directory: str) -> None:
-    """With its files. What appears meanwhile stays, and the directory with it."""
+    """Remove a directory with its files. If a file appears meanwhile, both stay."""
     with suppress(OSError):
         for name in os.listdir(directory):
             os.unlink(f"{directory}/{name}")
@@ -278,7 +280,7 @@ def _remove(directory: str) -> None:
 
 # -- a client's side ---------------------------------------------------------------------------------------------------
 class Lent(list[bytes]):
-    """Arguments on their way, as segments of a call. There are none if the data are in a file, which lives as long."""
+    """The buffers of a call in flight. Empty if the data is in a file, which lives as long as this object."""
 
     def __init__(self, files: ClientFiles, parts: Sequence[Part]) -> None:
         super().__init__()
@@ -289,16 +291,16 @@ class Lent(list[bytes]):
         weakref.finalize(self, files.lent.pop, self._key, None).atexit = False
 
     def write(self, directory: str, parts: Sequence[Part]) -> bytes:
-        """Returns: the payload of the call. Raises: OSError."""
+        """Write the parts to a file, and return the call's payload. Raises: OSError."""
         name = f"a{self._key}"
         payload = _write(directory, name, parts)
         self._path = f"{directory}/{name}"
-        weakref.finalize(self, _put_away, self._path, os.getpid()).atexit = False
+        weakref.finalize(self, _release, self._path, os.getpid()).atexit = False
         self._mapped = _map(directory, payload)
         return payload
 
     def read(self) -> list[Any]:
-        """The data, also when the file was removed."""
+        """Return the data, even if the file has been removed."""
         return self._mapped or self
 
     def is_lost(self) -> bool:
@@ -306,11 +308,11 @@ class Lent(list[bytes]):
 
 
 class ClientFiles:
-    """Those of one client of a cluster.
+    """The shared files of one client of a cluster.
 
     Attributes:
-        flag: for tasks: their results may come as files.
-        lent: sizes of arguments that are on their way.
+        flag: the task flag that allows results to come as files; 0 if there is no directory.
+        lent: the sizes of the arguments that are in flight.
     """
 
     def __init__(self, client: int) -> None:
@@ -321,18 +323,18 @@ class ClientFiles:
         self._directory = ""
 
     def open(self, cluster: str, sockets: str) -> None:
-        """There is a router: is there a directory?"""
+        """Create this client's directory, if the cluster has one. Call it for each new router."""
         self.flag, self._directory = 0, ""
-        found = find_directory(cluster, sockets)
-        if found is not None:
-            own = f"{found}/{self._client:x}.{os.getpid()}.{start_ticks(os.getpid())}"
+        parent = find_directory(cluster, sockets)
+        if parent is not None:
+            own = f"{parent}/{self._client:x}.{os.getpid()}.{start_ticks(os.getpid())}"
             with suppress(OSError):
                 with suppress(FileExistsError):
                     os.mkdir(own, 0o700)
                 self.flag, self._directory = SHARED_FILES, own
 
     def lend(self, parts: Sequence[Part]) -> tuple[bytes, Lent]:
-        """(payload, segments) of a call with these data: a pickle and its buffers."""
+        """Return the payload and the buffers for a call whose arguments are these parts: a pickle and its buffers."""
         lent = Lent(self, parts)
         if self._directory:
             with suppress(OSError):
@@ -340,20 +342,20 @@ class ClientFiles:
         lent.extend(map(bytes, parts))
         return b"", lent
 
-    def renew(self, payload: bytes, segments: Any) -> tuple[bytes, Any]:
-        """The same for a call that is submitted again: its file may have been removed, with all of the cluster's."""
-        return self.lend(segments.read()) if isinstance(segments, Lent) and segments.is_lost() else (payload, segments)
+    def renew(self, payload: bytes, buffers: Any) -> tuple[bytes, Any]:
+        """Return the same for a call that is submitted again, rewriting its file if that has been removed."""
+        return self.lend(buffers.read()) if isinstance(buffers, Lent) and buffers.is_lost() else (payload, buffers)
 
     def is_much(self, calls: int, workers: int) -> bool:
-        """So much is on the way that further calls should wait."""
+        """Return whether so much data is in flight that further calls should wait."""
         return calls >= LENT_PER_WORKER * workers and sum(self.lent.values()) >= LENT_BYTES_MAX
 
     def take(self, reference: bytes) -> list[Any]:
-        """The parts of a result. Raises: OSError."""
-        return _map(self._directory, reference, put_away=True)
+        """Return the parts of a result. Raises: OSError."""
+        return _map(self._directory, reference, release=True)
 
     def sweep(self, unfinished: Container[int]) -> None:
-        """Remove results of tasks that have ended, and what was put away."""
+        """Remove the spares, and the results of finished tasks."""
         if self._directory:
             with suppress(OSError):
                 for name in os.listdir(self._directory):
@@ -365,9 +367,9 @@ class ClientFiles:
             _remove(self._directory)
 
 
-# -- a home's side -----------------------------------------------------------------------------------------------------
+# -- a runner's side ---------------------------------------------------------------------------------------------------
 class RunnerFiles:
-    """For the tasks of one home, one after the other."""
+    """A runner's access to shared files, for one task at a time."""
 
     def __init__(self, cluster: str, sockets: str) -> None:
         self._where = cluster, sockets
@@ -376,14 +378,14 @@ class RunnerFiles:
         self._results = itertools.count(1)
 
     def of(self, client: int, number: int) -> RunnerFiles:
-        """For this task."""
+        """Switch to this task, and return self."""
         if client != self._client:
             self._client, self._directory = client, None
         self._number = number
         return self
 
     def _find(self) -> str:
-        """The client's directory. Raises: OSError."""
+        """Return the client's directory. Raises: OSError."""
         if self._directory is None:
             directory = find_directory(*self._where) or ""
             start = f"{self._client:x}."
@@ -394,11 +396,11 @@ class RunnerFiles:
         return self._directory
 
     def take(self, reference: bytes) -> list[Any]:
-        """The parts of the arguments. Raises: OSError, when the client is gone."""
+        """Return the parts of the arguments. Raises: OSError, if the client is gone."""
         return _map(self._find(), reference)
 
     def keep(self, parts: Sequence[Part]) -> bytes | None:
-        """What names the result; None: there is no room."""
+        """Write a result, and return the reference to it; None if there is no space."""
         with suppress(OSError):
             return _write(self._find(), f"r{self._number}.{os.getpid()}.{next(self._results)}", parts)
         return None

@@ -1,4 +1,4 @@
-"""A home without a cluster: a child process with a `Namespace`, which reads calls from a pipe."""
+"""A runner without a cluster: a child process with a `Namespace`, which reads calls from a pipe."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Runner:
         flags = KEYWORDS if kwargs else 0
         return (*self.program.prepare_call(function, args, kwargs), flags)
 
-    def status(self, ready: PreparedCall, data: bytes, segments: Any, flags: int) -> tuple[int, bytes, Any]:
+    def status(self, ready: PreparedCall, data: bytes, buffers: Any, flags: int) -> tuple[int, bytes, Any]:
         scope = ready.context
         if self._process is None:
             command = [sys.executable, "-c", "from tests.integration.tasks.runners import serve; serve()"]
@@ -60,12 +60,12 @@ class Runner:
         self.sent_bytes += sum(len(one.blob) for one in new) + len(data)
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        write(self._process.stdin, (new, scope.wire, ready.function.key, data, segments, flags))
+        write(self._process.stdin, (new, scope.wire, ready.function.key, data, buffers, flags))
         status, result, parts = read(self._process.stdout)
         return status, result, parts
 
-    def call(self, ready: PreparedCall, data: bytes, segments: Any, flags: int) -> Any:
-        status, result, parts = self.status(ready, data, segments, flags)
+    def call(self, ready: PreparedCall, data: bytes, buffers: Any, flags: int) -> Any:
+        status, result, parts = self.status(ready, data, buffers, flags)
         if status == RETURNED:
             return payload.load(result, parts)
         if status == RAISED:
@@ -99,7 +99,7 @@ _ROOT = os.path.abspath(os.path.join(os.path.dirname(__file__), "../../.."))
 
 
 def serve() -> None:
-    """The home's loop."""
+    """The runner's loop."""
     inbox, outbox = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # what tasks print must not get into the answers
     from zcluster.tasks.shipping.namespace import Namespace
@@ -107,10 +107,10 @@ def serve() -> None:
     namespace = Namespace(read(inbox))
     while True:
         try:
-            definitions, context, function, data, segments, flags = read(inbox)
+            definitions, context, function, data, buffers, flags = read(inbox)
         except struct.error:
             return
         for definition in definitions:
             namespace.learn(definition)
         namespace.add_context(context)
-        write(outbox, namespace.run(function, context.key, data, segments, flags))
+        write(outbox, namespace.run(function, context.key, data, buffers, flags))

@@ -1024,7 +1024,7 @@ def test_functions_that_hold_much_are_let_go() -> None:
         program.prepare(function)
     del function
     assert sum(one() is not None for one in held) <= 16
-    assert sum(map(len, program._equal)) <= TARGETS_BYTES_MAX
+    assert sum(map(len, program._by_blob)) <= TARGETS_BYTES_MAX
 
 
 def test_a_map_compares_once(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A home's changes to a global are combined with the program's."""
+"""A runner's changes to a global are combined with the program's."""
 
 from __future__ import annotations
 

@@ -64,7 +64,7 @@ LIGHT_BYTES_MAX: Final = 64 << 10
 LIGHT_ITEMS_MAX: Final = 2000
 """Data within these limits is sent even if no submitted function reads it by name."""
 MODERATE_BYTES_MAX: Final = 1 << 20
-"""The same limit for a task that looks globals up by reflection, and for the content of an imported object."""
+"""The corresponding limit for tasks that use reflection, and for the content of an imported object."""
 ATTEMPTS: Final = 50
 """How often to try pickling data that another thread keeps changing."""
 

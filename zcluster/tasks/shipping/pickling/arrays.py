@@ -1,11 +1,11 @@
-"""How NumPy arrays are pickled: memory-mapped files stay shared, and every other array is a private copy.
+"""Pickle NumPy arrays: memory-mapped files stay shared, and every other array becomes a private copy.
 
                  backed by a shared mapping of a file                       read-only
     global       the same file, mapped again                                stays read-only
     argument     the same file if it is a writable `memmap`, else a copy    arrives writable
     result       a copy                                                     arrives writable
 
-A `policy` overrides the last two rows; the joblib backend has one. NumPy is only used if the program has loaded it.
+A `policy` overrides the last two rows; the joblib backend sets one. NumPy is used only if the program has loaded it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
 policy: Final[ContextVar[Callable[[Any], Any] | None]] = ContextVar("array policy", default=None)
-"""Reduces an array that is an argument or a result, in the place of the rules above."""
+"""A reducer for the arrays in arguments and results, which replaces the rules above."""
 
 _DELETED: Final = " (deleted)"
 SHARED_ARGUMENT: Final = (
@@ -44,7 +44,7 @@ _files: Final[weakref.WeakKeyDictionary[mmap.mmap, MappedFile | None]] = weakref
 
 
 def reduce_copy(array: Any) -> Any:
-    """A writable copy. Protocol 5 would keep an array read-only."""
+    """Reduce an array to a writable copy. Protocol 5 alone would keep a read-only array read-only."""
     return (array if array.flags.writeable else array.copy(order="K")).__reduce_ex__(5)
 
 
@@ -68,7 +68,7 @@ def reduce_global(array: Any) -> Any:
 
 
 def mapped_file(array: Any) -> MappedFile | None:
-    """The file whose shared mapping holds the array's data, if another process can open it."""
+    """Return the file whose shared mapping holds the array's data, if another process can open it."""
     owner = array.base
     while owner is not None and not isinstance(owner, mmap.mmap):
         owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)
@@ -100,7 +100,7 @@ def _find_file(address: int) -> MappedFile | None:
 
 
 def _path_of_deleted(name: str, inode: int) -> str:
-    """A path through the descriptor that `mmap` keeps; empty for anonymous memory."""
+    """Return a path through the descriptor that `mmap` keeps open; empty for anonymous memory."""
     directory = f"/proc/{os.getpid()}/fd"
     for descriptor in os.listdir(directory):
         path = f"{directory}/{descriptor}"
@@ -111,7 +111,7 @@ def _path_of_deleted(name: str, inode: int) -> str:
 
 
 def reduce_mapped(array: Any, file: MappedFile) -> Any:
-    """The same view of the same file."""
+    """Reduce an array to the same view of the same file."""
     first = array.__array_interface__["data"][0] - file.origin
     reaches = [(length - 1) * stride for length, stride in zip(array.shape, array.strides, strict=True)]
     start = first + sum(reach for reach in reaches if reach < 0)
@@ -122,7 +122,7 @@ def reduce_mapped(array: Any, file: MappedFile) -> Any:
 
 
 def open_mapped(kind: Any, path: str, inode: int, mode: Any, start: int, size: int, layout: tuple[Any, ...]) -> Any:
-    """Raises: FileNotFoundError."""
+    """Map the view that `reduce_mapped` described. Raises: FileNotFoundError."""
     import numpy
 
     if _inode(path) != inode:

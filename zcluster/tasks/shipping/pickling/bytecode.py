@@ -1,4 +1,4 @@
-"""x"""
+"""Find the names that a code object uses, by reading its bytecode."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from typing import Final
 
 
 class CodeInfo:
-    """What a code object, with those inside it, mentions.
+    """The names and strings in a code object, including those of the code nested in it.
 
     Attributes:
-        reads: the globals that it loads or stores.
-        names: the names of globals and attributes.
+        bytes: the code, marshalled.
+        reads: the globals that it loads or stores, in order; `loads` and `stores` tell them apart.
+        imports: the modules that it imports.
+        names: the names of all globals and attributes in it.
     """
 
     def __init__(self, code: types.CodeType) -> None:
@@ -55,16 +57,17 @@ CODES_MAX: Final = 10_000
 
 
 def analyze(code: types.CodeType) -> CodeInfo:
-    """`Code` of it, made once."""
-    found = _codes.get(id(code))
-    if found is None or found.code is not code:
+    """Return the `CodeInfo` of a code object, from a cache."""
+    info = _codes.get(id(code))
+    if info is None or info.code is not code:
         if len(_codes) >= CODES_MAX:
             _codes.clear()
-        found = _codes[id(code)] = CodeInfo(code)
-    return found
+        info = _codes[id(code)] = CodeInfo(code)
+    return info
 
 
 def nested_code(code: types.CodeType) -> Iterator[types.CodeType]:
+    """Yield a code object and all code objects inside it."""
     yield code
     for constant in code.co_consts:
         if type(constant) is types.CodeType:

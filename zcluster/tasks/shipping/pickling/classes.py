@@ -1,8 +1,8 @@
 """Take a class apart, and build it again in a process that cannot import it.
 
 A class arrives in two steps, so that its attributes can refer to it: `build` makes the bare class, and `fill` sets the
-attributes. The program's own `__init_subclass__` hooks and metaclasses do not run again: their effects on the class are
-among its attributes, and their effects elsewhere travel with the program's globals and modules.
+attributes. The program's own `__init_subclass__` hooks and metaclasses do not run again. Their effects on the class are
+among its attributes, and their effects elsewhere are sent with the program's globals and modules.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def _is_own_value(member: Any) -> bool:
 
 
 def _struct_parts(cls: Any, attributes: dict[str, Any]) -> Parts:
-    """A `msgspec.Struct` needs its fields and options when it is created."""
+    """Take a `msgspec.Struct` apart, which needs its fields and options at the moment of its creation."""
     names, defaults = cls.__struct_fields__, cls.__struct_defaults__
     default_of = dict(zip(reversed(names), reversed(defaults), strict=False))
     encoded = dict(zip(names, cls.__struct_encode_fields__, strict=True))
@@ -188,7 +188,7 @@ def build(make: Callable[..., type], args: tuple[Any, ...]) -> type:
     try:
         with _without_hooks(bases, is_defined_by_program):
             return _bypass(_needs_body, args) if _needs_body(metaclass) else make(*args)
-    except Exception as error:  # a library's hook wants more of the class's body
+    except Exception as error:  # a library's hook needs more of the class's body
         warn(f"the effect of defining {args[1]} on its library", f"{type(error).__name__}: {error}")
         with _without_hooks(bases, lambda _: True):
             return _bypass(lambda one: isinstance(vars(one).get("__new__"), staticmethod), args)
@@ -257,12 +257,12 @@ def make_struct(
     number: str,
     _: None,
 ) -> type:
-    """The types of the fields come with the attributes; msgspec reads them at the first use."""
+    """Make a `msgspec.Struct`. The types of its fields come with the attributes; msgspec reads them on first use."""
 
     def post_init(self: Any) -> None:
         vars(cls)["__post_init__"](self)
 
-    if has_post_init:  # msgspec keeps the function that it finds now
+    if has_post_init:  # msgspec keeps the function that it finds when the class is created
         namespace = {**namespace, "__post_init__": post_init}
     declared = [(field, Any, msgspec.field(**given)) for field, given in fields.items()]
     cls: type = msgspec.defstruct(name, declared, bases=bases, namespace=namespace, **options)

@@ -1,6 +1,6 @@
-"""All uses of cloudpickle's private names. `pyproject.toml` bounds its version, and a test covers each name.
+"""Every use of cloudpickle's private names. `pyproject.toml` bounds its version, and a test covers each name.
 
-cloudpickle is imported at the first use, because most submitted functions can be pickled by name.
+cloudpickle is imported on first use, because most submitted functions can be pickled by name.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def is_registered(module: types.ModuleType) -> bool:
     return "cloudpickle" in sys.modules and bool(_module()._is_registered_pickle_by_value(module))
 
 
-# -- class numbers: the same in all processes that got a class from one another ----------------------------------------
+# -- class numbers, which identify a class across all processes that have received it ----------------------------------
 def class_number(cls: type) -> str:
     return str(_module()._get_or_create_tracker_id(cls))
 

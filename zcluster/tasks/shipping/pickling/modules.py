@@ -1,4 +1,13 @@
-"""x"""
+"""Decide which modules are sent by value, and name them so that sender and receiver mean the same one.
+
+The receiver cannot import the script (`__main__`), modules created at run time, or modules that the program has
+registered with `cloudpickle.register_pickle_by_value`. Their names begin with "=":
+
+    json               imported by the receiver
+    =__main__          the script
+    =plugin            sent by value, and entered into the receiver's `sys.modules`
+    =name#PID.N        globals that belong to no module in `sys.modules`, as those of `exec`
+"""
 
 from __future__ import annotations
 
@@ -16,16 +25,16 @@ from zcluster.tasks.shipping.pickling import cloudpickle_internals
 
 MAIN_MODULES: Final = ("__main__", "__mp_main__")
 BOUND_METHODS: Final = (types.MethodType, types.BuiltinMethodType)
-_made_modules: dict[str, dict[str, Any]] = {}
-"""Globals that no entry of `sys.modules` has, by name: see `module_name`. Those of other processes, and our own."""
-_own_made: dict[str, dict[str, Any]] = {}
+_received_namespaces: dict[str, dict[str, Any]] = {}
+"""Globals that belong to no module in `sys.modules`, by name: those of other processes, and below them our own."""
+_own_namespaces: dict[str, dict[str, Any]] = {}
 OWN_MADE_MAX: Final = 64
 _numbers = itertools.count(1)
 _MADE_HERE: Final = "__zcluster_made__"
 
 
 def goes_by_value(name: str) -> bool:
-    """Is what the module `name` defines unknown to other processes?"""
+    """Return whether other processes cannot import what this module defines."""
     if name in MAIN_MODULES:
         return True
     module = sys.modules.get(name)
@@ -35,54 +44,57 @@ def goes_by_value(name: str) -> bool:
 
 
 def module_name(namespace: dict[str, Any]) -> str:
-    """What others call the module whose globals these are."""
+    """Return the name under which other processes know the module that has these globals."""
     if namespace is vars(sys.modules["__main__"]):
         return MAIN
     name = str(namespace.get("__name__"))
     module = sys.modules.get(name)
     if module is not None and getattr(module, "__dict__", None) is namespace:
         return f"={name}" if goes_by_value(name) else name
-    for known, globals_ in itertools.chain(reversed(_own_made.items()), _made_modules.items()):
+    for known, globals_ in itertools.chain(reversed(_own_namespaces.items()), _received_namespaces.items()):
         if globals_ is namespace:
             return known
     made = f"={name}#{os.getpid()}.{next(_numbers)}"
-    _own_made[made] = namespace
+    _own_namespaces[made] = namespace
     return made
 
 
 def forget_old_modules() -> set[str]:
-    """Programs that make functions by `exec` may make a module for each. Returns: which were forgotten, if there were
-    many; their functions get another one when they are pickled again."""
-    if len(_own_made) <= OWN_MADE_MAX:
+    """Forget the oldest anonymous modules if there are too many, and return their names.
+
+    A program that makes functions with `exec` may make a module for each. A function of a forgotten module gets a new
+    one when it is pickled again.
+    """
+    if len(_own_namespaces) <= OWN_MADE_MAX:
         return set()
-    forgotten = list(_own_made)[: -OWN_MADE_MAX // 2]
+    forgotten = list(_own_namespaces)[: -OWN_MADE_MAX // 2]
     for name in forgotten:
-        del _own_made[name]
+        del _own_namespaces[name]
     return set(forgotten)
 
 
 def globals_of(module: str) -> dict[str, Any]:
-    """The globals of a module by that name, which is imported or made if need be. Raises: ImportError."""
+    """Return the globals of a module, importing or creating it if necessary. Raises: ImportError."""
     if module == MAIN:
         return vars(sys.modules["__main__"])
     if not module.startswith("="):
         return vars(importlib.import_module(module))
-    found = _own_made.get(module, _made_modules.get(module))
-    if found is None:
+    namespace = _own_namespaces.get(module, _received_namespaces.get(module))
+    if namespace is None:
         name, _, anonymous = module[1:].partition("#")
         if not anonymous and name in sys.modules:
             return vars(sys.modules[name])
         made = new_module(name)
         if anonymous:
-            found = _made_modules[module] = vars(made)
+            namespace = _received_namespaces[module] = vars(made)
         else:
             sys.modules[name] = made
             vars(made)[_MADE_HERE] = True
             parent, _, last = name.rpartition(".")
             if parent in sys.modules:
                 setattr(sys.modules[parent], last, made)
-            found = vars(made)
-    return found
+            namespace = vars(made)
+    return namespace
 
 
 def new_module(name: str) -> types.ModuleType:
@@ -92,15 +104,15 @@ def new_module(name: str) -> types.ModuleType:
 
 
 def forget_received() -> None:
-    """Let everything that came by value be made anew when it comes again."""
+    """Forget all modules and classes that arrived by value, so that they are rebuilt when they arrive again."""
     for name in [name for name, module in sys.modules.items() if vars(module).get(_MADE_HERE)]:
         del sys.modules[name]
-    _made_modules.clear()
+    _received_namespaces.clear()
     cloudpickle_internals.forget_numbers()
 
 
 def registered_modules() -> Iterator[str]:
-    """Loaded modules that were registered to go by value."""
+    """Yield the loaded modules that the program has registered to be sent by value."""
     for registered in cloudpickle_internals.registered_names():
         for name in list(sys.modules):
             if (name == registered or name.startswith(f"{registered}.")) and name not in MAIN_MODULES:
@@ -114,12 +126,12 @@ def attribute(owner: Any, path: str) -> Any:
 
 
 def is_importable(value: Any) -> bool:
-    """Can other processes import this function or class by its name?"""
+    """Return whether other processes can import this function or class by its name."""
     module, path = getattr(value, "__module__", None), getattr(value, "__qualname__", "<locals>")
     if not isinstance(module, str) or "<locals>" in path or goes_by_value(module):
         return False
     if type(value) is types.FunctionType and value.__globals__ is vars(sys.modules["__main__"]):
-        return False  # a wrapper that the script has put in the place of a module's function
+        return False  # a wrapper with which the script has replaced a module's function
     try:
         return attribute(sys.modules[module], path) is value
     except AttributeError:
@@ -139,7 +151,7 @@ def exported_method(method: Any) -> GlobalName | None:
 replaced: Final[set[GlobalName]] = set()
 """In the program: (module, qualified name) of the attributes that the script assigns."""
 originals: Final[dict[GlobalName, Any]] = {}
-"""In a home: their values after the import."""
+"""In a runner: the values that those attributes had after the import."""
 
 
 def original_name(value: Any) -> GlobalName | None:

@@ -1,18 +1,18 @@
-"""Objects of `multiprocessing` that a program shares with its tasks: locks, queues, events, values, connections.
+"""Share the program's `multiprocessing` objects with its tasks: locks, queues, events, values and connections.
 
-Its own children inherit them, but a home is no child of the program. So a home asks the program for what they are made
-of; queues, events, conditions, barriers and values are made of these three, and pickle as for a spawned child:
+A child process inherits these, but a runner is no child of the program. So a runner asks the program for their basic
+parts. Queues, events, conditions, barriers and values consist of these parts, and pickle as for a spawned child:
 
-    Lock, RLock, Semaphore      of the context "spawn": opened by name, as there
-                                of "fork", the default before Python 3.14: has no name. `RemoteSemaphore` asks the
+    Lock, RLock, Semaphore      of the "spawn" context: opened by name, as in a spawned child
+                                of "fork", the default before Python 3.14: has no name, so `RemoteSemaphore` asks the
                                 program to acquire and release it, which takes about 0.1 ms
     Connection                  the program sends its descriptor
     memory of values, arrays    the same
     socket, `DupFd`             the same
 
-The program must keep the object as long as tasks use it. Mutexes that a home holds when it dies are released.
+The program must keep the object alive while tasks use it. Mutexes that a runner holds when it dies are released.
 
-Threads: the program has one for each thread of a home that asks, and one that accepts them.
+Threads: the program has one that accepts connections, and one for each runner thread that connects.
 """
 
 from __future__ import annotations
@@ -38,52 +38,52 @@ import msgspec
 from zcluster.errors import Unpicklable
 
 MESSAGE_MAX: Final = 4096
-LOOK_S: Final = 0.5
-"""Who waits for a semaphore may die meanwhile: how often that is looked at."""
+POLL_S: Final = 0.5
+"""How often to check that a runner which waits for a semaphore is still alive."""
 PIPE_ATOMIC_BYTES: Final = 4000
-"""A pipe that is writable takes a message of this size at once."""
+"""A writable pipe accepts a message of this size without blocking."""
 _SEMAPHORES: Final = (synchronize.Lock, synchronize.RLock, synchronize.Semaphore, synchronize.BoundedSemaphore)
 _RECURSIVE: Final = 0  # kind of a `SemLock`
 _FD_BYTES: Final = socket.CMSG_SPACE(array.array("i").itemsize)
 _PEER: Final = struct.Struct("3i")  # pid, uid, gid
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
-_BY_NUMBER: Final = 0  # in the place of an object's number: the request names a descriptor
+_BY_NUMBER: Final = 0  # instead of an object's number: the request names a descriptor
 _GONE: Final = "the program has closed or dropped an object that it shares with this task: keep it until the task ends"
 
-Token = tuple[str, int]
-"""(address of the process that has the object, its number there)"""
+ObjectId = tuple[str, int]
+"""(address of the process that owns the object, its number there). A plain tuple, because it is part of pickles."""
 
 
 # -- the program's side -----------------------------------------------------------------------------------------------
 class _Owner:
-    """Answers the homes that ask for objects of this process."""
+    """Serves the runners that use objects of this process."""
 
     def __init__(self) -> None:
         self.address = f"\0zcluster-shared-{os.getpid()}-{os.urandom(8).hex()}"
         self._lock = threading.Lock()
         self._numbers = itertools.count(1)
-        self._tokens: weakref.WeakKeyDictionary[Any, Token] = weakref.WeakKeyDictionary()
+        self._object_ids: weakref.WeakKeyDictionary[Any, ObjectId] = weakref.WeakKeyDictionary()
         self.objects: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.listener.bind(self.address)
         self.listener.listen(256)
         threading.Thread(target=self._accept, name="zcluster-sharing", daemon=True).start()
 
-    def token(self, value: Any) -> Token:
+    def object_id(self, value: Any) -> ObjectId:
         with self._lock:
-            found = self._tokens.get(value)
-            if found is None:
-                found = self._tokens[value] = self.address, next(self._numbers)
-                self.objects[found[1]] = value
-            return found
+            known = self._object_ids.get(value)
+            if known is None:
+                known = self._object_ids[value] = self.address, next(self._numbers)
+                self.objects[known[1]] = value
+            return known
 
     def _accept(self) -> None:
         while True:
             try:
                 peer, _ = self.listener.accept()
             except OSError:  # no descriptor left, perhaps for a moment
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
                 continue
             _, uid, _ = _PEER.unpack(peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
             if uid == os.getuid():
@@ -92,7 +92,7 @@ class _Owner:
                 peer.close()
 
     def _serve(self, peer: socket.socket) -> None:
-        """One thread of a home. What it acquires is acquired by this thread."""
+        """Serve one thread of a runner. This thread holds the locks that the runner's thread acquires."""
         used: dict[int, Any] = {}  # mutexes
         with peer, suppress(OSError):
             while request := peer.recv(MESSAGE_MAX):
@@ -114,7 +114,7 @@ class _Owner:
                     semaphore.release()
 
     def _operate(self, peer: socket.socket, semaphore: Any, operation: str, arguments: list[Any]) -> None:
-        """Raises: OSError, when whoever has asked is gone; then nothing is acquired."""
+        """Run an operation and send its answer. Raises: OSError if the runner is gone; nothing stays acquired."""
         try:
             if operation == "acquire":
                 answer: Any = _acquire(peer, semaphore, *arguments)
@@ -132,17 +132,17 @@ class _Owner:
 
 
 def _acquire(peer: socket.socket, semaphore: Any, block: bool, timeout_s: float | None) -> bool:
-    """Raises: OSError, when `peer` has gone away."""
+    """Acquire a semaphore for a runner. Raises: OSError if the runner goes away while it waits."""
     if not block:
         return bool(semaphore.acquire(False))
     give_up = None if timeout_s is None else time.monotonic() + timeout_s
     while True:
-        left_s = LOOK_S if give_up is None else min(LOOK_S, give_up - time.monotonic())
+        left_s = POLL_S if give_up is None else min(POLL_S, give_up - time.monotonic())
         if semaphore.acquire(True, max(0.0, left_s)):
             return True
         if give_up is not None and time.monotonic() >= give_up:
             return False
-        if select.select([peer], [], [], 0)[0]:  # it asks for nothing else meanwhile: this is its end
+        if select.select([peer], [], [], 0)[0]:  # a waiting runner sends nothing, so the socket has closed
             raise ConnectionResetError
 
 
@@ -151,19 +151,19 @@ def _descriptor(value: Any) -> int:
 
 
 _own: _Owner | None = None
-_making = threading.Lock()
+_creating_lock = threading.Lock()
 
 
 def _owner() -> _Owner:
     global _own
-    with _making:
+    with _creating_lock:
         if _own is None:
             _own = _Owner()
         return _own
 
 
-def _token(value: Any) -> Token:
-    return _owner().token(value)
+def _object_id(value: Any) -> ObjectId:
+    return _owner().object_id(value)
 
 
 class _Descriptor(NamedTuple):
@@ -180,7 +180,7 @@ class _Descriptor(NamedTuple):
         return cls(_owner().address, number, status.st_dev, status.st_ino)
 
     def if_open(self) -> _Descriptor | None:
-        """In the program: None if the number stands for another file by now, or for none."""
+        """In the program: return None if the number has been closed, or reused for another file."""
         with suppress(OSError):
             if self.of(self.number) == self:
                 return self
@@ -190,14 +190,14 @@ class _Descriptor(NamedTuple):
         return self.number
 
     def detach(self) -> int:
-        """In the receiver: a duplicate of its own."""
+        """In the receiver: return a duplicate of the descriptor."""
         return _ask((self.address, _BY_NUMBER), "descriptor", *self)[1]
 
 
 def _after_fork() -> None:
     """A forked child shares its own objects, over its own connections."""
-    global _own, _making, _connections
-    _making = threading.Lock()
+    global _own, _creating_lock, _connections
+    _creating_lock = threading.Lock()
     _connections = threading.local()
     if _own is not None:
         _own.listener.close()
@@ -209,7 +209,7 @@ os.register_at_fork(after_in_child=_after_fork)
 
 # -- pickling ---------------------------------------------------------------------------------------------------------
 class _Sending:
-    """In the place of the child that `multiprocessing` would spawn."""
+    """Stands in for the child that `multiprocessing` would be spawning."""
 
     DupFd = staticmethod(_Descriptor.of)
 
@@ -219,7 +219,7 @@ class _Sending:
 
 @contextmanager
 def sending() -> Iterator[None]:
-    """What is pickled meanwhile on this thread is for tasks: else these objects refuse to be pickled."""
+    """Let this thread pickle objects of `multiprocessing` for tasks. Outside the block they refuse to be pickled."""
     before = context.get_spawning_popen()
     context.set_spawning_popen(_Sending())  # type: ignore[arg-type]
     try:
@@ -235,22 +235,22 @@ def _reduce_as_multiprocessing(value: Any) -> Any:
 def _reduce_semaphore(value: Any) -> Any:
     semaphore = value._semlock
     if isinstance(semaphore, RemoteSemaphore):
-        token = semaphore.token
+        object_id = semaphore.object_id
     elif semaphore.name is not None or not isinstance(context.get_spawning_popen(), _Sending):
         return value.__reduce_ex__(2)
     else:
-        token = _token(value)
-    return _open_semaphore, (token, type(value), semaphore.kind, semaphore.maxvalue)
+        object_id = _object_id(value)
+    return _open_semaphore, (object_id, type(value), semaphore.kind, semaphore.maxvalue)
 
 
 def _reduce_connection(value: Connection) -> Any:
     if not isinstance(context.get_spawning_popen(), _Sending):  # a result
         return _reduce_as_multiprocessing(value)
-    return _open_connection, (_token(value), value.readable, value.writable)
+    return _open_connection, (_object_id(value), value.readable, value.writable)
 
 
 def _reduce_arena(value: heap.Arena) -> Any:
-    return _open_arena, (_arenas_opened.get(value) or _token(value), value.size)
+    return _open_arena, (_arenas_opened.get(value) or _object_id(value), value.size)
 
 
 def _reduce_queue(value: queues.Queue[Any]) -> Any:
@@ -258,14 +258,14 @@ def _reduce_queue(value: queues.Queue[Any]) -> Any:
 
 
 def _reduce_shared(value: Any) -> Any:
-    """Something of `ctypes`: only in shared memory it has a wrapper."""
+    """Reduce a `ctypes` object, which has a wrapper only if it lies in shared memory."""
     if hasattr(value, "_wrapper"):
         return _reduce_as_multiprocessing(value)
     return value.__reduce_ex__(2)
 
 
 def reducers() -> Mapping[type, Callable[[Any], Any]]:
-    """How to pickle them, as a `pickle.Pickler.dispatch_table`."""
+    """Return the reducers for these objects, as a `pickle.Pickler.dispatch_table`."""
     known = reduction.ForkingPickler._extra_reducers  # type: ignore[attr-defined]
     shared = [kind for kind, reduce in known.items() if getattr(reduce, "__name__", "") == "reduce_ctype"]
     return {
@@ -279,18 +279,18 @@ def reducers() -> Mapping[type, Callable[[Any], Any]]:
 
 
 def count_reducers() -> int:
-    """There may be more when this has changed."""
+    """Return a number that changes whenever `reducers` may have grown."""
     return len(reduction.ForkingPickler._extra_reducers)  # type: ignore[attr-defined]
 
 
-# -- the side of a home -----------------------------------------------------------------------------------------------
+# -- the runner's side -------------------------------------------------------------------------------------------------
 _connections = threading.local()
 _ERRORS: Final = {"ValueError": ValueError, "AssertionError": AssertionError, "LookupError": Unpicklable}
 
 
-def _ask(token: Token, operation: str, *arguments: Any) -> tuple[Any, int]:
-    """(the answer, a descriptor or -1). Raises: OSError, when the program is gone."""
-    address, number = token
+def _ask(object_id: ObjectId, operation: str, *arguments: Any) -> tuple[Any, int]:
+    """Send a request to the owner. Return its answer, and a descriptor or -1. Raises: OSError if the owner is gone."""
+    address, number = object_id
     by_address: dict[str, socket.socket] = _connections.__dict__
     connection = by_address.get(address)
     if connection is None:
@@ -302,7 +302,7 @@ def _ask(token: Token, operation: str, *arguments: Any) -> tuple[Any, int]:
         message, ancillary, _, _ = connection.recvmsg(MESSAGE_MAX, _FD_BYTES, socket.MSG_CMSG_CLOEXEC)
         if not message:
             raise ConnectionResetError("the program that shares this object has ended")
-    except BaseException:  # Ctrl-C, too: the answer to this must not be taken for the next one's
+    except BaseException:  # including Ctrl-C: a late answer must not be taken for that of the next request
         by_address.pop(address).close()
         raise
     error, answer = _decode(message)
@@ -311,22 +311,22 @@ def _ask(token: Token, operation: str, *arguments: Any) -> tuple[Any, int]:
     return answer, array.array("i", ancillary[0][2])[0] if ancillary else -1
 
 
-def _own_object(token: Token) -> Any:
-    """If this is the process that has it."""
-    return _own.objects.get(token[1]) if _own is not None and token[0] == _own.address else None
+def _own_object(object_id: ObjectId) -> Any:
+    """Return the object if this process owns it, or else None."""
+    return _own.objects.get(object_id[1]) if _own is not None and object_id[0] == _own.address else None
 
 
 class RemoteSemaphore:
-    """Does what a `_multiprocessing.SemLock` does, by asking the process that has it."""
+    """Behaves as a `_multiprocessing.SemLock`, by sending each operation to the process that owns the real one."""
 
     name: Final = None
     handle: Final = 0
 
-    def __init__(self, token: Token, kind: int, maxvalue: int) -> None:
-        self.token = token
+    def __init__(self, object_id: ObjectId, kind: int, maxvalue: int) -> None:
+        self.object_id = object_id
         self.kind = kind
         self.maxvalue = maxvalue
-        self._holder = 0  # the thread that has it, if it is recursive, and how often
+        self._holder = 0  # the thread that holds a recursive lock; `_held` counts how often
         self._held = 0
 
     def acquire(self, block: bool = True, timeout: float | None = None) -> bool:
@@ -334,7 +334,7 @@ class RemoteSemaphore:
         if self._holder == thread:
             self._held += 1
             return True
-        if not _ask(self.token, "acquire", block, timeout)[0]:
+        if not _ask(self.object_id, "acquire", block, timeout)[0]:
             return False
         if self.kind == _RECURSIVE:
             self._holder, self._held = thread, 1
@@ -346,7 +346,7 @@ class RemoteSemaphore:
             if self._held:
                 return
             self._holder = 0
-        _ask(self.token, "release")
+        _ask(self.object_id, "release")
 
     def __enter__(self) -> bool:
         return self.acquire()
@@ -355,58 +355,58 @@ class RemoteSemaphore:
         self.release()
 
     def _is_mine(self) -> bool:
-        return self._holder == threading.get_ident() or bool(_ask(self.token, "_is_mine")[0])
+        return self._holder == threading.get_ident() or bool(_ask(self.object_id, "_is_mine")[0])
 
     def _count(self) -> int:
-        return self._held if self._holder == threading.get_ident() else int(_ask(self.token, "_count")[0])
+        return self._held if self._holder == threading.get_ident() else int(_ask(self.object_id, "_count")[0])
 
     def _get_value(self) -> int:
-        return int(_ask(self.token, "_get_value")[0])
+        return int(_ask(self.object_id, "_get_value")[0])
 
     def _is_zero(self) -> bool:
-        return bool(_ask(self.token, "_is_zero")[0])
+        return bool(_ask(self.object_id, "_is_zero")[0])
 
     def _after_fork(self) -> None:
         self._holder = self._held = 0
 
 
-def _open_semaphore(token: Token, kind: type[Any], semaphore_kind: int, maxvalue: int) -> Any:
-    own = _own_object(token)
+def _open_semaphore(object_id: ObjectId, kind: type[Any], semaphore_kind: int, maxvalue: int) -> Any:
+    own = _own_object(object_id)
     if own is not None:
         return own
     for one in _SEMAPHORES:  # for the children that a task starts
         reduction.register(one, _reduce_semaphore)
-    found = object.__new__(kind)
-    found._semlock = RemoteSemaphore(token, semaphore_kind, maxvalue)
-    found._is_fork_ctx = False
-    found._make_methods()
-    return found
+    semaphore = object.__new__(kind)
+    semaphore._semlock = RemoteSemaphore(object_id, semaphore_kind, maxvalue)
+    semaphore._is_fork_ctx = False
+    semaphore._make_methods()
+    return semaphore
 
 
-def _open_descriptor(token: Token) -> int:
-    own = _own_object(token)
-    return os.dup(_descriptor(own)) if own is not None else _ask(token, "descriptor")[1]
+def _open_descriptor(object_id: ObjectId) -> int:
+    own = _own_object(object_id)
+    return os.dup(_descriptor(own)) if own is not None else _ask(object_id, "descriptor")[1]
 
 
-def _open_connection(token: Token, readable: bool, writable: bool) -> Connection:
-    return Connection(_open_descriptor(token), readable, writable)
+def _open_connection(object_id: ObjectId, readable: bool, writable: bool) -> Connection:
+    return Connection(_open_descriptor(object_id), readable, writable)
 
 
-_arenas: Final[weakref.WeakValueDictionary[Token, heap.Arena]] = weakref.WeakValueDictionary()
-_arenas_opened: Final[weakref.WeakKeyDictionary[heap.Arena, Token]] = weakref.WeakKeyDictionary()
+_arenas: Final[weakref.WeakValueDictionary[ObjectId, heap.Arena]] = weakref.WeakValueDictionary()
+_arenas_opened: Final[weakref.WeakKeyDictionary[heap.Arena, ObjectId]] = weakref.WeakKeyDictionary()
 
 
-def _open_arena(token: Token, size: int) -> heap.Arena:
-    found = _own_object(token) or _arenas.get(token)
-    if found is None:
-        found = _arenas[token] = heap.Arena(size, _open_descriptor(token))
-        _arenas_opened[found] = token
-        weakref.finalize(found, os.close, found.fd).atexit = False
-    return found
+def _open_arena(object_id: ObjectId, size: int) -> heap.Arena:
+    arena = _own_object(object_id) or _arenas.get(object_id)
+    if arena is None:
+        arena = _arenas[object_id] = heap.Arena(size, _open_descriptor(object_id))
+        _arenas_opened[arena] = object_id
+        weakref.finalize(arena, os.close, arena.fd).atexit = False
+    return arena
 
 
 class _TaskQueue(queues.Queue):  # type: ignore[type-arg]
-    """What a task puts into it is there when the task ends, although its process may end, too."""
+    """A queue that writes small items at once, so that they survive if the runner exits right after the task."""
 
     _closed: bool
     _sem: Any
@@ -417,7 +417,7 @@ class _TaskQueue(queues.Queue):  # type: ignore[type-arg]
     def put(self, obj: Any, block: bool = True, timeout: float | None = None) -> None:
         data = reduction.ForkingPickler.dumps(obj)
         if self._thread is not None or len(data) > PIPE_ATOMIC_BYTES or self._closed:
-            super().put(obj, block, timeout)  # by a thread, which waits for whoever reads
+            super().put(obj, block, timeout)  # through the feeder thread, which waits for a reader
             return
         if not self._sem.acquire(block, timeout):
             raise Full
@@ -431,6 +431,6 @@ class _TaskQueue(queues.Queue):  # type: ignore[type-arg]
 
 
 def _open_queue(state: Any) -> queues.Queue[Any]:
-    found = _TaskQueue.__new__(_TaskQueue)
-    found.__setstate__(state)
-    return found
+    queue = _TaskQueue.__new__(_TaskQueue)
+    queue.__setstate__(state)
+    return queue

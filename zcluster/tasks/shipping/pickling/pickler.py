@@ -1,19 +1,17 @@
-"""Functions, classes and exceptions as bytes, for a process that cannot import them.
+"""Pickle functions, classes and exceptions for a process that cannot import them.
 
-`pickle` writes a function or class as a name, to be imported. That is right for modules that both sides have as files.
-The script itself (`__main__`), modules made at run time and those that `cloudpickle.register_pickle_by_value` names are
-known to one side only: what they define is written by value. A function is its code, its cells, and the names that it
-reads from its module; the receiver runs it in the module of the same name, where all functions see the same globals.
+`pickle` writes a function or class as a name to import. That is right for modules that both sides have as files. What
+the script defines is written *by value* instead (`modules` says which other modules count as such). A function is
+written as its code, its cells, and the names that it reads from its module. The receiver runs it in the module of the
+same name, so all functions there share their globals.
 
-    sender                                          receiver
-    Pickler: code, attributes    ---bytes--->       make_function, make_class, ...
-             and references                         refer: what its module has under that name
+    def price(n): return n * rate       rebuild.make_function(("=__main__", "price"), serial, code, cells, ("rate",))
+                                        where `rate` is whatever the receiver's `__main__` has under that name
 
-    def price(n): return n * rate       make_function(("=__main__", "price"), serial, code, cells, reads=("rate",))
-                                        and `rate` is what the receiver's `__main__` has under that name
-
-Who receives may be the program, which gets results, or one of its homes, which learns definitions. A `Home` is told
-about each global that is made and each that is read, so that it can bring them in when they are needed.
+    TaskPickler      the function and the arguments of a task
+    GlobalPickler    the value of a global
+    ResultPickler    a result, on its way back to the program
+    LocalPickler     a result that stays in this process
 """
 
 from __future__ import annotations
@@ -82,7 +80,7 @@ from zcluster.tasks.shipping.pickling.value_types import (
 
 @functools.cache
 def _typed_lines(file: str) -> list[str]:
-    """The program itself where it came by `python -c`, or from a file as standard input."""
+    """Return the program's source if it was given by `python -c`, or as a file on standard input."""
     text = ""
     if file == "<string>" and "-c" in sys.orig_argv[:-1]:
         text = sys.orig_argv[sys.orig_argv.index("-c") + 1]
@@ -93,7 +91,7 @@ def _typed_lines(file: str) -> list[str]:
 
 
 def _source(function: types.FunctionType) -> tuple[tuple[str, int, list[str]], ...]:
-    """Lines of a function that the receiver cannot read from a file."""
+    """Return the lines of a function that the receiver cannot read from a file, as (file, first line, lines)."""
     code = function.__code__
     if os.path.exists(code.co_filename):
         return ()
@@ -104,22 +102,22 @@ def _source(function: types.FunctionType) -> tuple[tuple[str, int, list[str]], .
 
 
 def _submodules(module: types.ModuleType, names: set[str]) -> Iterator[str]:
-    """Imported submodules that a function can reach through `module`: `xml.etree` where it says xml and etree."""
+    """Yield the imported submodules that code with these names can reach, such as `xml.etree` through `xml`."""
     if hasattr(module, "__path__"):
         for name in names:
-            found = sys.modules.get(f"{module.__name__}.{name}")
-            if isinstance(found, types.ModuleType):
-                yield found.__name__
-                yield from _submodules(found, names)
+            submodule = sys.modules.get(f"{module.__name__}.{name}")
+            if isinstance(submodule, types.ModuleType):
+                yield submodule.__name__
+                yield from _submodules(submodule, names)
 
 
 def by_number(cls: type) -> tuple[Any, ...]:
-    """Return the reduction of a class that the receiver has."""
+    """Reduce a class that the receiver already has to its number."""
     return own_class, (cloudpickle_internals.class_number(cls), cls.__qualname__)
 
 
 def reduce_exception(error: BaseException) -> Any:
-    """How to pickle it: its own way if it has one, or by its arguments and attributes."""
+    """Reduce an exception by its arguments and attributes, or return NotImplemented if it pickles itself."""
     cls = type(error)
     own = next(one for one in cls.__mro__ if "__reduce__" in vars(one) or "__reduce_ex__" in vars(one))
     if cls.__module__ == "builtins" or own.__module__ != "builtins":
@@ -142,12 +140,13 @@ REDUCERS: Final[Mapping[type, Callable[[Any], Any]]] = {
 }
 
 
-_SHARED_BY: Final = frozenset(f"multiprocessing.{name}" for name in ("connection", "heap", "synchronize"))
+_MULTIPROCESSING_MODULES: Final = frozenset(f"multiprocessing.{name}" for name in ("connection", "heap", "synchronize"))
 
 
-def _sharing() -> Any:
-    """The module for objects of `multiprocessing`, if there can be any."""
-    if not _SHARED_BY & sys.modules.keys():  # asked for each pickle: `isdisjoint` would go through all modules
+def _multiprocessing_support() -> Any:
+    """Return the module that pickles objects of `multiprocessing`, or None if the program cannot have any."""
+    # This runs for each pickle, and `isdisjoint` would iterate over all modules.
+    if not _MULTIPROCESSING_MODULES & sys.modules.keys():
         return None
     from zcluster.tasks.shipping.pickling import multiprocessing
 
@@ -156,9 +155,12 @@ def _sharing() -> Any:
 
 @functools.cache
 def _reducers(of_globals: bool, shared: int) -> ChainMap[type, Callable[[Any], Any]]:
-    """`shared`: changes when there are more of `sharing`."""
+    """Return the dispatch table. `shared` is the number of reducers in `multiprocessing`, as a key for the cache."""
     own = {**REDUCERS, **special_types.GLOBAL_REDUCERS} if of_globals else dict(REDUCERS)
-    return ChainMap(own, _sharing().reducers() if shared else {}, cloudpickle_internals.reducers())
+    return ChainMap(own, _multiprocessing_support().reducers() if shared else {}, cloudpickle_internals.reducers())
+
+
+_MADE_BY_IMPORT: Final = frozenset(("__builtins__", "__loader__", "__spec__", "__cached__"))
 
 
 class Root(NamedTuple):
@@ -191,19 +193,20 @@ class Pickler(pickle.Pickler):
     """Writes by value what the receiver cannot import.
 
     Args:
-        names: id -> name, of values that are written as a reference to a global.
-        root: the name of the global whose value is being written: that one is not.
-        lenient: replace what cannot be pickled by something that says so when it is used.
+        names: the values to write as references to globals, by `id`.
+        root: the global whose value is being written, if any.
+        lenient: replace what cannot be pickled by a placeholder that raises when it is used.
+
     Attributes:
-        reads: globals that the receiver will need.
-        functions, classes: what was written by value.
+        reads: the globals that the receiver will need.
+        functions, classes: those that were written by value.
         referred: the value of each global that was written as a reference.
-        exports: finds the objects that are written as a reference to an imported module.
-        inheritance: the objects that the receiver has from a fork.
+        exports: finds the objects to write as references into imported modules.
+        inheritance: finds the objects that the receiver has from a fork.
     """
 
     _shares_data = False
-    """Data is copied, as arguments are, though it may be the value of a global as well."""
+    """If False, mutable data is copied, as arguments are, even if it is also the value of a global."""
     _use: reducers.Use = "result"
     exports: ExportedObjects | None = None
     inheritance: InheritedObjects | None = None
@@ -218,9 +221,9 @@ class Pickler(pickle.Pickler):
         root: Root | None = None,
         lenient: bool = False,
     ) -> None:
-        sharing = _sharing()
+        support = _multiprocessing_support()
         self._registered = reducers.tables().by_value[self._use]
-        own = _reducers(self._shares_data, 0 if sharing is None else sharing.count_reducers())
+        own = _reducers(self._shares_data, 0 if support is None else support.count_reducers())
         self.dispatch_table = own.new_child(self._registered)
         super().__init__(file, 5, buffer_callback=buffer_callback)
         self.reads: dict[GlobalName, None] = {}
@@ -279,7 +282,7 @@ class Pickler(pickle.Pickler):
         return refer, tuple(name)
 
     def _reduce_in_global(self, value: Any) -> Any:
-        """A child process does not pickle its globals, so the pickling hooks of their classes must not alter them."""
+        """Reduce without the class's pickling hooks: a child process has its globals without pickling them."""
         kind = type(value)
         if kind in self._registered:
             return NotImplemented
@@ -338,9 +341,9 @@ class Pickler(pickle.Pickler):
         if not serial:
             if function.__globals__ is vars(rebuild) or is_importable(function):
                 return NotImplemented
-            found = self._through_class(function)
-            if found is not None:
-                return found
+            reduced = self._through_class(function)
+            if reduced is not None:
+                return reduced
         code = analyze(function.__code__)
         namespace = function.__globals__
         module = module_name(namespace)
@@ -371,7 +374,7 @@ class Pickler(pickle.Pickler):
         return make_function, args, state, None, None, set_function
 
     def _through_class(self, value: Any) -> Any:
-        """What a global class has as an attribute is found there, unless that class is just being written."""
+        """Reduce an attribute of a global class to a look-up there, unless that class is being written."""
         first, _, path = value.__qualname__.partition(".")
         if not path or "<locals>" in path:
             return None
@@ -427,11 +430,8 @@ class Pickler(pickle.Pickler):
         return tuple(map(tuple, reads)) or None
 
 
-_MADE_BY_IMPORT: Final = frozenset(("__builtins__", "__loader__", "__spec__", "__cached__"))
-
-
 def _has_pickling_hooks(value: Any) -> bool:
-    """Return whether it is a plain instance of one of the program's classes that interferes with pickling."""
+    """Return whether the value is a plain instance of a class of the program that customizes its pickling."""
     kind = type(value)
     own = {name for cls in kind.__mro__[:-1] for name in vars(cls)}
     if own & {"__reduce__", "__reduce_ex__"} or not own & {"__getstate__", "__getattr__", "__new__"}:
@@ -447,22 +447,22 @@ def _by_name_if_exported(value: Any) -> Any:
 
 
 class TaskPickler(Pickler):
-    """For tasks: they share the program's objects of `multiprocessing`."""
+    """Writes for tasks, which share the program's objects of `multiprocessing`."""
 
     _use: reducers.Use = "argument"
 
     def dump(self, value: Any) -> None:
-        sharing = _sharing()
-        with nullcontext() if sharing is None else sharing.sending():
+        support = _multiprocessing_support()
+        with nullcontext() if support is None else support.sending():
             super().dump(value)
 
 
 class GlobalPickler(TaskPickler):
-    """For the value of a global: objects that other globals hold as well stay the same object.
+    """Writes the value of a global, preserving the identity of objects that other globals contain too.
 
     Attributes:
-        aliases: set by a caller that wants `contents`, and tokens for shared objects.
-        contents: by id, the objects with an identity that were written.
+        tokens: the tokens of those objects, by `id`; see `globals.aliases`. None if `contents` is not wanted.
+        contents: the objects with an identity that were written, by `id`.
     """
 
     _shares_data = True
@@ -493,12 +493,12 @@ class GlobalPickler(TaskPickler):
         token = self.tokens.get(id(value))
         if token is None:
             return None
-        self._tagged = value  # the next object to be written, as a part of this id
+        self._tagged = value  # it is written next, as a part of this persistent id
         return token, value
 
 
 class Contents:
-    """A list, dictionary or set that is written as the value of a global."""
+    """Wraps the container that is the value of a global, since `pickle` has no hook for built-in containers."""
 
     def __init__(self, value: Any) -> None:
         self.value = value
@@ -513,21 +513,21 @@ class Contents:
 
 
 class LocalPickler(Pickler):
-    """For a receiver that has the classes: the program to which a home answers, or this process itself."""
+    """Writes for this process itself, which has all the classes."""
 
     def _class(self, cls: type, name: GlobalName) -> Any:
         return by_number(cls) if cls.__flags__ & HEAP_TYPE and not is_importable(cls) else super()._class(cls, name)
 
 
 def dump_for_here(value: Any, keep: Callable[[pickle.PickleBuffer], Any] | None, lenient: bool) -> bytes:
-    """See `payload.DumpByValue`."""
+    """Implement `payload.DumpByValue` for the result of a task that ran in the process that submitted it."""
     file = io.BytesIO()
     LocalPickler(file, {}, keep, lenient=lenient).dump(value)
     return file.getvalue()
 
 
 class ResultPickler(Pickler):
-    """Classes that came from the program go back as the program's own."""
+    """Writes a runner's results. Classes that came from the program go back as the program's own."""
 
     def _class(self, cls: type, name: GlobalName) -> Any:
         return by_number(cls) if cls in classes.received else super()._class(cls, name)

@@ -1,4 +1,4 @@
-"""Say what could not be sent to a home: by a placeholder that raises an error when it is used, or by a warning."""
+"""Report what could not be sent to a runner: by a placeholder that raises when it is used, or by a warning."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ REMEDY: Final = (
 
 
 def warn(subject: str, reason: str = "", line: int = 0) -> None:
-    """Warn of set-up that tasks lack. `line`: of the script."""
+    """Warn that tasks lack a part of the program's set-up. `line` is a line of the script."""
     text = (
         f"zcluster: {subject} does not reach the program's tasks{f' ({reason})' if reason else ''}. "
         f"Do it in an initializer, or pass {FORK} to Executor"

@@ -1,4 +1,4 @@
-"""x"""
+"""Pickle with the standard pickler, and helpers for any pickler. This module imports quickly."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 from zcluster.tasks.shipping.pickling import reducers
 
 Keep = Callable[[pickle.PickleBuffer], bool]
+"""A `buffer_callback` for `pickle`: returns whether to keep the buffer inside the pickle."""
 
 
 def plain_pickle(value: Any) -> bytes:
@@ -17,6 +18,7 @@ def plain_pickle(value: Any) -> bytes:
 
 
 def dump_plain(value: Any, keep: Keep | None, use: reducers.Use) -> bytes:
+    """Pickle with the standard pickler and the reducers that apply to this use."""
     table = reducers.tables().plain[use]
     if table is None:
         return pickle.dumps(value, 5, buffer_callback=keep)
@@ -28,7 +30,7 @@ def dump_plain(value: Any, keep: Keep | None, use: reducers.Use) -> bytes:
 
 
 def is_being_changed(error: Exception) -> bool:
-    """Was it raised because another thread has changed what was being read? Then it may work the next time."""
+    """Return whether the error means that another thread changed what was being read, so that a retry may work."""
     return isinstance(error, RuntimeError) and "during iteration" in str(error)
 
 
@@ -37,7 +39,7 @@ class TooBig(Exception):
 
 
 class BoundedFile(io.BytesIO):
-    """A file that ends a pickler's work early, by raising TooBig."""
+    """A file that stops a pickler early, by raising TooBig."""
 
     def __init__(self, limit: int) -> None:
         super().__init__()
@@ -50,7 +52,7 @@ class BoundedFile(io.BytesIO):
 
 
 class Evaluated:
-    """Pickles as what `function(*args)` gives where it is unpickled."""
+    """Pickles as the result of calling `function(*args)` in the receiver."""
 
     def __init__(self, function: Callable[..., Any], *args: Any) -> None:
         self._call = function, args

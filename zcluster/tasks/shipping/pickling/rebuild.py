@@ -1,4 +1,10 @@
-"""x"""
+"""The receiving side of `pickler`: the functions that its pickles call in order to rebuild functions and classes.
+
+The receiver is either the program, which loads results, or one of its runners, which loads definitions. In a runner,
+`receiver` is told of each global that is built or read, so that it can bind globals just when they are needed.
+
+A pickle that contains code or refers to a global names this module. `program` relies on that to recognize such pickles.
+"""
 
 from __future__ import annotations
 
@@ -26,56 +32,58 @@ PlainName = tuple[str, str]
 
 
 class Receiver(Protocol):
-    """What runs the tasks of another program in this process; see `namespace`."""
+    """Binds the globals of another program in this process. `globals.binding` implements it."""
 
     def made(self, name: GlobalName, serial: int, value: Any) -> Any:
-        """The global `name` exists, though it may not be complete: from now on others may refer to it.
+        """Note that a global's object exists. It may be incomplete, but other objects can refer to it from here on.
 
-        Returns: the value, or the one that was made while its own arguments were loaded.
+        Returns:
+            The value, or the object that was already made while the arguments for this one were loaded.
         """
 
     def need_now(self, name: GlobalName) -> None:
-        """The object is needed, even if the global is being bound."""
+        """Provide the global's object, even if the global is being bound."""
 
     def need(self, names: Iterable[GlobalName]) -> None:
-        """They are about to be read."""
+        """Bind these globals as the current context defines them, because they are about to be read."""
 
     def need_soon(self, names: Iterable[GlobalName]) -> None:
-        """They will be read once the class that is being built, if any, is complete."""
+        """Bind these globals as soon as the class that is being built, if any, is complete."""
 
     def begin_class(self) -> None:
-        """A class is being built."""
+        """Note that a class is being built."""
 
     def end_class(self) -> None:
-        """The class that was begun last is complete."""
+        """Note that the class that was begun last is complete."""
 
     def shared(self, token: int, copy: Any) -> Any:
-        """Return the one object that several globals contain; see `aliases`."""
+        """Return the single object that several globals contain; see `globals.aliases`."""
 
     def is_filled(self, cell: types.CellType) -> bool:
-        """Return whether the cell is shared with a function that has arrived before."""
+        """Return whether the cell is shared with a function that arrived earlier."""
 
     def merged(self, ours: Any, base: Any, theirs: Any) -> Any:
-        """Return the value for an attribute that the program has sent again; see `merging`."""
+        """Return the value for a class attribute that the program has sent again; see `globals.merging`."""
 
     def known_function(self, name: GlobalName, serial: int) -> types.FunctionType | None:
-        """The function that an earlier definition of the same function made."""
+        """Return the function that an earlier definition of the same function built, or None."""
 
     def need_module(self, module: str) -> None:
-        """Globals of a module that goes by value."""
+        """Bind all globals of a module that is sent by value."""
 
     def need_all(self) -> None:
-        """Everything is about to be looked at."""
+        """Bind all globals."""
 
     def scattered(self, key: bytes) -> Any:
-        """A value that was sent ahead."""
+        """Return a scattered value, always as the same object."""
 
 
 receiver: Receiver | None = None
+"""Set in a runner; None in the program."""
 
 
 class _Unpickler(pickle.Unpickler):
-    """Reads what `GlobalPickler` wrote."""
+    """Resolves the persistent ids of `GlobalPickler`: (module, variable), or (token, copy)."""
 
     def persistent_load(self, key: tuple[Any, Any]) -> Any:
         if type(key[0]) is str:
@@ -95,14 +103,14 @@ def load_definition(definition: Definition) -> Any:
 
 # -- references --------------------------------------------------------------------------------------------------------
 def refer(module: str, variable: str) -> Any:
-    """What the module has under that name."""
+    """Return the value of a global in this process."""
     if receiver is not None:
         receiver.need_now(GlobalName(module, variable))
     return globals_of(module)[variable]
 
 
 class Reference:
-    """Pickles as what a module has under a name."""
+    """Pickles as the receiver's value of a global."""
 
     def __init__(self, name: GlobalName) -> None:
         self.name = name
@@ -112,7 +120,7 @@ class Reference:
 
 
 def find_module(module: str) -> types.ModuleType:
-    """A module that goes by value, as an object."""
+    """Return a module that is sent by value, with all its globals bound."""
     namespace = globals_of(module)
     if receiver is not None:
         receiver.need_module(module)
@@ -120,11 +128,11 @@ def find_module(module: str) -> types.ModuleType:
 
 
 own_scattered: Final[weakref.WeakValueDictionary[bytes, Any]] = weakref.WeakValueDictionary()
-"""Handles of this process by the keys of their definitions."""
+"""The handles that this process has created, by the keys of their definitions."""
 
 
 def find_scattered(key: bytes) -> Any:
-    """The value behind a handle."""
+    """Return the value behind a `Scattered` handle."""
     own = own_scattered.get(key)
     if own is not None:
         return load_definition(own.definition)
@@ -133,6 +141,7 @@ def find_scattered(key: bytes) -> Any:
 
 
 def original(module: str, path: str) -> Any:
+    """Return a module's attribute as its import defined it, even if the program has replaced it."""
     imported = importlib.import_module(module)
     name = GlobalName(module, path)
     return originals[name] if name in originals else attribute(imported, path)
@@ -144,7 +153,7 @@ def new_cell() -> types.CellType:
 
 
 def cell_content(cell: types.CellType) -> tuple[Any, ...]:
-    """(what the cell holds,), or nothing."""
+    """Return the content of a cell as a tuple of one item, or an empty tuple for an empty cell."""
     try:
         return (cell.cell_contents,)
     except ValueError:
@@ -154,12 +163,12 @@ def cell_content(cell: types.CellType) -> tuple[Any, ...]:
 def make_function(
     plain_name: PlainName, serial: int, code: bytes, cells: tuple[types.CellType, ...] | None, reads: tuple[str, ...]
 ) -> types.FunctionType:
-    """A function without its attributes, which `set_function` adds.
+    """Return a function without its attributes, which `set_function` adds.
 
     Args:
-        name: (module, "") unless it is the value of a global.
-        serial: of a global: functions with the same number are one function that was changed.
-        reads: globals of its module.
+        plain_name: (module, "") unless the function is the value of a global.
+        serial: of the global. A function with the serial of an earlier one is the same function, changed in place.
+        reads: the globals of its module that it reads.
     """
     name, body = GlobalName(*plain_name), marshal.loads(code)
     function = receiver.known_function(name, serial) if receiver is not None and serial else None
@@ -179,7 +188,7 @@ def set_function(function: types.FunctionType, state: dict[str, Any]) -> None:
         if content and not (receiver is not None and receiver.is_filled(cell)):
             cell.cell_contents = content[0]
     for name in state.pop("imports"):
-        with suppress(ImportError):  # then it is missing where it is used
+        with suppress(ImportError):  # the task fails only if it uses the module
             importlib.import_module(name)
     for file, first, text in state.pop("source"):
         _add_source(file, first, text)
@@ -190,7 +199,7 @@ def set_function(function: types.FunctionType, state: dict[str, Any]) -> None:
 
 
 def _add_source(file: str, first: int, text: list[str]) -> None:
-    """Let tracebacks show lines of something that is no file here."""
+    """Let tracebacks show source lines that are in no file here."""
     lines = list(linecache.getlines(file))
     lines += ["\n"] * (first + len(text) - len(lines))
     lines[first : first + len(text)] = text
@@ -220,7 +229,7 @@ def make_class(plain_name: PlainName, make: Callable[..., type], args: tuple[Any
 def set_class(cls: Any, state: tuple[tuple[dict[str, Any], Any], dict[str, dict[str, Any]]]) -> None:
     """Give a class its attributes, and delete those that only an earlier definition had."""
     (attributes, _), members = state
-    if cls not in own_classes:  # otherwise it has come back, and may be newer here
+    if cls not in own_classes:  # otherwise the class has come back to its owner, where it may be newer
         before = classes.received.get(cls, {})
         _update_class(cls, attributes, before.keys() - attributes.keys())
         for name, own in members.items():
@@ -236,7 +245,7 @@ def patch_class(cls: type, changes: tuple[dict[str, Any], list[str]]) -> None:
 
 
 def _update_class(cls: type, attributes: dict[str, Any], removed: Iterable[str]) -> None:
-    """Keep the data that tasks and the initializer have put into the attributes."""
+    """Set the program's attributes, keeping the data that tasks and the initializer have put into them."""
     before, removed = classes.received.get(cls, {}), set(removed)
     classes.received[cls] = {name: before[name] for name in before.keys() - removed} | baselines(attributes)
     merged = dict(attributes)
@@ -259,22 +268,22 @@ def baselines(attributes: Mapping[str, Any]) -> dict[str, bytes | None]:
 
 
 def own_class(number: str, name: str) -> type:
-    """Return the class that this process knows under that number."""
+    """Return the class that this process knows under that number. Raises: LookupError."""
     cls = cloudpickle_internals.numbered_classes().get(number)
     if cls is None:
-        raise LookupError(f"the class {name} does not exist here any more")
+        raise LookupError(f"the class {name} no longer exists in this process")
     return cls
 
 
 # -- other values ------------------------------------------------------------------------------------------------------
 def make_global(plain_name: PlainName, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-    """The value of a global that others may refer to before it is complete."""
+    """Build the value of a global, and let other objects refer to it before it is complete."""
     name, value = GlobalName(*plain_name), make(*args)
     return value if receiver is None or not name.variable else receiver.made(name, 0, value)
 
 
 def make_exception(cls: type[BaseException], args: tuple[Any, ...]) -> BaseException:
-    """An exception with these `args`, without its own `__init__`, which may want others."""
+    """Build an exception with these `args` without calling its own `__init__`, which may take other arguments."""
     error = cls.__new__(cls, *args)
     with suppress(TypeError):
         vars(_builtin_base(cls))["__init__"](error, *args)

@@ -1,7 +1,7 @@
-"""Reducers that take precedence when globals, arguments and results are pickled.
+"""Dispatch tables with the reducers that take precedence when globals, arguments and results are pickled.
 
-These are ours for arrays (`arrays`), and those that the program and its libraries have registered with `copyreg` or
-with `multiprocessing`. Objects of `multiprocessing` itself are in `sharing`.
+These are the reducers for `arrays`, and those that the program and its libraries have registered with `copyreg` or with
+`multiprocessing`. The objects of `multiprocessing` itself are handled by this package's module of that name.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _tables: Tables | None = None
 
 
 def tables() -> Tables:
-    """The tables for the reducers that are registered now."""
+    """Return the tables for the reducers that are currently registered."""
     global _tables
     known = _tables
     registered, has_numpy = _multiprocessing_registry(), hasattr(sys.modules.get("numpy"), "memmap")
@@ -64,7 +64,7 @@ def _is_foreign(reducer: Callable[[Any], Any]) -> bool:
 
 
 def _needs_by_value(value: Any) -> Any:
-    """Reducers of `multiprocessing` may hand out descriptors, so they are not tried in a pickle that may be dropped."""
+    """Refuse to run a reducer of `multiprocessing` in a trial pickle, because it may hand out descriptors."""
     raise pickle.PicklingError(f"a {type(value).__name__} needs the reducers of multiprocessing")
 
 

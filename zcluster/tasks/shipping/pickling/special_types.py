@@ -71,7 +71,7 @@ def set_attributes(target: Any, attributes: dict[str, Any]) -> None:
 
 
 def _reduce_thread_local(local: threading.local) -> Any:
-    """A subclass that takes arguments cannot be made again, because the arguments are not accessible."""
+    """Reduce a `threading.local`. A subclass that takes arguments cannot be rebuilt, since they are hidden."""
     return type(local), (), dict(vars(local)), None, None, set_attributes
 
 
@@ -202,7 +202,7 @@ def reduce_to_dictionary(value: Any) -> Any:
 
 
 def _reduce_type_variable(variable: Any) -> Any:
-    """cloudpickle does not know the variables of `class Box[T]`."""
+    """Reduce a type variable, including those of `class Box[T]`, which cloudpickle does not know."""
     if not getattr(variable, "__infer_variance__", False):
         return cloudpickle_internals.reducers()[typing.TypeVar](variable)
     make = functools.partial(variable.__class__, bound=variable.__bound__, infer_variance=True)
@@ -243,7 +243,7 @@ def _reduce_codec(codec: Any) -> Any:
 
 
 UNNAMED_TYPES: Final[dict[type, Callable[[], Any]]] = {_thread.LockType: threading.Lock}
-"""Types that have no importable name on some versions of Python, each with a maker of an instance."""
+"""Types that have no importable name in some versions of Python, each with a function that makes an instance."""
 
 
 def type_made_by(make: Callable[[], Any]) -> type:
@@ -280,5 +280,5 @@ GLOBAL_REDUCERS: Final[Mapping[type, Reducer]] = {
     itertools.count: _reduce_count,
     weakref.ref: _reduce_reference,
 }
-"""For globals only. A home has its own locks where the program has global ones; as an argument, a copy of a lock would
-exclude nothing."""
+"""For globals only. A runner gets its own lock for each global lock, as a spawned child would. A lock as an argument
+is refused, because its copy would exclude nothing."""

@@ -1,4 +1,8 @@
-"""x"""
+"""Classify values by their type, without running any of their code.
+
+plain     numbers, strings, bytes and None
+frozen    cannot change in place, so that comparing identities is enough to detect a change
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,7 @@ import typing
 from typing import Any, Final
 
 ABSENT: Final = object()
+"""Stands for a global, an attribute or an item that does not exist."""
 CLASS_CACHES: Final = frozenset(("__slotnames__", "__annotations_cache__", "__annotate_func__", "__msgspec_cache__"))
 """Attributes that appear in a class when it is merely used."""
 PLAIN: Final = frozenset((int, float, complex, str, bytes, bool, type(None)))
@@ -27,7 +32,7 @@ _FROZEN: Final = PLAIN | frozenset(
     )
 )
 _FROZEN_BY_NAME: Final = frozenset(
-    f"{module}.{name}"  # they are not imported for the sake of this
+    f"{module}.{name}"  # by name, so that the modules need not be imported
     for module, names in {
         "datetime": ("datetime", "date", "time", "timedelta", "timezone"),
         "_struct": ("Struct",),
@@ -45,14 +50,14 @@ _FROZEN_BY_NAME: Final = frozenset(
     }.items()
     for name in names
 )
-"""What never changes, or what is watched by its parts (functions), or has no state that would travel (locks)."""
+"""Types that are immutable, are tracked by their parts (functions), or have no state that is sent (locks)."""
 _MUTABLE: Final = frozenset((dict, list, set, bytearray, object, types.CellType, types.SimpleNamespace))
 _WITHOUT_IDENTITY: Final = frozenset(("builtins", "typing", "types", "dataclasses", "functools", "logging", "pickle"))
 _IMMUTABLE: Final = PLAIN | {tuple, frozenset}
 
 
 def is_frozen(value: Any) -> bool:
-    """Is it enough to look whether it is still the same object?"""
+    """Return whether comparing identities is enough to detect a change of the value."""
     kind = type(value)
     if kind in _FROZEN:
         return True
@@ -69,7 +74,7 @@ def has_identity(value: Any) -> bool:
     if kind in _MUTABLE or kind.__module__ == "_thread":
         return True
     if kind is types.FunctionType:
-        return "<" in value.__qualname__  # the others have a name
+        return "<" in value.__qualname__  # other functions are found by their name
     module = str(kind.__module__)
     if module.startswith("numpy") and kind.__name__.endswith("DType"):
         return False
@@ -77,7 +82,7 @@ def has_identity(value: Any) -> bool:
 
 
 def is_plain_instance(value: Any) -> bool:
-    """Return whether all of its state is in its `__dict__`."""
+    """Return whether all of the object's state is in its `__dict__`."""
     if type(value) is types.SimpleNamespace:
         return True
     return bool(type(value).__dictoffset__) and all(

@@ -1,10 +1,9 @@
-"""What a program's tasks find around them: path, working directory, environment, arguments, logging, filters of
-warnings.
+"""Give tasks the program's environment: path, working directory, variables, arguments, logging and warning filters.
 
-    program     Surroundings().described()  --definition-->  enter(new, old)     home
-                same(), at each submit
+    client    Environment().describe()  --definition-->  enter(new, old)    runner
+              unchanged(), at each submit
 
-All of it is the program's. It may hold secrets, so nothing here has a repr that shows it.
+The environment may hold secrets, so nothing here has a repr that shows it.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping.setup import logs
 
-_OURS: Final = (b"ZCLUSTER_DIRECTORY", b"ZCLUSTER_NAME")
-"""In a home these name the cluster that it belongs to, whatever the program has."""
+_CLUSTER_VARIABLES: Final = (b"ZCLUSTER_DIRECTORY", b"ZCLUSTER_NAME")
+"""In a runner these name the runner's own cluster, whatever values the program has."""
 _variables: Final[dict[bytes, bytes]] = getattr(os.environ, "_data", {})
-"""The environment as `os` keeps it: compared at each submit, and many times quicker than through `os.environ`."""
+"""The variables as `os` stores them. They are compared at each submit, which `os.environ` would slow down."""
 
 _getcwd: Final = os.getcwd
 
@@ -43,7 +42,7 @@ class EnvironmentDescription(NamedTuple):
 
 
 class Environment:
-    """Those of a program at some moment."""
+    """A snapshot of the program's environment."""
 
     __slots__ = ("_filters", "_logging", "_variable_values", "arguments", "cwd", "path", "variables")
 
@@ -51,18 +50,18 @@ class Environment:
         self.path = list(sys.path)
         self.cwd = working_directory()
         self.variables = dict(_variables)
-        # Quicker to compare than the dictionary. A new variable is the last one.
+        # Faster to compare than the dictionary. A new variable would be the last key.
         self._variable_values = [*self.variables.values(), *islice(reversed(self.variables), 1)]
         self.arguments = list(getattr(sys, "argv", ()))
         self._logging = logs.LoggingSnapshot()
         self._filters = list(_filters())
 
     def all_unchanged(self) -> bool:
-        """Is everything still like this?"""
+        """Return whether the whole environment still equals this snapshot."""
         return self._logging.all_unchanged() and self.unchanged()
 
     def unchanged(self) -> bool:
-        """The same, but for some details of logging, as there may be hundreds of loggers. Asked at each submit."""
+        """Do the fast check of each submit, which skips some details of logging: there may be hundreds of loggers."""
         try:
             return (
                 self._variable_values == [*_variables.values(), *islice(reversed(_variables), 1)]
@@ -76,7 +75,7 @@ class Environment:
             return self.cwd == ""
 
     def _absolute(self, entry: str) -> str:
-        """An entry of `sys.path` that is no file may be a marker for a path hook, as in editable installs."""
+        """Make an entry of `sys.path` absolute, unless it is no file: editable installs use such markers."""
         if not entry or not isinstance(entry, str):
             return entry
         joined = os.path.join(self.cwd, entry)
@@ -95,7 +94,7 @@ class Environment:
 
 
 def working_directory() -> str:
-    """Empty when it was removed under us."""
+    """Return the working directory, or an empty string if it has been removed."""
     try:
         return os.getcwd()
     except FileNotFoundError:
@@ -103,13 +102,13 @@ def working_directory() -> str:
 
 
 def _filters() -> list[Any]:
-    """What `warnings` goes by; also before it is loaded."""
-    found: list[Any] = getattr(sys.modules.get("warnings", _warnings), "filters", [])
-    return found
+    """Return the warning filters, even if `warnings` has not been imported."""
+    filters: list[Any] = getattr(sys.modules.get("warnings", _warnings), "filters", [])
+    return filters
 
 
 def _dump_filter(one: object) -> bytes:
-    """Empty if its category is the script's own: a home does not know that yet when it sets its filters."""
+    """Pickle a filter. Empty if the script defines its category, which a runner lacks when it sets its filters."""
     try:
         data = pickle.dumps(one, 5)
     except Exception:
@@ -142,10 +141,10 @@ def enter_for_imports(new: EnvironmentDescription) -> None:
 
 def _enter_variables(new: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:
     for name in old.keys() - new.keys():
-        if name not in _OURS:
+        if name not in _CLUSTER_VARIABLES:
             os.environb.pop(name, None)
     for name, value in new.items():
-        if name not in _OURS and old.get(name) != value:
+        if name not in _CLUSTER_VARIABLES and old.get(name) != value:
             os.environb[name] = value
     if old.get(b"TZ") != new.get(b"TZ"):
         time.tzset()
@@ -154,9 +153,9 @@ def _enter_variables(new: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:
 def _enter_warnings(filters: list[bytes]) -> None:
     import warnings
 
-    found = [one for one in _filters() if one[2].__module__ == "__main__"]  # these have come by `replay`
+    entered = [one for one in _filters() if one[2].__module__ == "__main__"]  # `replay` has set these
     for data in filters:
-        with suppress(Exception):  # its category is in a module that is not here
-            found.append(pickle.loads(data))
+        with suppress(Exception):  # its category is in a module that cannot be imported here
+            entered.append(pickle.loads(data))
     warnings.resetwarnings()
-    warnings.filters[:] = found  # type: ignore[index]
+    warnings.filters[:] = entered  # type: ignore[index]

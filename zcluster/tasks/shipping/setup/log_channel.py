@@ -1,12 +1,12 @@
-"""Log records on their way from a runner to a handler of its program.
+"""Carry log records from a runner to the handlers of its program.
 
     runner: send, send, ..., flush at the end of the task  --stream socket-->  program: a thread for each runner
                                                            <--one byte: all of these have been handled--
 
 So a task's records are handled before its result is seen, and a task that logs faster than the handlers write is slowed
-down. No record is dropped. A message is its length (u32) and a pickle; an empty one asks for the confirmation.
+down. No record is dropped. A message is its length (u32) and a pickle; an empty message asks for the confirmation.
 
-Not here: which records go this way (`logs`).
+Not here: which records take this way (`logs`).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Token(NamedTuple):
 
 # -- records as data ---------------------------------------------------------------------------------------------------
 class _Shown:
-    """Stands for a value of a record that cannot travel, with its `str` and `repr`."""
+    """Stands for an attribute of a record that cannot be pickled, with its `str` and `repr`."""
 
     def __init__(self, value: object) -> None:
         try:
@@ -131,15 +131,15 @@ def flush() -> None:
 
 # -- in the program ----------------------------------------------------------------------------------------------------
 address = peers.new_address("log")
-"""Where this process takes records, once `listen` has been called."""
+"""Where this process accepts records, once `listen` has been called."""
 receivers: Final[weakref.WeakValueDictionary[int, logging.Handler | logging.Logger]] = weakref.WeakValueDictionary()
-"""By the numbers of their tokens."""
+"""The handlers and loggers of this process, by the numbers of their tokens."""
 _sockets: Final[set[socket.socket]] = set()
 _starting = threading.Lock()
 
 
 def listen() -> None:
-    """Take records from now on. Idempotent. Raises: OSError."""
+    """Start accepting records. Idempotent. Raises: OSError."""
     with _starting:
         if not _sockets:
             listener = peers.listen(address, socket.SOCK_STREAM)

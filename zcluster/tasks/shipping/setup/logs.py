@@ -1,6 +1,6 @@
-"""The program's `logging` set-up, for its tasks.
+"""Give tasks the program's `logging` configuration.
 
-    program   describe()    levels, and a token for each handler  -->  enter(...)        runner: a stand-in for each
+    client    describe()    levels, and a token for each handler  -->  enter(...)      runner: a stand-in for each
               dump_code()   filters, formatters, record factory   -->  use_code(...)
 
 Filters and formatters run in the runner, as in a `ProcessPoolExecutor`, because they may read the task's context
@@ -57,7 +57,7 @@ class LoggerSettings(NamedTuple):
 
 
 class LoggingSetup(NamedTuple):
-    """Equal as long as the set-up is the same."""
+    """The configuration of `logging`. Two are equal if nothing has changed between them."""
 
     loggers: dict[str, LoggerSettings]  # those that have been set up; the root's name is empty
     disable: int = logging.NOTSET
@@ -67,7 +67,7 @@ class LoggingSetup(NamedTuple):
 
 
 class Hooks(NamedTuple):
-    """Code that the program has put in the place of `logging`'s own."""
+    """The code with which the program has replaced that of `logging`."""
 
     record_factory: Callable[..., logging.LogRecord]
     logger_class: type[logging.Logger]
@@ -141,7 +141,7 @@ def describe() -> LoggingSetup:
 
 
 class LoggingSnapshot:
-    """The set-up at one moment, and a check for changes that is quick enough for each submit."""
+    """The configuration at one moment, with a check for changes that is fast enough for each submit."""
 
     __slots__ = ("_handlers", "_loggers", "_mark", "_newest", "description")
 
@@ -177,7 +177,7 @@ class LoggingSnapshot:
         )
 
     def all_unchanged(self) -> bool:
-        """Return whether the whole set-up is still as described. If so, `same` holds again."""
+        """Return whether the whole configuration is still as described. If so, `unchanged` holds again."""
         self._note()  # first, so that no change after the comparison goes unnoticed
         unchanged = self.description == describe()
         if not unchanged:
@@ -222,10 +222,10 @@ def _signature(handler: logging.Handler) -> Signature:
 
 
 def serve(description: LoggingSetup) -> LoggingSetup:
-    """Take the records of runners that are given this description. Returns: the description."""
+    """Start accepting records from the runners that get this description, and return it."""
     for settings in description.loggers.values():
         if log_channel.address in (settings.filters.address, *(one.token.address for one in settings.handlers)):
-            with suppress(OSError, RuntimeError):  # the runners will say that they cannot reach us
+            with suppress(OSError, RuntimeError):  # the runners will report that they cannot reach this process
                 log_channel.listen()
             break
     return description
@@ -277,7 +277,7 @@ _unreachable: Final[set[str]] = set()
 
 
 def use_code(code: dict[Token, bytes]) -> None:
-    """Take the result of `dump_code`. Filters and formatters are unpickled when the first record needs them."""
+    """Accept the result of `dump_code`. Filters and formatters are unpickled when the first record needs them."""
     global _hooks_in_use
     _code.update(code)
     if _entered is not None and _entered.hooks != _hooks_in_use and _entered.hooks in code:
@@ -406,9 +406,9 @@ def enter(new: LoggingSetup | OlderDescription) -> None:
 
 
 def undo_imports() -> None:
-    """Undo what modules have done to their loggers on import, as far as the program has changed that afterwards.
+    """Undo what imports have done to loggers, where the program has changed those loggers afterwards.
 
-    For the moment when a runner has imported the program's modules, and has run no initializer and no task.
+    Call it when a runner has imported the program's modules, before any initializer or task.
     """
     if _entered is None or not _entered.level_names:  # an older client describes only some of its handlers
         return

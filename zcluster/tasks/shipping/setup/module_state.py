@@ -1,16 +1,16 @@
-"""The changes that a program has made to imported modules, and their application in a home.
+"""Find the changes that a program has made to imported modules, and apply them in a runner.
 
     import rules                     slot ("RATE",) of `rules`
     rules.RATE = 5
     rules.register(handler)          slot ("handlers",)
     json.JSONEncoder.default = f     slot ("JSONEncoder", "default") of `json`
 
-The program cannot know what an import alone would have left in a module; a home can. So the program sends the data of
-its own modules, and a home takes what differs from its own. Of a library, only the slots that the script is seen to
-change are sent.
+The program cannot know what an import alone would have left in a module, but a runner can. So the program sends the
+data of its own modules, and a runner takes whatever differs from its own. For a library, only the slots that the script
+visibly changes are sent.
 
-If a change cannot travel (an open connection, say), the module stays as it was imported, except for the attributes that
-the script assigns: half of a change could be worse than none.
+If a change cannot be sent (an open connection, for example), the module stays as it was imported, except for the
+attributes that the script assigns: half of a change could be worse than none.
 """
 
 from __future__ import annotations
@@ -43,18 +43,18 @@ from zcluster.tasks.shipping.script import is_installed
 from zcluster.tasks.shipping.setup.own_modules import OwnModule
 
 SLOT_BYTES_MAX: Final = 1 << 20
-"""Larger data is taken to be the import's, unless there is evidence that the program has put it there."""
+"""Larger data is assumed to come from the import, unless there is evidence that the program has put it there."""
 CHANGED_BYTES_MAX: Final = 1 << 30
 _DATA_MODULES: Final = frozenset(("builtins", "collections", "types", "argparse", "configparser", "array"))
 _CODE: Final = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, types.ModuleType, property)
 _CODE_HOLDERS: Final = (*_CODE, classmethod, staticmethod, types.MemberDescriptorType, types.GetSetDescriptorType)
 
 SlotPath = tuple[str | int, ...]
-"""From a module to a value: attribute names, and numbers of a function's cells."""
+"""The way from a module to a value: names of attributes, and indexes of a function's cells."""
 
 
 class Action(enum.IntEnum):
-    """How a home applies a slot."""
+    """How a runner applies a slot."""
 
     REFILL = 0  # change its object in place
     REBIND = 1  # assign, unless its object has the same content
@@ -71,13 +71,14 @@ class Slot(NamedTuple):
 
 
 class ModuleState(NamedTuple):
-    """The slots of one module. `set_up`: the top of the script changes it, so a spawned child would have them."""
+    """The slots of one module. `setup`: the top of the script changes the module, as it would in a spawned child."""
 
     slots: dict[SlotPath, Slot]
     setup: bool
 
 
 def value_at(module: Any, path: SlotPath) -> Any:
+    """Return the value at the end of a path, or ABSENT."""
     value = module
     try:
         for step in path:
@@ -121,19 +122,20 @@ class _SlotPickler(GlobalPickler):
 
 
 def _logger_type() -> Any:
-    """Loggers are pickled by name. Their handlers are the concern of `logs`."""
+    """Return `logging.Logger` if it is loaded. Loggers are pickled by name; `logs` deals with their handlers."""
     return getattr(sys.modules.get("logging"), "Logger", ())
 
 
 class ModuleDescription:
-    """The slots of one module, and what to compare in order to notice a change.
+    """The slots of one module, and a detector for their changes.
 
     Args:
         own: None for a library.
         assigned: the slots that the script assigns.
-        set_up: see `State`.
+        setup: see `ModuleState`.
+
     Attributes:
-        named_watch: covers only the slots that the script names; cheap enough for every submit.
+        named_detector: covers only the slots that the script names, and is cheap enough for every submit.
         reads: the globals of the script that the slots refer to.
     """
 
@@ -182,7 +184,10 @@ class ModuleDescription:
             self._add_data(own, (name,), value)
 
     def _leave_flag(self, name: str, value: Any) -> None:
-        """A home has to do the work itself. Unless the script's top has called for it, it starts from the import."""
+        """Do not send the flag: a runner must do the work itself.
+
+        Unless the top of the script asked for that work, the runner starts from the module as it was imported.
+        """
         if value and not self.state.setup:
             self.state.slots[name,] = Slot(Action.REBIND, plain_pickle(Unavailable("work outside the module")), False)
 
@@ -220,7 +225,7 @@ class ModuleDescription:
                 self._add(path, Action.REFILL, SLOT_BYTES_MAX, optional=True)
             return
         if len(path) == 1 and is_plain_instance(value) and not is_frozen(value):
-            path = (*path, "__dict__")  # so that its parts can refer to the home's own object
+            path = (*path, "__dict__")  # so that its parts can refer to the runner's own object
         self._add(path, Action.REFILL, SLOT_BYTES_MAX)
         slot = self.state.slots.get(path)
         if slot is not None and slot.action is Action.TOO_BIG and self.state.setup and _starts_empty(own, str(path[0])):
@@ -335,12 +340,12 @@ def importable_objects(modules: dict[str, OwnModule], assigned: dict[str, set[Sl
     return names
 
 
-# -- in a home ---------------------------------------------------------------------------------------------------------
+# -- in a runner -------------------------------------------------------------------------------------------------------
 class StateApplier:
-    """Applies the program's slots to this process's modules.
+    """Applies the program's slots to the modules of this process.
 
     Attributes:
-        applied: the slots that were dealt with last, by module.
+        applied: the slots that were processed last, by module.
         keep_ours: see `merging.merge`.
     """
 
@@ -357,7 +362,7 @@ class StateApplier:
                         _assign(name, path, value)
 
     def apply(self, name: str, state: ModuleState) -> list[str]:
-        """Returns: a description of each change that could not be applied."""
+        """Apply the slots that have changed. Return a description of each that could not be applied."""
         module = importlib.import_module(name)
         before = self.applied.get(name, {})
         self.applied[name] = state.slots
@@ -383,7 +388,7 @@ class StateApplier:
         return [f"{'.'.join(map(str, (name, *path)))} ({reason})" for path, reason in failures.items()]
 
     def _new_value(self, name: str, path: SlotPath, slot: Slot, previous: Slot | None) -> Any:
-        """Raises: an exception that says why the program's value is not available."""
+        """Return the value for a slot. Raises: an exception that says why the program's value is not available."""
         ours = value_at(sys.modules[name], path)
         if slot.action is Action.DELETE:
             return ABSENT

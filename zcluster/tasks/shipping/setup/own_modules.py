@@ -1,7 +1,8 @@
-"""The program's own modules: the code that it loaded for them, and an importer that gives a home the same code.
+"""Send the code of the program's own modules, and import exactly that code in a runner.
 
-A file may be saved while its program runs. So a home does not read the file: it imports the code that the program sent,
-and runs other code only after the program has reloaded the module.
+A file may be saved while its program runs. So a runner does not read the file: it imports the code that the program
+sent, and switches to other code only after the program has reloaded the module. `ImportedFiles` covers the remaining
+modules, which a runner does read from disk.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _PER_PROCESS: Final = frozenset(
 
 
 class Source(NamedTuple):
-    """All that is needed to import a module."""
+    """Everything that is needed to import a module."""
 
     file: str
     package_path: list[str] | None
@@ -95,7 +96,7 @@ class OwnModule:
 
     @functools.cached_property
     def tree(self) -> ast.Module:
-        """Empty if the file is not readable any more."""
+        """The module's syntax tree; empty if its file has become unreadable."""
         try:
             with open(self.file, "rb") as file:
                 return script.parse(file.read(), self.file)
@@ -167,7 +168,7 @@ def _is_own(name: str, module: Any) -> bool:
     return not getattr(spec, "_initializing", False) and not goes_by_value(name)
 
 
-# -- in a home ---------------------------------------------------------------------------------------------------------
+# -- in a runner -------------------------------------------------------------------------------------------------------
 class _Loader(SourceFileLoader):
     def __init__(self, name: str, source: Source, importer: Importer) -> None:
         super().__init__(name, source.file)
@@ -188,11 +189,11 @@ class _Loader(SourceFileLoader):
 
 
 class Importer:
-    """An entry of `sys.meta_path` for the modules of the program.
+    """An entry of `sys.meta_path` that imports the program's modules from the code that was sent.
 
     Attributes:
-        depth: how many of them are being imported.
-        on_import: called with the name of each after its code has run.
+        depth: how many of them are being imported at this moment.
+        on_import: called with the name of each module after its code has run.
     """
 
     def __init__(self, on_import: Callable[[str], None]) -> None:
@@ -213,7 +214,7 @@ class Importer:
         )
 
     def use(self, sources: dict[str, Source], changed_files: list[str]) -> None:
-        """Import these from now on, and reload those that the program has reloaded.
+        """Import from these sources from here on, and reload the modules that the program has reloaded.
 
         Args:
             changed_files: the files that have changed since this process imported them from disk.
@@ -231,7 +232,7 @@ class Importer:
 
 
 def _inherited_sources() -> dict[str, Source]:
-    """Not empty in a fork of the program."""
+    """Return the sources of the modules that this process has from a fork of the program, if any."""
     return {name: known.source for name, known in _known.items()}
 
 

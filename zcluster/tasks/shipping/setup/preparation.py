@@ -1,12 +1,10 @@
-"""The program's set-up, described for its homes and carried out there.
+"""Describe the program's set-up in the client (`SetupDescriber`), and apply it in a runner (`SetupApplier`).
 
-    own_modules     the code of its own modules
-    module_state    its changes to modules
-    replay          the imports and the configuring calls at the top of its script
-    settings        the settings of the interpreter and of well-known libraries
+A runner applies it in this order: the code of the program's own modules, the settings that imports depend on, the steps
+at the top of the script, the other settings, and the changes to modules.
 
-Looking at all of this takes milliseconds, so it is done when a pool is opened, when a function is submitted for the
-first time, and after a reload. Module attributes that the script names are also compared at every submit.
+Reading the whole set-up takes milliseconds, so that is done only when a pool is opened, when a function is submitted
+for the first time, and after a reload. Module attributes that the script names are also compared at every submit.
 """
 
 from __future__ import annotations
@@ -55,12 +53,12 @@ _baselines: Final[weakref.WeakKeyDictionary[Inheritance, Baseline]] = weakref.We
 
 
 class SetupDescriber:
-    """The set-up of one program.
+    """Keeps the definitions of one program's set-up current.
 
     Attributes:
         definitions: belong in every context.
-        reads: the globals of the script that they refer to.
-        watch: notices the changes that every submit must look for.
+        reads: the globals of the script that those refer to.
+        detector: detects the changes that every submit must check for.
         reflective: one of the program's modules refers to `__main__`.
         pools: how many pools the program has opened.
     """
@@ -82,7 +80,7 @@ class SetupDescriber:
         self._inherited: Baseline | None = None
 
     def inherit(self, inheritance: Inheritance) -> None:
-        """Note the set-up as it is now; from now on describe only changes."""
+        """Record the set-up just before a fork. Later definitions describe only what has changed since."""
         self.refresh()
         states = {name: described.state for name, described in self._modules.items()}
         self._inherited = Baseline({step[:2] for step in self._steps}, self._settings, states)
@@ -92,7 +90,7 @@ class SetupDescriber:
         return self.detector.unchanged() and self.detector.big_unchanged()
 
     def refresh(self) -> None:
-        """Bring the attributes up to date."""
+        """Read the whole set-up, and bring the attributes up to date."""
         detector = ChangeDetector()
         detector.add_part(attrgetter("count"), own_modules.reloads, own_modules.reloads.count)
         own = own_modules.current()
@@ -134,7 +132,7 @@ class SetupDescriber:
             self.definitions = made
 
     def _current_plan(self, own: dict[str, own_modules.OwnModule]) -> Plan | None:
-        if rebuild.receiver is not None:  # a task that submits tasks passes on what its home has received
+        if rebuild.receiver is not None:  # a task that submits tasks passes on what its runner has received
             self._steps = list(_received_steps)
             for name, state in _received_states.items():
                 self._assigned.setdefault(name, set()).update(p for p, slot in state.slots.items() if slot.assigned)
@@ -154,7 +152,7 @@ class SetupDescriber:
         return self._plan
 
     def _warn_of(self, calls: list[Step]) -> None:
-        """Warn once of each, but not of those whose effect a fork has inherited."""
+        """Warn once about each call, except those whose effect a fork inherits."""
         inheritance = self._variables.inheritance
         for call in calls:
             if call not in self._warned:
@@ -163,7 +161,7 @@ class SetupDescriber:
                     warn(f"any state that `{call.text}` leaves in its library", line=call.line)
 
     def _find_assigned(self, plan: Plan | None, own: Iterable[str]) -> None:
-        """Attributes stay assigned for good, so that a patch that is undone is undone in the homes, too."""
+        """Collect assigned attributes. None is ever dropped, so that undoing a patch reaches the runners, too."""
         for name, paths in ({} if plan is None else plan.assigned).items():
             self._assigned.setdefault(name, set()).update(paths)
         for module in [value for value in _main_values() if type(value) is types.ModuleType]:
@@ -197,7 +195,8 @@ class SetupDescriber:
         requested = set()
         if not _THREAD_LIMITERS.isdisjoint([*script.current().mentioned, *vars(sys.modules["__main__"]).copy()]):
             requested.add("thread limits")
-        seed = self._settings.get("NumPy seed")  # as of the first look: later draws of the program reseed no home
+        # The first reading stays, so that later draws in the program reseed no runner.
+        seed = self._settings.get("NumPy seed")
         if plan is not None and plan.seeds_numpy and seed is None:
             requested.add("NumPy seed")
         values = settings.read(requested) | ({} if seed is None else {"NumPy seed": seed})
@@ -210,22 +209,23 @@ def _main_values() -> list[Any]:
     return list(vars(sys.modules["__main__"]).copy().values())
 
 
-# -- in a home ---------------------------------------------------------------------------------------------------------
+# -- in a runner -------------------------------------------------------------------------------------------------------
 fatal_imports: Final[set[str]] = set()
-"""Modules whose import ends the process, as the template has seen. Only the tasks that use one import it."""
+"""Modules whose import has killed the template. Only the tasks that use such a module import it."""
 _received_steps: Final[list[Step]] = []
 _received_states: Final[dict[str, ModuleState]] = {}
 
 
 class SetupApplier:
-    """Carries out the set-up in a home, each part once.
+    """Applies the set-up in a runner, each part once.
 
     Args:
         need: binds globals of the script.
         is_binding: returns whether a global is being bound; the state of a module may refer to that global.
-        inherited: the set-up that this process has from a fork of the program.
+        inheritance: set if this process is a fork of the program.
+
     Attributes:
-        pools: see `Description`.
+        pools: see `SetupDescriber`.
     """
 
     def __init__(
@@ -248,7 +248,7 @@ class SetupApplier:
         self.states.applied = {name: state.slots for name, state in self._inherited.states.items()}
 
     def read(self, definitions: list[UnpackedDefinition]) -> bool:
-        """Take the set-up of a context. Returns: whether it differs from the last one, so that `carry_out` is due."""
+        """Load the set-up of a context. Return whether it differs from the last one, so that `apply` is needed."""
         if [definition.key for definition in definitions] == list(self._parts):
             return False
         self._parts = {one.key: self._parts.get(one.key) or pickle.loads(one.data) for one in definitions}
@@ -267,7 +267,7 @@ class SetupApplier:
         return {name: value for part in self._parts.values() for name, value in part.get(kind, {}).items()}
 
     def apply(self, changed_files: list[str]) -> None:
-        """Raises: a RuntimeWarning, if the program makes errors of warnings."""
+        """Apply what `read` has loaded. Raises: RuntimeWarning, if the program turns warnings into errors."""
         self._own = self._gather("sources")
         _received_states.update({**self._inherited.states, **self._gather("states")})
         _received_steps[:] = [step for part in self._parts.values() for step in part.get("steps", ())]
@@ -297,7 +297,7 @@ class SetupApplier:
                 self._need(step.reads)
                 replay.run(step)
             elif step.text in fatal_imports:
-                raise ImportError("it ends every other process that imports it")
+                raise ImportError("importing it kills the worker's process")
             else:
                 importlib.import_module(step.text)
         except (Exception, SystemExit) as error:

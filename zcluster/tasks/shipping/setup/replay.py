@@ -1,4 +1,8 @@
-"""x"""
+"""Repeat in a runner a statement that `replay_plan` has chosen from the top of the script.
+
+The statement has already had its effect on the outside world, in the program. So while it is repeated, it may not write
+files, use connections, or start processes or threads. This guards against accidents; it is no sandbox.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from zcluster.tasks.shipping.definitions import MAIN, GlobalName
 from zcluster.tasks.shipping.pickling.modules import globals_of
 
 HELPERS: Final = "_zcluster_helpers"
+"""The name under which a repeated statement finds the cut-down functions that it calls."""
 _OUTSIDE_EFFECTS: Final = re.compile(
     r"os\.(remove|rename|rmdir|mkdir|truncate|link|symlink|chmod|system|fork|exec|spawn|posix_spawn|kill)|shutil\..*"
     r"|socket\.(connect|bind|sendto)|subprocess\.Popen|sqlite3\.connect|builtins\.input|_thread\.start_\w+"
@@ -22,7 +27,7 @@ _REQUESTS: Final = frozenset(("send", "sendall", "sendmsg", "execute", "executem
 
 
 class Step(NamedTuple):
-    """An import (`code` is empty, `text` is the module), or a statement."""
+    """An import (`code` is empty and `text` is the module), or a statement to repeat."""
 
     line: int
     text: str
@@ -32,22 +37,22 @@ class Step(NamedTuple):
 
 
 def run(step: Step) -> None:
-    """Repeat a statement. Raises: whatever it raises."""
+    """Repeat a statement. Raises: its exception, or PermissionError if it tries to act outside the process."""
     helpers: list[Any] = []
     for module, data in step.helpers:
         defined: dict[str, Any] = {}
         exec(marshal.loads(data), globals_of(module), defined)
         helpers += defined.values()
-    if not _Guard.installed:  # a hook cannot be removed, so homes without such statements never get one
+    if not _Guard.installed:  # a hook cannot be removed, so only runners with such statements get one
         _Guard.installed = True
         sys.addaudithook(_Guard.hook)
     _Guard.thread, profile = threading.get_ident(), sys.getprofile()
     try:
-        if profile is None:  # a profiler that is written in C could not be put back
+        if profile is None:  # a profiler that is written in C could not be restored
             sys.setprofile(_refuse_requests)
         exec(marshal.loads(step.code), globals_of(MAIN), {HELPERS: helpers})
     except _Request as request:
-        raise PermissionError(f"it acts outside its process, by {request}") from None
+        raise PermissionError(f"repeating it would act outside the worker's process: {request}") from None
     finally:
         _Guard.thread = 0
         if profile is None:
@@ -55,7 +60,7 @@ def run(step: Step) -> None:
 
 
 class _Guard:
-    """An audit hook that refuses effects outside the process while a statement is repeated. Imports may have them."""
+    """An audit hook that refuses effects outside the process while a statement is repeated. Imports are exempt."""
 
     thread = 0
     installed = False
@@ -66,15 +71,16 @@ class _Guard:
             return
         writes = event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)
         if (writes or _OUTSIDE_EFFECTS.fullmatch(event)) and not _is_importing():
-            raise PermissionError(f"it acts outside its process, by {'writing a file' if writes else event}")
+            effect = "writing a file" if writes else event
+            raise PermissionError(f"repeating it would act outside the worker's process: {effect}")
 
 
 class _Request(BaseException):
-    """Not an Exception, so that no library catches it and tries again."""
+    """Aborts a request. It is no Exception, so that a library cannot catch it and retry."""
 
 
 def _refuse_requests(frame: types.FrameType, event: str, function: Any) -> None:
-    """A profile function. Using a connection that an import has opened raises no audit event."""
+    """Refuse requests on a connection that an import has opened. They raise no audit event, hence a profile hook."""
     if event == "c_call":
         owner = type(getattr(function, "__self__", None)).__name__
         sends = function.__name__ in _REQUESTS and owner not in ("generator", "coroutine")

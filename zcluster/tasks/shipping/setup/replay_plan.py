@@ -1,13 +1,20 @@
-"""Repeat in a home the statements by which the top of the script sets libraries up.
+"""Choose the statements at the top of the script that set libraries up, so that runners can repeat them (`replay`).
 
     import pillow_avif                          an import, for its side effects
-    matplotlib.use("Agg")                       a call of a library whose name says that it configures
+    matplotlib.use("Agg")                       a library call whose name says that it configures
     sqlite3.register_adapter(Point, adapt)
     shutil.rmtree("output")                     not repeated, like every other statement
 
-A library keeps such state anywhere, also in C, so it cannot be copied. A spawned child gets it by running the whole top
-of the script again; a home runs only these statements, and they may not write files, connect or start processes there.
-Calls of the program's own functions are followed, and the functions are cut down in the same way.
+A library may keep such state anywhere, even in C, so it cannot be copied. A spawned child gets it by running the whole
+top of the script again. A runner gets the script cut down to these statements; calls of the program's own functions are
+followed, and those functions are cut down in the same way. Each library call has one of four fates:
+
+    repeated    its name says that it configures
+    traced      its bytecode shows which data of the library it changes; `module_state` sends that data
+    ignored     it acts at once, concerns only the program's process, or is covered by `settings` or `environment`
+    reported    none of these, and tasks may use the library: the user gets a warning
+
+Limit: a repeated statement sees the script's globals as they are at the submit, not as they were when it first ran.
 """
 
 from __future__ import annotations
@@ -38,24 +45,33 @@ _CONFIGURES: Final = re.compile(
     r"(set|add)(_\w+|[A-Z]\w*)|(un)?register\w*|config(ure\w*)?|(un)?install\w*|(en|dis)able\w*|(de)?activate\w*"
     r"|(?!patch$)\w*patch\w*|use(_\w+)?|pandas|(manual_)?seed\w*"
 )
+"""Names of functions and methods that configure their library."""
 _CONFIGURES_MODULE: Final = re.compile(r"set(?!p$)\w*|apply|rc|signal|stack_size|pickle")
+"""Further such names, which count only for a function of a module."""
 _CHANGES_CONTAINER: Final = frozenset(("update", "append", "insert", "extend", "add", "setdefault", "remove", "set"))
 _NEVER: Final = re.compile(
     r"(zcluster|logging(?!\.(addLevelName|setLoggerClass))|warnings|atexit|multiprocessing(?!\.reduction)|concurrent|os|posix|gc|random"
     r"|faulthandler|tracemalloc|gevent|eventlet|setuptools|setproctitle|coverage|threadpoolctl|joblib|locale|decimal"
-    r"|asyncio\.set_event_loop$|django\.(setup|conf\.settings\.configure)|numpy\.random|threading\.set"
+    r"|asyncio\.set_event_loop$|django\.(setup|conf\.settings\.configure)|numpy\.random"
     r"|sys\.(set\w+|path|argv|std\w+|__std\w+|\w+hook))(\.|$)"
 )
-"""The concern of the program's process only, or passed on in another way (`surroundings`, `settings`)."""
+"""Calls that concern only the program's process, or that `environment` or `settings` pass on."""
 _STORES: Final = frozenset(opcode.opmap[name] for name in ("STORE_SUBSCR", "STORE_ATTR"))
 _ACTS: Final = re.compile(
     r"(numpy|pandas|scipy|sklearn|matplotlib|seaborn|dotenv|rich|tqdm|click|typer|colorama|requests|httpx|loguru)\..*"
     r"|.*\.(\w*(save|write|dump|print|show|plot|download|upload|send|log|check|assert)\w*"
     r"|debug|info|warn(ing)?|error|echo|run|main|sleep|close|get|put|post|patch|delete|remove|mkdir|makedirs)"
 )
-"""Calls that are not repeated and need no warning: they act at once, or their library's settings are known by name."""
+"""Calls that need no warning, because they act at once or `settings` covers their library."""
 _TASK_SIGNALS: Final = re.compile(r"SIG(ALRM|VTALRM|PROF|PIPE|XCPU|FPE|HUP|QUIT|USR1|USR2)")
 _PROGRESS_FLAG: Final = re.compile(r"init|start|load|done|ready|setup|install|register", re.IGNORECASE)
+"""Names of globals that may record that some work has been done."""
+
+_PLAIN_ITERATORS: Final = ("items", "values", "keys", "zip", "enumerate", "split", "range", "sorted")
+_BLOCKS: Final = ("body", "orelse", "finalbody")
+_NOT_COPIED: Final = re.compile(
+    r"(zcluster|logging\.root|multiprocessing|concurrent|os\.environ|sys\.(path|argv|modules|std\w+|\w+hook))(\.|$)"
+)
 
 
 class ModuleAttribute(NamedTuple):
@@ -91,7 +107,7 @@ class Resolver:
                 )
 
     def resolve(self, path: script.DottedName) -> ModuleAttribute | None:
-        """Return where a dotted name leads, from the last module on its way; None if it begins with no import."""
+        """Return what a dotted name refers to, from the last module on its way; None if it starts at no import."""
         if not path or (path[0] in self.local_names and path[0] not in self._imported):
             return None
         target, value = self._imported.get(path[0]), self.namespace.get(path[0], ABSENT)
@@ -110,16 +126,18 @@ class Resolver:
 
 
 class Plan:
-    """The set-up in the statements of the script that have run.
+    """The set-up in those statements of the script that have run.
 
     Args:
-        seeds: seeds of random generators belong to it.
+        own: the program's own modules.
+        seeds: seeding a random generator counts as set-up.
+
     Attributes:
-        assigned: the attributes of modules that the script assigns.
-        set_up: the modules that its top level changes.
-        seeds_numpy: it seeds `numpy.random`.
-        unknown: calls above the guard that may have set up a library which the program's functions use, and that are
-            neither repeated nor traced.
+        steps: the imports and statements to repeat.
+        assigned: the attributes of modules that the script assigns, or that a traced call changes.
+        setup: the modules that the top of the script changes.
+        seeds_numpy: the script seeds `numpy.random`.
+        unknown: the calls to report.
     """
 
     def __init__(self, own: dict[str, OwnModule], seeds: bool) -> None:
@@ -128,7 +146,7 @@ class Plan:
         self.setup: set[str] = set()
         self.seeds_numpy = False
         self.unknown: list[Step] = []
-        self._noted = 0  # assignments so far
+        self._noted = 0  # the number of assignments noted
         self._own, self._script = own, script.current()
         self._seeds = seeds and self._script.guarded  # without a guard there is no spawned child to agree with
         self._helpers: list[tuple[str, bytes]] = []
@@ -157,7 +175,7 @@ class Plan:
             self.steps += [Step(statement.lineno, name) for name in names if wanted(name)]
 
     def _dynamic_imports(self, call: ast.Call) -> list[str]:
-        """The modules of a loop over plug-ins are not in the source: take all of the program's own."""
+        """Return all own modules if the call imports by a computed name, as a loop over plug-ins does."""
         path = script.path_of(call.func)
         function = value_at(sys.modules["__main__"], path) if path else None
         names = set(path[-1:])
@@ -220,6 +238,7 @@ class Plan:
     def _cut_decorated(
         self, statement: ast.FunctionDef | ast.ClassDef, resolver: Resolver, depth: int
     ) -> list[ast.stmt]:
+        """Return statements that repeat the `register` decorators of a definition."""
         kept: list[ast.stmt] = []
         for decorator in statement.decorator_list:
             target = resolver.resolve(script.path_of(decorator.func if isinstance(decorator, ast.Call) else decorator))
@@ -240,6 +259,7 @@ class Plan:
         return kept
 
     def _cut_call(self, call: ast.Call, resolver: Resolver, depth: int) -> ast.Call | None:
+        """Return the call to repeat in place of this one, or None."""
         path = script.path_of(call.func)
         for assigned in script.assigned_paths([call]):
             self._note_assignment(resolver.resolve(assigned), setup=True)
@@ -258,12 +278,13 @@ class Plan:
         return call if self._configures(target, call) else None
 
     def _configures(self, target: ModuleAttribute, call: ast.Call) -> bool:
-        """Return whether a call of library code is to be repeated. Note the slots that it changes if it is not."""
+        """Return whether to repeat a library call. If not, trace or report it."""
         name, owner = str(target.path[-1]), ModuleAttribute(target.module, target.path[:-1]).value
         if "seed" in name:
             self.seeds_numpy |= self._seeds and target.module.startswith("numpy.random")
             return self._seeds and not _NEVER.match(target.dotted) and bool(_CONFIGURES.fullmatch(name))
-        if target.module == "warnings" and name in ("simplefilter", "filterwarnings"):  # others: see `surroundings`
+        # `environment` sends the other filters.
+        if target.module == "warnings" and name in ("simplefilter", "filterwarnings"):
             names = [node.id for node in ast.walk(call) if isinstance(node, ast.Name)]
             return any(is_defined_by_script(globals_of(MAIN).get(one)) for one in names)
         if _NEVER.match(target.dotted) or (name == "signal" and not _TASK_SIGNALS.search(ast.unparse(call))):
@@ -271,7 +292,7 @@ class Plan:
         if target.module in self._own:
             self.setup.add(target.module)
             if type(owner) in CONTAINERS or self._definition(getattr(target.value, "__func__", 0)):
-                return False  # the module's state has the effect
+                return False  # `module_state` sends the effect
         # A method of any other object may be a request to a server, as in `client.set_name(...)`.
         is_registry = isinstance(owner, types.ModuleType | types.FunctionType | type) or _is_settings(target, owner)
         if is_registry and _CONFIGURES.fullmatch(name):
@@ -305,7 +326,7 @@ class Plan:
             self._note_content(ModuleAttribute(target.module, target.path[:-1]))
 
     def _note_written_globals(self, function: Any, depth: int = 0) -> None:
-        """A library function of any name may assign a global of its module, or change a registry or an object there."""
+        """Note the globals of its module that a library function assigns, or whose objects it changes."""
         function = function.__func__ if type(function) in (types.MethodType, classmethod, staticmethod) else function
         if type(function) is not types.FunctionType:
             return
@@ -338,6 +359,7 @@ class Plan:
                 self._note_assignment(ModuleAttribute(target.module, (*target.path, "__dict__")), setup=False)
 
     def _sets_library_item(self, node: ast.expr, resolver: Resolver) -> bool:
+        """Return whether an assignment's target is an item of a library's settings, as in `rcParams["x"] = 1`."""
         while isinstance(node, ast.Subscript | ast.Attribute) and not script.path_of(node.value):
             node = node.value
         target = resolver.resolve(script.path_of(node.value)) if isinstance(node, ast.Subscript) else None
@@ -370,6 +392,7 @@ class Plan:
         return None
 
     def _follow(self, call: ast.Call, function: Any, depth: int) -> ast.Call | None:
+        """Cut an own function down to its set-up. Return a call of that version, or None if nothing is left."""
         module, definition = module_name(function.__globals__), self._definition(function)
         if module != MAIN:
             self.setup.add(module)
@@ -401,15 +424,8 @@ class Plan:
         return ast.copy_location(ast.Call(chosen, call.args, [*call.keywords, ast.keyword(HELPERS, table)]), call)
 
 
-_PLAIN_ITERATORS: Final = ("items", "values", "keys", "zip", "enumerate", "split", "range", "sorted")
-_BLOCKS: Final = ("body", "orelse", "finalbody")
-_NOT_COPIED: Final = re.compile(
-    r"(zcluster|logging\.root|multiprocessing|concurrent|os\.environ|sys\.(path|argv|modules|std\w+|\w+hook))(\.|$)"
-)
-
-
 def is_copied(*path: str) -> bool:
-    """Return whether an assignment to this attribute of a module is for the homes, too."""
+    """Return whether an assignment to this attribute of a module applies to the runners, too."""
     return not _NOT_COPIED.match(".".join(path))
 
 
@@ -444,13 +460,14 @@ def _span(statement: Any) -> range:
 
 
 def is_worth_importing(name: str) -> bool:
+    """Return whether the module is a library or an own module whose import may have effects that tasks need."""
     package = name.partition(".")[0]
     is_tool = package in ("zcluster", "pytest", "_pytest")
     return package not in sys.stdlib_module_names and not is_tool and not goes_by_value(name)
 
 
 def _is_library_or_submodule(name: str) -> bool:
-    """`import xml.dom.minidom` also adds an attribute to its package, which a task may reach without naming it."""
+    """Also accept `import xml.dom.minidom`: it adds an attribute to its package, which tasks may reach."""
     package, dot, _ = name.partition(".")
     return is_worth_importing(name) or (bool(dot) and package in sys.stdlib_module_names and name in sys.modules)
 
@@ -467,7 +484,7 @@ def _is_plain_block(statement: ast.stmt) -> bool:
 
 
 def _tests_progress(statement: ast.If, resolver: Resolver) -> bool:
-    """Return whether the test is like `if not configured:`. A home has the program's value, which says "done"."""
+    """Return whether the test is like `if not configured:`. A runner has the program's value, which says "done"."""
     names = [node.id for node in ast.walk(statement.test) if isinstance(node, ast.Name)]
     return any(
         name not in resolver.local_names and _PROGRESS_FLAG.search(name.replace("configured", "done")) for name in names

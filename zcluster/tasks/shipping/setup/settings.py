@@ -1,7 +1,7 @@
-"""Settings of the interpreter and of well-known libraries, which a home takes over from its program.
+"""Copy settings of the interpreter and of well-known libraries from a program to its runners.
 
-These are read from the program as it is, so it does not matter where or how it has set them. No library is imported for
-the sake of reading its settings.
+Settings are read from the running program, so it does not matter where or how it has set them. No library is imported
+just to read its settings.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 
 class Setting(NamedTuple):
-    """`read(module)` gives a value that `write(module, value)` takes. `early`: needed before the script's imports."""
+    """`read(module)` returns a value that `write(module, value)` takes. `early`: the script's imports need it."""
 
     module: str
     read: Callable[[Any], Any]
@@ -27,7 +27,7 @@ class Setting(NamedTuple):
 
 
 def _read_umask(_: Any) -> int:
-    """`os.umask` can only read it by changing it, which other threads would notice."""
+    """Read the umask from /proc. `os.umask` reads it only by changing it, which other threads would notice."""
     with open("/proc/self/status", "rb") as file:
         return next(int(line.split()[1], 8) for line in file if line.startswith(b"Umask:"))
 
@@ -91,7 +91,7 @@ def _write_thread_limits(threadpoolctl: Any, limits: dict[str, int]) -> None:
 
 
 def _read_print_options(numpy: Any) -> dict[str, Any]:
-    """A formatter is a function, which may be the script's: it arrives with the statement that sets it."""
+    """Leave out the formatter: it may be a function of the script, and comes with the statement that sets it."""
     return {name: value for name, value in numpy.get_printoptions().items() if not name.startswith(("format", "over"))}
 
 
@@ -118,7 +118,7 @@ SETTINGS: Final = {
     "NumPy seed": Setting("numpy.random", lambda m: m.get_state(), lambda m, v: m.set_state(v), early=False),
 }
 ON_REQUEST: Final = frozenset(("thread limits", "NumPy seed"))
-"""Read only if the script is known to set them: the first is slow to read, the second must otherwise differ."""
+"""Read only if the script is known to set them: thread limits are slow to read, and unset seeds must differ."""
 
 
 def read(requested: set[str]) -> dict[str, bytes]:
@@ -140,15 +140,15 @@ def _dump(value: Any) -> bytes:
 
 
 def write(name: str, data: bytes) -> None:
-    """Raises: whatever the library raises, or unpickling."""
+    """Apply a pickled setting. Raises: any error of the library, or of unpickling."""
     if not data:
-        raise pickle.PicklingError("they cannot be pickled")
+        raise pickle.PicklingError("the value cannot be pickled")
     setting = SETTINGS[name]
     setting.write(importlib.import_module(setting.module), pickle.loads(data))
 
 
 def is_default(name: str, data: bytes) -> bool:
-    """Return whether a library's setting is what its import gives, so that a home need not import it."""
+    """Return whether a library's setting has its default value, so that a runner need not import the library."""
     default = _DEFAULTS.get(name)
     return default is not None and bool(data) and bool(default(pickle.loads(data)))
 
@@ -177,7 +177,7 @@ _DEFAULTS: Final[dict[str, Callable[[Any], object]]] = {
 
 
 def reseed() -> None:
-    """Give a new home its own random numbers. `random` does this by itself after a fork; NumPy does not."""
+    """Give a new runner its own random numbers. `random` does this by itself after a fork; NumPy does not."""
     if "numpy.random" in sys.modules:
         sys.modules["numpy.random"].seed()
     if "torch" in sys.modules:
