@@ -223,6 +223,10 @@ class Plan:
             return self._cut_decorated(statement, resolver, depth)
         if script.is_guard(statement) or not _is_plain_block(statement):
             return []
+        return self._cut_block(statement, resolver, depth)
+
+    def _cut_block(self, statement: ast.stmt, resolver: Resolver, depth: int) -> list[ast.stmt]:
+        """Return a compound statement with only the set-up left in its blocks."""
         block: Any = copy.copy(statement)
         parts = {name: self._cut(getattr(block, name), resolver, depth) for name in _BLOCKS if hasattr(block, name)}
         if not any(parts.values()):
@@ -301,11 +305,14 @@ class Plan:
             return True
         if name in _CHANGES_CONTAINER and _is_settings(target, owner):
             return True
+        self._trace_or_report(target, call)
+        return False
+
+    def _trace_or_report(self, target: ModuleAttribute, call: ast.Call) -> None:
         noted = self._noted
         self._note_library_changes(target)
         if noted == self._noted and self._script.guarded and self._may_matter(target, call):
             self.unknown.append(Step(call.lineno, ast.unparse(call)))
-        return False
 
     def _may_matter(self, target: ModuleAttribute, call: ast.Call) -> bool:
         """Return whether a call may have changed a library that the script's functions or its own modules use."""
@@ -383,13 +390,18 @@ class Plan:
         if type(function) is not types.FunctionType:
             return None
         module, code = module_name(function.__globals__), function.__code__
-        body = self._script.body if module == MAIN else self._own[module].tree.body if module in self._own else []
-        for node in (
-            node for statement in body for node in ast.walk(statement) if code.co_firstlineno in _span(statement)
-        ):
-            if isinstance(node, ast.FunctionDef) and node.name == code.co_name and code.co_firstlineno in _span(node):
-                return node
+        line = code.co_firstlineno
+        for statement in self._source_of(module):
+            for node in ast.walk(statement) if line in _span(statement) else ():
+                if isinstance(node, ast.FunctionDef) and node.name == code.co_name and line in _span(node):
+                    return node
         return None
+
+    def _source_of(self, module: str) -> list[ast.stmt]:
+        """Return the statements of the script or of an own module; none for any other module."""
+        if module == MAIN:
+            return self._script.body
+        return self._own[module].tree.body if module in self._own else []
 
     def _follow(self, call: ast.Call, function: Any, depth: int) -> ast.Call | None:
         """Cut an own function down to its set-up. Return a call of that version, or None if nothing is left."""
@@ -399,13 +411,9 @@ class Plan:
         if definition is None or depth >= DEPTH_MAX or function.__closure__:
             return None
         code = function.__code__
-        resolver = Resolver(
-            function.__globals__, list(ast.walk(definition)), frozenset(code.co_varnames + code.co_cellvars)
-        )
+        nodes = [*(self._script.imports if module == MAIN else ()), *ast.walk(definition)]
+        resolver = Resolver(function.__globals__, nodes, frozenset(code.co_varnames + code.co_cellvars))
         if module == MAIN:
-            resolver = Resolver(
-                resolver.namespace, [*self._script.imports, *ast.walk(definition)], resolver.local_names
-            )
             self._add_imports(ast.copy_location(ast.If(ast.Constant(True), definition.body, []), call))
         body = self._cut(definition.body, resolver, depth + 1)
         if not body:
