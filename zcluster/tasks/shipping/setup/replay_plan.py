@@ -28,6 +28,7 @@ import opcode
 import re
 import sys
 import types
+from collections import Counter
 from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping import script
@@ -35,7 +36,7 @@ from zcluster.tasks.shipping.definitions import MAIN, GlobalName
 from zcluster.tasks.shipping.globals.variables import LIGHT_ITEMS_MAX, is_light
 from zcluster.tasks.shipping.pickling.bytecode import analyze
 from zcluster.tasks.shipping.pickling.modules import globals_of, goes_by_value, module_name, original_name
-from zcluster.tasks.shipping.pickling.value_types import ABSENT, CONTAINERS, is_frozen, is_plain_instance
+from zcluster.tasks.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_frozen, is_plain_instance
 from zcluster.tasks.shipping.setup.module_state import SlotPath, is_defined_by_script, value_at
 from zcluster.tasks.shipping.setup.own_modules import OwnModule
 from zcluster.tasks.shipping.setup.replay import HELPERS, Step
@@ -90,11 +91,16 @@ class ModuleAttribute(NamedTuple):
 
 
 class Resolver:
-    """Resolves the names in a script or a function to imported modules."""
+    """Resolves the names in a script or a function to imported modules.
+
+    Attributes:
+        constants: in a function, the globals that its module assigns only once, to a plain value.
+    """
 
     def __init__(self, namespace: dict[str, Any], nodes: list[ast.AST], local_names: frozenset[str] = frozenset()):
         self.namespace = namespace
         self.local_names = local_names
+        self.constants: set[str] = set()
         self._imported: dict[str, ModuleAttribute] = {}
         for node in nodes:
             if isinstance(node, ast.Import):
@@ -232,7 +238,7 @@ class Plan:
         if not any(parts.values()):
             return []
         if isinstance(block, ast.If) and depth and _tests_progress(block, resolver):
-            return parts["body"]
+            return parts["body"] or parts["orelse"]
         vars(block).update(parts, body=parts["body"] or [ast.Pass()])
         if isinstance(block, ast.Try):
             block.handlers = [ast.ExceptHandler(one.type, None, [ast.Pass()]) for one in block.handlers]
@@ -413,6 +419,7 @@ class Plan:
         code = function.__code__
         nodes = [*(self._script.imports if module == MAIN else ()), *ast.walk(definition)]
         resolver = Resolver(function.__globals__, nodes, frozenset(code.co_varnames + code.co_cellvars))
+        resolver.constants = _constants(self._source_of(module), function.__globals__)
         if module == MAIN:
             self._add_imports(ast.copy_location(ast.If(ast.Constant(True), definition.body, []), call))
         body = self._cut(definition.body, resolver, depth + 1)
@@ -491,11 +498,20 @@ def _is_plain_block(statement: ast.stmt) -> bool:
     return isinstance(statement, ast.If | ast.Try)
 
 
+def _constants(statements: list[ast.stmt], namespace: dict[str, Any]) -> set[str]:
+    """Return the plain globals that these statements assign at most once. They cannot record progress."""
+    nodes = (node for statement in statements for node in ast.walk(statement))
+    stores = Counter(node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
+    return {name for name, value in namespace.copy().items() if type(value) in PLAIN and stores[name] <= 1}
+
+
 def _tests_progress(statement: ast.If, resolver: Resolver) -> bool:
     """Return whether the test is like `if not configured:`. A runner has the program's value, which says "done"."""
     names = [node.id for node in ast.walk(statement.test) if isinstance(node, ast.Name)]
     return any(
-        name not in resolver.local_names and _PROGRESS_FLAG.search(name.replace("configured", "done")) for name in names
+        name not in resolver.local_names | resolver.constants
+        and _PROGRESS_FLAG.search(name.replace("configured", "done"))
+        for name in names
     )
 
 

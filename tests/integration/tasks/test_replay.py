@@ -1,0 +1,50 @@
+"""A runner repeats the set-up at the top of the script with the effect that it had in the program, or warns."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.tasks.test_program import script
+
+LIBRARY = """
+def _make():
+    options = {}
+    return options.__setitem__, options.copy
+set_option, options = _make()
+"""
+"""Its state is out of reach, as that of a C library is: only repeating the calls recreates it."""
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/library.py").write_text(LIBRARY)
+    return tmp_path
+
+
+def check_options(directory: Path, setup: str, expected: dict[str, object]) -> None:
+    """Run `setup` at the top of a script; the program and its task must both have these options."""
+    head = 'sys.path.append("site-packages")\nimport library\n'
+    tail = f"""
+def read(): return library.options()
+if __name__ == "__main__":
+    assert read() == {expected!r}, read()
+    assert run(read) == {expected!r}, run(read)
+"""
+    script(directory, head + setup + tail)
+
+
+def test_a_constant_condition_is_not_taken_for_a_progress_flag(directory: Path) -> None:
+    setup = """
+PRELOAD, done = False, False
+def configure():
+    global done
+    if PRELOAD: library.set_option("eager", True)
+    if done: pass
+    else: library.set_option("once", 1)
+    done = True
+configure()
+"""
+    check_options(directory, setup, {"once": 1})
