@@ -48,3 +48,14 @@ def configure():
 configure()
 """
     check_options(directory, setup, {"once": 1})
+
+
+def test_a_loop_keeps_its_variables_and_skips_what_it_skipped(directory: Path) -> None:
+    setup = """
+for name in ("a", "skipped", "bb", "last", "never"):
+    if name == "skipped": continue
+    if name == "last": break
+    length = len(name)
+    library.set_option(name, length)
+"""
+    check_options(directory, setup, {"a": 1, "bb": 2})

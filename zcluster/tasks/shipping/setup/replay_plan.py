@@ -29,6 +29,7 @@ import re
 import sys
 import types
 from collections import Counter
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping import script
@@ -94,12 +95,13 @@ class Resolver:
     """Resolves the names in a script or a function to imported modules.
 
     Attributes:
+        varying: the names whose values at the submit are of no use: local variables, and globals that a loop assigns.
         constants: in a function, the globals that its module assigns only once, to a plain value.
     """
 
     def __init__(self, namespace: dict[str, Any], nodes: list[ast.AST], local_names: frozenset[str] = frozenset()):
         self.namespace = namespace
-        self.local_names = local_names
+        self.local_names = self.varying = local_names
         self.constants: set[str] = set()
         self._imported: dict[str, ModuleAttribute] = {}
         for node in nodes:
@@ -207,11 +209,15 @@ class Plan:
 
     # -- cutting statements down ----------------------------------------------------------------------------------
     def _cut(self, statements: list[ast.stmt], resolver: Resolver, depth: int) -> list[ast.stmt]:
-        """Return the set-up among the statements; in a function also the statements that it depends on."""
+        """Return the set-up among the statements; in a function or a loop, with the statements that it depends on."""
+        parts = [self._cut_statement(statement, resolver, depth) for statement in reversed(statements)]
+        if not any(parts):
+            return []
         kept: list[ast.stmt] = []
-        for statement in reversed(statements):
-            part = self._cut_statement(statement, resolver, depth)
-            if not part and kept and depth and _is_needed_by(statement, kept, resolver):
+        for statement, part in zip(reversed(statements), parts, strict=True):
+            if isinstance(statement, ast.Return):
+                part = [ast.copy_location(ast.Return(None), statement)]
+            elif not part and (depth or resolver.varying) and _is_needed_by(statement, kept, resolver):
                 part = [statement]
             kept[:0] = part
         return kept
@@ -234,6 +240,9 @@ class Plan:
     def _cut_block(self, statement: ast.stmt, resolver: Resolver, depth: int) -> list[ast.stmt]:
         """Return a compound statement with only the set-up left in its blocks."""
         block: Any = copy.copy(statement)
+        if isinstance(block, ast.For) and not depth:
+            resolver = copy.copy(resolver)
+            resolver.varying |= set(_stored_names([block]))
         parts = {name: self._cut(getattr(block, name), resolver, depth) for name in _BLOCKS if hasattr(block, name)}
         if not any(parts.values()):
             return []
@@ -498,10 +507,14 @@ def _is_plain_block(statement: ast.stmt) -> bool:
     return isinstance(statement, ast.If | ast.Try)
 
 
+def _stored_names(statements: list[ast.stmt]) -> Iterator[str]:
+    nodes = (node for statement in statements for node in ast.walk(statement))
+    return (node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
+
+
 def _constants(statements: list[ast.stmt], namespace: dict[str, Any]) -> set[str]:
     """Return the plain globals that these statements assign at most once. They cannot record progress."""
-    nodes = (node for statement in statements for node in ast.walk(statement))
-    stores = Counter(node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
+    stores = Counter(_stored_names(statements))
     return {name for name, value in namespace.copy().items() if type(value) in PLAIN and stores[name] <= 1}
 
 
@@ -509,17 +522,20 @@ def _tests_progress(statement: ast.If, resolver: Resolver) -> bool:
     """Return whether the test is like `if not configured:`. A runner has the program's value, which says "done"."""
     names = [node.id for node in ast.walk(statement.test) if isinstance(node, ast.Name)]
     return any(
-        name not in resolver.local_names | resolver.constants
-        and _PROGRESS_FLAG.search(name.replace("configured", "done"))
+        name not in resolver.varying | resolver.constants and _PROGRESS_FLAG.search(name.replace("configured", "done"))
         for name in names
     )
 
 
 def _is_needed_by(statement: ast.stmt, later: list[ast.stmt], resolver: Resolver) -> bool:
-    """Return whether a statement of a function binds a local name that later ones read, or returns before them."""
-    if isinstance(statement, ast.If) and any(isinstance(one, ast.Return) for one in statement.body):
-        return not _tests_progress(statement, resolver)
-    read = {node.id for one in later for node in ast.walk(one) if isinstance(node, ast.Name)} & resolver.local_names
+    """Return whether a statement binds a varying name that later ones read, or decides whether they run."""
+    if isinstance(statement, ast.Break | ast.Continue):
+        return True
+    if isinstance(statement, ast.If):
+        jumps = (ast.Return, ast.Break, ast.Continue) if later else (ast.Break,)
+        if any(isinstance(one, jumps) for one in (*statement.body, *statement.orelse)):
+            return not _tests_progress(statement, resolver)
+    read = {node.id for one in later for node in ast.walk(one) if isinstance(node, ast.Name)} & resolver.varying
     for node in script.unguarded([statement]):
         if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store) and node.id in read:
             return True
