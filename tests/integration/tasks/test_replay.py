@@ -59,3 +59,14 @@ for name in ("a", "skipped", "bb", "last", "never"):
     library.set_option(name, length)
 """
     check_options(directory, setup, {"a": 1, "bb": 2})
+
+
+def test_a_failed_import_leads_to_the_same_fallback(directory: Path) -> None:
+    setup = """
+try:
+    import an_accelerator_that_is_not_installed
+    library.set_option("fast", True)
+except ImportError:
+    library.set_option("slow", True)
+"""
+    check_options(directory, setup, {"slow": True})

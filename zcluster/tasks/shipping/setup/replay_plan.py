@@ -30,6 +30,7 @@ import sys
 import types
 from collections import Counter
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping import script
@@ -244,14 +245,20 @@ class Plan:
             resolver = copy.copy(resolver)
             resolver.varying |= set(_stored_names([block]))
         parts = {name: self._cut(getattr(block, name), resolver, depth) for name in _BLOCKS if hasattr(block, name)}
-        if not any(parts.values()):
+        handlers = [
+            ast.ExceptHandler(one.type, one.name, self._cut(one.body, resolver, depth))
+            for one in getattr(block, "handlers", ())
+        ]
+        if not any(parts.values()) and not any(handler.body for handler in handlers):
             return []
         if isinstance(block, ast.If) and depth and _tests_progress(block, resolver):
             return parts["body"] or parts["orelse"]
-        vars(block).update(parts, body=parts["body"] or [ast.Pass()])
         if isinstance(block, ast.Try):
-            block.handlers = [ast.ExceptHandler(one.type, None, [ast.Pass()]) for one in block.handlers]
-            block.finalbody = block.finalbody or [ast.Pass()]
+            imports = [one for one in block.body if isinstance(one, ast.Import | ast.ImportFrom)]  # they may fail
+            parts["body"] = sorted(dict.fromkeys([*imports, *parts["body"]]), key=attrgetter("lineno"))
+            parts["finalbody"] = parts["finalbody"] or [ast.Pass()]
+            block.handlers = [ast.ExceptHandler(one.type, one.name, one.body or [ast.Pass()]) for one in handlers]
+        vars(block).update(parts, body=parts["body"] or [ast.Pass()])
         return [block]
 
     def _cut_decorated(
