@@ -70,3 +70,23 @@ except ImportError:
     library.set_option("slow", True)
 """
     check_options(directory, setup, {"slow": True})
+
+
+def test_set_up_in_a_block_that_is_not_repeated_is_reported(directory: Path) -> None:
+    (directory / "mode").write_text("fast")
+    script(
+        directory,
+        """
+        import warnings
+        sys.path.append("site-packages")
+        import library
+        with open("mode") as file:
+            library.set_option("mode", file.read())
+        def read(): return library.options()
+        if __name__ == "__main__":
+            with warnings.catch_warnings(record=True) as caught:
+                runner.submit(read)
+            (message,) = [str(warning.message) for warning in caught]
+            assert "library.set_option" in message and "initializer" in message, message
+        """,
+    )

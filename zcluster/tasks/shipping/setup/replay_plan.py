@@ -234,9 +234,23 @@ class Plan:
             return [statement] if all(self._sets_library_item(target, resolver) for target in targets) else []
         if isinstance(statement, ast.FunctionDef | ast.ClassDef):
             return self._cut_decorated(statement, resolver, depth)
-        if script.is_guard(statement) or not _is_plain_block(statement):
+        if script.is_guard(statement):
             return []
-        return self._cut_block(statement, resolver, depth)
+        if _is_plain_block(statement):
+            return self._cut_block(statement, resolver, depth)
+        if self._script.guarded:
+            self._report_calls_in(statement, resolver)
+        return []
+
+    def _report_calls_in(self, statement: ast.stmt, resolver: Resolver) -> None:
+        """Trace or report the library calls in a block whose head cannot be run again, such as `with open(...)`."""
+        for node in script.unguarded([statement]):
+            if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+                target = resolver.resolve(script.path_of(node.value.func))
+                if target is None or not target.path or target.module in self._own or target.value is ABSENT:
+                    continue
+                if self._configures(target, node.value):
+                    self._trace_or_report(target, node.value)
 
     def _cut_block(self, statement: ast.stmt, resolver: Resolver, depth: int) -> list[ast.stmt]:
         """Return a compound statement with only the set-up left in its blocks."""
