@@ -97,7 +97,7 @@ class Resolver:
 
     Attributes:
         varying: the names whose values at the submit are of no use: local variables, and globals that a loop assigns.
-        constants: in a function, the globals that its module assigns only once, to a plain value.
+        constants: in a function or a loop, the globals that its module assigns only once, to a plain value.
     """
 
     def __init__(self, namespace: dict[str, Any], nodes: list[ast.AST], local_names: frozenset[str] = frozenset()):
@@ -258,6 +258,7 @@ class Plan:
         if isinstance(block, ast.For) and not depth:
             resolver = copy.copy(resolver)
             resolver.varying |= set(_stored_names([block]))
+            resolver.constants = _constants(self._script.body, resolver.namespace)
         parts = {name: self._cut(getattr(block, name), resolver, depth) for name in _BLOCKS if hasattr(block, name)}
         handlers = [
             ast.ExceptHandler(one.type, one.name, self._cut(one.body, resolver, depth))
