@@ -152,11 +152,11 @@ def test_results_of_ended_tasks_are_swept(client: ClientFiles, directory: Path) 
 
 def test_arguments_survive_the_removal_of_all_files(client: ClientFiles, directory: Path) -> None:
     """As when a cluster is stopped while a program has tasks there, and started again."""
-    payload, segments = client.lend(DATA)
-    assert client.renew(payload, segments) == (payload, segments)
+    payload, buffers = client.lend(DATA)
+    assert client.renew(payload, buffers) == (payload, buffers)
     for path in directory.glob("*/*"):
         path.unlink()
-    payload, segments = client.renew(payload, segments)
+    payload, buffers = client.renew(payload, buffers)
     assert list(map(bytes, RunnerFiles("", "").of(CLIENT, 1).take(payload))) == DATA
 
 

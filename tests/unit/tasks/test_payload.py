@@ -19,7 +19,7 @@ from zcluster.tasks.protocol import (
     RETURNED,
     SUBMIT,
     pack,
-    split_segments,
+    split_buffers,
     unpack,
 )
 from zcluster.tasks.shipping import payload
@@ -33,29 +33,29 @@ def outcome(function: Any, *args: Any, flags: int = 0) -> tuple[int, Any]:
 
 
 @pytest.mark.shows(mistake="large messages are copied, small ones are not")
-def test_small_values_stay_inline_and_large_ones_become_segments() -> None:
+def test_small_values_stay_inline_and_large_ones_become_buffers() -> None:
     assert dump((1, "x"))[1] is None
     large = b"x" * INLINE_BYTES_MAX
-    data, segments = dump([large])
+    data, buffers = dump([large])
     assert data == b""
-    assert segments is not None
-    assert len(segments) == 1
-    assert load(data, segments) == [large]
-    data, segments = dump(large)
-    assert segments is not None
-    assert segments[1:] == [large]
-    assert load(data, segments) == large
+    assert buffers is not None
+    assert len(buffers) == 1
+    assert load(data, buffers) == [large]
+    data, buffers = dump(large)
+    assert buffers is not None
+    assert buffers[1:] == [large]
+    assert load(data, buffers) == large
 
 
 @pytest.mark.shows(mistake="big arguments crawl")
 def test_large_buffers_travel_beside_the_pickle_and_arrive_writable() -> None:
     big = pickle.PickleBuffer(bytearray(b"a" * INLINE_BYTES_MAX))
     small = pickle.PickleBuffer(bytearray(b"b" * 10))
-    data, segments = dump([big, small])
+    data, buffers = dump([big, small])
     assert data == b""
-    assert segments is not None
-    assert [len(part) for part in segments[1:]] == [INLINE_BYTES_MAX]
-    found = load(data, segments)
+    assert buffers is not None
+    assert [len(part) for part in buffers[1:]] == [INLINE_BYTES_MAX]
+    found = load(data, buffers)
     assert bytes(found[1]) == b"b" * 10
     found[0][0] = ord("c")
     assert bytes(found[0][:2]) == b"ca"
@@ -130,8 +130,8 @@ def test_an_unpicklable_result_is_an_error() -> None:
 def test_values_of_script_classes_come_back_as_the_same_class() -> None:
     module = types.ModuleType("__main__")
     exec("class Point:\n    def __init__(self, x): self.x = x", module.__dict__)
-    data, segments = dump(module.Point(3))
-    found = load(data, segments)
+    data, buffers = dump(module.Point(3))
+    found = load(data, buffers)
     assert found.x == 3
     assert type(found) is module.Point
 
@@ -144,11 +144,11 @@ def test_garbage_is_refused(frame: bytes) -> None:
         unpack(frame)
 
 
-def test_segments_must_be_as_many_as_announced() -> None:
-    assert split_segments([0, 2, 1], [b"a", b"b", b"c"]) == [None, [b"a", b"b"], [b"c"]]
+def test_buffers_must_be_as_many_as_announced() -> None:
+    assert split_buffers([0, 2, 1], [b"a", b"b", b"c"]) == [None, [b"a", b"b"], [b"c"]]
     for counts, parts in (([1], []), ([0], [b"a"]), ([-1], [b"a"]), ([2], [b"a"])):
-        with pytest.raises(ValueError, match=r"segments|negative"):
-            split_segments(counts, parts)
+        with pytest.raises(ValueError, match=r"buffers|negative"):
+            split_buffers(counts, parts)
 
 
 # -- the calls of a chunk share nothing -------------------------------------------------------------------------------

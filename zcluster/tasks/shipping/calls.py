@@ -19,13 +19,12 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.errors import Unpicklable
 from zcluster.tasks.interrupt import Interrupted
-from zcluster.tasks.protocol import CHUNK, KEYWORDS, RAISED, REFERENCE, RETURNED
+from zcluster.tasks.protocol import CHUNK, KEYWORDS, RAISED, REFERENCE, RETURNED, Buffers
 from zcluster.tasks.shared_files import RunnerFiles
 from zcluster.tasks.shipping.payload import (
     ALONE,
     ATOMS,
     NO_ARGUMENTS,
-    Buffers,
     DumpByValue,
     PickledResult,
     Singles,

@@ -31,13 +31,12 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from zcluster.tasks.protocol import UNPREPARED, Context, Definition
+from zcluster.tasks.protocol import UNPREPARED, Buffers, Context, Definition
 from zcluster.tasks.shared_files import RunnerFiles
 from zcluster.tasks.shipping import calls, description
 from zcluster.tasks.shipping.calls import Outcome
 from zcluster.tasks.shipping.definitions import GLOBAL_KINDS, GlobalName, Kind, UnpackedDefinition
 from zcluster.tasks.shipping.globals.binding import Binder
-from zcluster.tasks.shipping.payload import Buffers
 from zcluster.tasks.shipping.pickling import classes, rebuild
 from zcluster.tasks.shipping.pickling.modules import forget_received, globals_of, new_module
 from zcluster.tasks.shipping.pickling.pickler import ResultPickler

@@ -34,13 +34,12 @@ from zcluster.tasks.protocol import (
     TIMED_OUT,
     UNPREPARED,
 )
+from zcluster.tasks.protocol import Buffers as Buffers  # noqa: PLC0414
 from zcluster.tasks.shipping.pickling.plain import Keep as Keep  # noqa: PLC0414
 from zcluster.tasks.shipping.pickling.plain import dump_plain
 
 _loads = pickle.loads
 _dumps = pickle.dumps
-Buffers = list[bytes] | None
-"""A large value as its pickle followed by its out-of-band buffers; None for a value that fits inline."""
 ATOMS: Final = frozenset((type(None), bool, int, float, str, bytes))
 """Immutable types that refer to nothing else."""
 NO_ARGUMENTS: Final = _dumps((), 5)

@@ -32,7 +32,7 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.errors import Unpicklable
-from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Context, Definition, Options
+from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Buffers, Context, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles, Lent
 from zcluster.tasks.shipping import calls, description, payload
 from zcluster.tasks.shipping.calls import Outcome
@@ -42,7 +42,6 @@ from zcluster.tasks.shipping.globals.reach import is_harmless_import, is_reflect
 from zcluster.tasks.shipping.globals.references import References, Scattered, recording
 from zcluster.tasks.shipping.globals.selection import Selection
 from zcluster.tasks.shipping.globals.variables import LIGHT_BYTES_MAX, Variable, Variables
-from zcluster.tasks.shipping.payload import Buffers
 from zcluster.tasks.shipping.pickling import rebuild
 from zcluster.tasks.shipping.pickling.bytecode import CODES_MAX
 from zcluster.tasks.shipping.pickling.modules import forget_old_modules, globals_of, is_importable

@@ -386,11 +386,9 @@ def _filter_name(one: object) -> str:
     return str(getattr(one, "__qualname__", type(one).__qualname__))
 
 
-def enter(new: LoggingSetup | OlderDescription) -> None:
+def enter(new: LoggingSetup) -> None:
     """Set up `logging` as `new` describes it, where that differs from the description before."""
     global _entered
-    if not isinstance(new, LoggingSetup):
-        new = _from_older_client(new)
     before, _entered = _entered or LoggingSetup({}), new
     for name in {**before.loggers, **new.loggers}:
         settings = new.loggers.get(name, _UNSET)
@@ -410,7 +408,7 @@ def undo_imports() -> None:
 
     Call it when a runner has imported the program's modules, before any initializer or task.
     """
-    if _entered is None or not _entered.level_names:  # an older client describes only some of its handlers
+    if _entered is None:
         return
     for name, logger in _loggers():
         settings = _entered.loggers.get(name, _UNSET)
@@ -443,37 +441,3 @@ def _handler_for(logger: logging.Logger, settings: HandlerSettings) -> logging.H
     handler: logging.Handler = _inherited.get(settings.token) or _StandIn(logger, settings)
     handler.setLevel(settings.signature.level)
     return handler
-
-
-# -- clients of the release before, which take no records --------------------------------------------------------------
-OlderHandler = tuple[str, int, str | None, str | None]
-"""(stdout, stderr or a file, level, format, format of dates)"""
-OlderDescription = dict[str, tuple[int, bool, bool, list[OlderHandler]]]
-"""By the logger's name: (level, whether it propagates, whether it is disabled, handlers)"""
-
-
-def _from_older_client(loggers: OlderDescription) -> LoggingSetup:
-    converted = {}
-    for name, (level, propagate, disabled, handlers) in loggers.items():
-        copies = []
-        for handler in handlers:
-            with suppress(OSError):
-                copies.append(_copy_handler(logging.getLogger(name), handler))
-        converted[name] = LoggerSettings(level, propagate, disabled, tuple(copies))
-    return LoggingSetup(converted)
-
-
-def _copy_handler(logger: logging.Logger, described: OlderHandler) -> HandlerSettings:
-    """Create a handler like the program's, once, and count it as inherited. Raises: OSError."""
-    token = Token(repr((logger.name, described)), 0)
-    if token not in _inherited:
-        target, level, text, dates = described
-        copy = logging.StreamHandler(getattr(sys, target)) if target in _STREAMS else logging.FileHandler(target)
-        copy.setLevel(level)
-        styles: tuple[Any, ...] = () if text is None else ("$", "{", "%")  # the last one that fits counts
-        for style in styles:
-            with suppress(ValueError):
-                copy.setFormatter(logging.Formatter(text, dates, style))
-        copy.addFilter(lambda _: not _has_twin(logger, copy, _signature(copy)))
-        _inherited[token] = copy
-    return HandlerSettings(token, _signature(_inherited[token]), local=True, formats=False)
