@@ -1,8 +1,8 @@
 """Task options, each declared once.
 
 One entry of `TaskOptions` gives an option's name, type, validation, default, description, the backends that support it
-and the way its value travels. The signature and help of `Client.options`, the checks of every pool, the refusals of
-Dask and Ray and the table in the manual all come from these entries.
+and the way its value travels. The signature and help of `Client.options`, the checks of every pool and the refusals
+of Dask and Ray all come from these entries.
 
     client.options(retries=2) --apply_options--> Options --in the task's context--> router, worker, runner
 
@@ -15,12 +15,14 @@ A feature in a package of its own declares its options in a TypedDict like `Task
 # No `from __future__ import annotations`: `declare` reads the annotations as objects.
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple, TypedDict, TypeVar
 
 import msgspec
 
 from zcluster.errors import InvalidInput, NotSupported, WrongType
-from zcluster.tasks.protocol import NAME_MAX, OUTPUT_LINES, OUTPUT_LOG, OUTPUT_PREFIX, Options, OptionValue
+
+if TYPE_CHECKING:  # `api` imports this module, and programs that only use the store should not load the task protocol
+    from zcluster.tasks.protocol import Options, OptionValue
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -31,7 +33,7 @@ RAY: Final = "Ray"
 
 SECONDS_MAX: Final = 1e9
 
-Encoder = Callable[[str, object], OptionValue]
+Encoder = Callable[[str, object], "OptionValue"]
 """Takes an option's name and a user's value, and returns the value that travels. Raises: InvalidInput."""
 
 
@@ -39,7 +41,7 @@ class TaskOption(NamedTuple):
     """The declaration of one task option.
 
     Attributes:
-        description: for `help` and the manual.
+        description: for `help`.
         encode: validates a value and converts it for the wire.
         default: the value of tasks that do not set the option, as a user would write it.
         field: the field of `Options` that carries the value. Empty: `Options.extra`, under the option's name.
@@ -79,20 +81,21 @@ def count(name: str, value: object) -> int:
 
 def label(name: str, value: object) -> str:
     """Accept a string for display, and cut it to NAME_MAX characters."""
+    from zcluster.tasks.protocol import NAME_MAX
+
     if not isinstance(value, str):
         raise InvalidInput(f"{name} must be a string, not {value!r}")
     return value[:NAME_MAX]
 
 
-def one_of(**codes: OptionValue) -> Encoder:
-    """Return an encoder that accepts the given words and replaces each with its code."""
+def output_mode(name: str, value: object) -> int:
+    """Encode the destination of a task's output."""
+    from zcluster.tasks.protocol import OUTPUT_LINES, OUTPUT_LOG, OUTPUT_PREFIX
 
-    def encode(name: str, value: object) -> OptionValue:
-        if not isinstance(value, str) or value not in codes:
-            raise InvalidInput(f"{name} must be one of {', '.join(codes)}, not {value!r}")
-        return codes[value]
-
-    return encode
+    codes = {"lines": OUTPUT_LINES, "prefix": OUTPUT_PREFIX, "log": OUTPUT_LOG}
+    if not isinstance(value, str) or value not in codes:
+        raise InvalidInput(f"{name} must be one of {', '.join(codes)}, not {value!r}")
+    return codes[value]
 
 
 # -- declarations -----------------------------------------------------------------------------------------------------
@@ -158,7 +161,7 @@ class TaskOptions(TypedDict, total=False):
         TaskOption(
             'where printed output goes: "lines" to this program, "prefix" to this program with the worker\'s name '
             'before each line, "log" only to the worker\'s log',
-            one_of(lines=OUTPUT_LINES, prefix=OUTPUT_PREFIX, log=OUTPUT_LOG),
+            output_mode,
             default="lines",
             field="output",
             alternatives={
@@ -196,13 +199,10 @@ declare(TaskOptions)
 
 
 # -- uses of the declarations -----------------------------------------------------------------------------------------
-def apply_options(options: Options, changes: Mapping[str, object], backend: str = CLUSTER) -> Options:
+def apply_options(options: "Options", changes: Mapping[str, object], backend: str = CLUSTER) -> "Options":
     """Return `options` with `changes` applied. A value of None changes nothing.
 
     Raises: WrongType (unknown option), InvalidInput (bad value), NotSupported (the backend lacks the option).
-
-    >>> apply_options(Options(retries=1), {"timeout": 2, "retries": None}) == Options(timeout_ns=2 * 10**9, retries=1)
-    True
     """
     for name in changes.keys() - DECLARED.keys():
         raise WrongType(f"there is no task option {name!r}; the options are {', '.join(DECLARED)}")

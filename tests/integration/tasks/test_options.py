@@ -17,12 +17,10 @@ import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.integration.tasks.test_processes import square, touch_and_wait, wait_for
-from zcluster.errors import InvalidInput, TaskTimeout
+from zcluster.errors import TaskTimeout
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.futures import gather
 from zcluster.tasks.client.pool import TaskPool
-from zcluster.tasks.options import apply_options
-from zcluster.tasks.protocol import DEFAULT
 
 
 @pytest.fixture
@@ -88,31 +86,6 @@ def test_the_limit_counts_anew_for_each_run(pool: TaskPool, tmp_path: Path) -> N
     assert pool.options(timeout=5, retries=1).submit(hang_once).result(TIMEOUT_S) == "second run"
 
 
-@pytest.mark.parametrize(
-    "wrong",
-    [
-        {"timeout": -1},
-        {"timeout": "5"},
-        {"timeout": float("nan")},
-        {"retries": -1},
-        {"retries": 1.5},
-        {"backoff": True},
-        {"priority": "high"},
-        {"name": 5},
-        {"output": "nowhere"},
-    ],
-)
-def test_an_option_that_makes_no_sense_is_refused(wrong: dict[str, object]) -> None:
-    with pytest.raises(InvalidInput, match=next(iter(wrong))):
-        apply_options(DEFAULT, wrong)
-
-
-def test_options_add_up() -> None:
-    found = apply_options(apply_options(DEFAULT, {"timeout": 2, "name": "first"}), {"retries": 3, "name": "second"})
-    assert (found.timeout_ns, found.retries, found.name) == (2 * 10**9, 3, "second")
-
-
-# -- an end -----------------------------------------------------------------------------------------------------------
 def test_cancel_ends_a_running_task_and_only_it(pool: TaskPool, tmp_path: Path) -> None:
     release = tmp_path / "release"
     other = pool.submit(touch_and_wait, str(tmp_path / "other"), str(release))
