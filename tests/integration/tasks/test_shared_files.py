@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster.config import load_spec, shared_directories
 from zcluster.tasks import shared_files
@@ -306,8 +307,7 @@ def test_submit_waits_while_much_is_on_the_way(
         futures = []
         for _ in range(40):
             futures.append(pool.submit(len, bytes(200_000)))
-            assert pool._link is not None
-            most = max(most, sum(pool._link.files.lent.values()))
+            most = max(most, sum(link_of(pool).files.lent.values()))
         assert [future.result() for future in futures] == [200_000] * 40
         assert most < 1_300_000
 
@@ -334,8 +334,7 @@ def test_coroutines_wait_while_much_is_on_the_way(shared: Processes, monkeypatch
         nonlocal most
         found = asyncio.ensure_future(tasks.submit(len, bytes(200_000)))
         await asyncio.sleep(0)
-        assert tasks._link is not None
-        most = max(most, sum(tasks._link.files.lent.values()))
+        most = max(most, sum(link_of(tasks).files.lent.values()))
         return await found
 
     async def run() -> list[int]:
