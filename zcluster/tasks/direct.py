@@ -1,15 +1,15 @@
-"""The short cut of a small answer: from the process that ran the task straight to the client, two hops less.
+"""Direct results: a runner sends a small result straight to the client, which saves two hops.
 
-    client --SUBMIT--> router --WORK--> worker --> home --ANSWER--> client       at once
-                         ^ <----DONE------' <-------'
-                         '----------UPDATE------------------------> client       the same again, milliseconds later
+    client --SUBMIT--> router --WORK--> worker --> runner --ANSWER--> client       at once
+                         ^ <----DONE------' <--------'
+                         '----------UPDATE--------------------------> client       the same, milliseconds later
 
-It is only ever a copy that comes early. The router decides and remembers as if there were no short cut, and tells the
-client again, many results in one message; whatever becomes of the copy, no guarantee hangs on it. A client asks for it
-(`protocol.DIRECT`) while it has so few tasks on the way that somebody probably waits for each.
+A direct result is only an early copy. The router works as if it did not exist and sends the result again, batched with
+others, so no guarantee depends on the copy. A client asks for it (`protocol.DIRECT`) while it has so few tasks in
+flight that a caller is probably waiting for each.
 
-The client receives datagrams at a name made of its id, in the cluster's directory of sockets: nobody connects to it.
-With tcp there is no short cut. Threads: an `Answers` belongs to one.
+The client receives datagrams on a socket named after its id, in the cluster's socket directory. Clusters that use tcp
+have no direct results. An `Answers` object belongs to one thread.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ CLIENT_NAME: Final = "client-"
 
 
 def answers_endpoint(spec: ClusterSpec, client: int) -> str | None:
-    """Where a client takes answers; None where there is no short cut."""
-    from zcluster.config import ipc_endpoint  # not needed by those who only answer
+    """Return the endpoint for a client's direct results, or None if the cluster has none."""
+    from zcluster.config import ipc_endpoint  # runners only send, and start faster without it
 
     if spec.settings.transport != "ipc":
         return None
@@ -45,7 +45,7 @@ def answers_endpoint(spec: ClusterSpec, client: int) -> str | None:
 
 
 def remove_endpoint(spec: ClusterSpec, client: int) -> None:
-    """What a client that was killed leaves behind."""
+    """Remove the socket file that a killed client leaves behind."""
     endpoint = answers_endpoint(spec, client)
     if endpoint is not None:
         with suppress(OSError):
@@ -64,13 +64,13 @@ class Answers:
         self._sender = DatagramSender()
 
     def send(self, client: int, number: int, status: int, payload: bytes) -> bool:
-        """False: not sent. It is large, or the client is gone, or has no room for it."""
+        """Send a result. Return False if it is too large, or the client has gone or has no room for it."""
         if len(payload) > ANSWER_BYTES_MAX:
             return False
         return self._sender.send(f"{self._names}{client:x}", p.pack(p.ANSWER, p.Result(number, status, payload)))
 
     def tell(self, client: int, message: bytes) -> bool:
-        """Something else than an answer. False: not sent."""
+        """Send another kind of message. Return False if it was not sent."""
         return self._sender.send(f"{self._names}{client:x}", message)
 
     def close(self) -> None:

@@ -1,6 +1,6 @@
 """Failed tasks as text, for the workers' logs and the dashboard. Pure.
 
-    home --FailedRun--> worker: writes `log_entry` --Failure, in DONE--> router: RecentFailures --> timeline
+    runner --FailedRun--> worker: writes `log_entry` --Failure, in DONE--> router: RecentFailures --> timeline
 
 Workers and the router unpickle nothing, so the exception and its traceback travel as text, apart from the result. That
 also covers the failures that no result shows them: calls inside a chunk of `map`, and loaned tasks.

@@ -27,6 +27,7 @@ from zcluster.tasks.protocol import (
     ClientOutput,
     Context,
     Definition,
+    Done,
     Loan,
     Options,
     Output,
@@ -36,15 +37,21 @@ from zcluster.tasks.protocol import (
     Submission,
     TaskId,
 )
-from zcluster.tasks.router.dispatcher import Actions, Dispatcher, Loans, Outgoing, Placement, Queue, ToClient, ToWorker
+from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
+from zcluster.tasks.router.dispatcher import Dispatcher
+from zcluster.tasks.router.invariants import check_invariants
+from zcluster.tasks.router.loans import Loans, LoanTotals
+from zcluster.tasks.router.outgoing import Outgoing
+from zcluster.tasks.router.placement import Placement
 from zcluster.tasks.router.policy import make_policy
+from zcluster.tasks.router.queue import Queue
 from zcluster.tasks.router.recovery import REPORT_WAIT_NS
 from zcluster.types import MS, NEVER
 
 P = Definition(b"program", b"where it lies")
 F = Definition(b"f" * 16, b"pickled", "m:f")
 C = Context(b"context", P.key)
-REPEAT_NS = Outgoing.REPEAT_NS
+DEFER_NS = Outgoing.DEFER_NS
 STUCK_NS = Placement.STUCK_NS
 LONG = 50 * MS
 A, B = 101, 102  # clients
@@ -54,20 +61,23 @@ UNKNOWN = b"its function or context was never sent to the router"
 class Bench:
     """A dispatcher, a clock, and what it said last."""
 
-    def __init__(self, queue_max: int = 100, attempts_max: int = 3) -> None:
+    def __init__(self, queue_max: int = 100, attempts_max: int = 3, gates: Any = None) -> None:
         rng = random.Random(1)
         self.d = Dispatcher(
             make_policy("round_robin", rng),
             make_policy("round_robin", rng),
             queue_max=queue_max,
             attempts_max=attempts_max,
+            gates=gates or {},
         )
         self.now = 1_000 * MS
 
     def take(self) -> Actions:
         if self.d.next_deadline() <= self.now:
             self.d.deadline(self.now)
-        return self.d.take(self.now)
+        actions = self.d.take(self.now)
+        check_invariants(self.d)
+        return actions
 
     def client(self, number: int = A) -> Actions:
         self.d.client_joined(number)
@@ -80,16 +90,18 @@ class Bench:
 
     def submit(self, *numbers: int, client: int = A, flags: int = 0, context: Context = C) -> Actions:
         tasks = [Submission(n, F.key, context.key, b"args%d" % n, flags) for n in numbers]
-        self.d.submit(client, tasks, [None] * len(tasks))
+        self.d.submit(client, tasks, [None] * len(tasks), self.now)
         return self.take()
 
     def done(self, key: int, *numbers: int, client: int = A, ns: int = LONG, status: int = RETURNED) -> Actions:
         results = [RunResult(TaskId(client, n), status, b"r%d" % n, ns) for n in numbers]
-        self.d.done(key, results, [None] * len(results), [], self.now)
+        self.d.done(key, Done(0, results), [None] * len(results), self.now)
         return self.take()
 
     def recalled(self, key: int, *answers: tuple[int, bool], client: int = A) -> Actions:
-        self.d.done(key, [], [], [RecallReply(TaskId(client, n), returned) for n, returned in answers], self.now)
+        self.d.done(
+            key, Done(0, recalled=[RecallReply(TaskId(client, n), returned) for n, returned in answers]), [], self.now
+        )
         return self.take()
 
     def lost(self, key: int, running: int | None, *, charged: bool = True, client: int = A) -> Actions:
@@ -138,12 +150,12 @@ def test_tasks_go_to_idle_workers_in_turn_and_the_function_once(bench: Bench) ->
 def test_what_a_client_has_got_already_is_repeated_in_company(bench: Bench) -> None:
     bench.submit(1, 2)
     assert bench.done(1, 1, status=RETURNED | ANSWERED) == Actions()
-    assert bench.d.next_deadline() == bench.now + REPEAT_NS
+    assert bench.d.next_deadline() == bench.now + DEFER_NS
     assert bench.submit(3) == Actions(workers=[work(1, 3)])  # the worker is free at once
     assert bench.done(2, 2) == Actions(clients=[ToClient(A, 50, [result(1), result(2)])])
     assert bench.d.next_deadline() == NEVER
     assert bench.done(1, 3, status=RAISED | ANSWERED) == Actions()
-    bench.now += REPEAT_NS
+    bench.now += DEFER_NS
     assert bench.take() == Actions(clients=[ToClient(A, 50, [result(3, RAISED)])])
 
 
@@ -212,12 +224,14 @@ def lend(bench: Bench) -> None:
         number += 1
     assert number == 1000 + Loans.IN_A_ROW
     assert shares == [ToWorker(1, loan=Loan(A, F.key, C.key))]
-    bench.now += REPEAT_NS
+    bench.now += DEFER_NS
     bench.take()
 
 
-def claim(bench: Bench, number: int, lender: str) -> Actions:
-    bench.d.submit(A, [Submission(number, F.key, C.key, b"args%d" % number, RESUBMITTED | LOANED, 0)], [None], lender)
+def register(bench: Bench, number: int, lender: str) -> Actions:
+    bench.d.submit(
+        A, [Submission(number, F.key, C.key, b"args%d" % number, RESUBMITTED | LOANED, 0)], [None], bench.now, lender
+    )
     return bench.take()
 
 
@@ -235,7 +249,7 @@ def test_worker_is_not_lent_for_other_tasks(bench: Bench, what: str) -> None:
         key = next(worker.key for worker in bench.d.workers.values() if worker.assigned)
         status = RETURNED if what == "through the router" else RETURNED | ANSWERED
         assert not bench.done(key, number, ns=LONG if what == "long" else MS // 10, status=status).workers
-    bench.now += REPEAT_NS
+    bench.now += DEFER_NS
     bench.take()
 
 
@@ -249,39 +263,39 @@ def test_lent_worker_is_the_last_to_get_tasks(bench: Bench) -> None:
     assert [share.worker for share in bench.submit(3, 4, 5).workers] == [2, 3, 1]
 
 
-def test_claimed_task_belongs_to_its_worker(bench: Bench) -> None:
+def test_registered_task_belongs_to_its_worker(bench: Bench) -> None:
     lend(bench)
-    assert claim(bench, 1, "w1") == Actions(workers=[work(1, 1, flags=LOANED)])
+    assert register(bench, 1, "w1") == Actions(workers=[work(1, 1, flags=LOANED)])
     assert bench.submit(2).workers == [work(2, 2, first=True)]
     assert bench.lost(1, 1) == Actions(workers=[work(2, 1)])  # its second attempt
 
 
 @pytest.mark.parametrize("charged", [True, False])
-def test_task_that_is_claimed_after_its_worker_died_is_charged(charged: bool) -> None:
+def test_task_that_is_registered_after_its_worker_died_is_charged(charged: bool) -> None:
     bench = Bench(attempts_max=1)
     bench.client()
     bench.worker(1)
     bench.lost(1, 7, charged=charged)
     bench.worker(2)
-    found = claim(bench, 7, "w1")
+    actual = register(bench, 7, "w1")
     if charged:
-        (lost,) = found.clients[0].results
-        assert (lost.status, found.workers) == (LOST, [])
+        (lost,) = actual.clients[0].results
+        assert (lost.status, actual.workers) == (LOST, [])
         assert b"w1" in lost.payload
     else:
-        assert found == Actions(workers=[work(2, 7, first=True)])
+        assert actual == Actions(workers=[work(2, 7, first=True)])
 
 
-def test_claim_after_a_restart_waits_for_the_report_of_the_worker() -> None:
+def test_registration_after_a_restart_waits_for_the_report_of_the_worker() -> None:
     bench = Bench()
     bench.d.expect("w1", None, bench.now)
     bench.client()
     bench.worker(2)
-    assert claim(bench, 7, "w1") == Actions()
+    assert register(bench, 7, "w1") == Actions()
     assert bench.worker(1) == Actions(workers=[work(1, 7, first=True, flags=LOANED)])
 
 
-def test_nobody_waits_behind_a_long_task_that_is_not_claimed(bench: Bench) -> None:
+def test_nobody_waits_behind_a_long_task_that_is_not_registered(bench: Bench) -> None:
     lend(bench)
     assert [share.worker for share in bench.submit(1, 2).workers] == [2, 1]
     bench.done(2, 1)
@@ -290,9 +304,10 @@ def test_nobody_waits_behind_a_long_task_that_is_not_claimed(bench: Bench) -> No
 
 
 def test_loaned_tasks_are_counted(bench: Bench) -> None:
-    bench.d.loaned_ended(1, 10, 3)
-    found = bench.d.describe()
-    assert (found["done_total"], found["failed_total"], bench.d.workers[1].done) == (10, 3, 10)
+    bench.d.loans.count(1, LoanTotals(5, 1))  # from before this router
+    bench.d.loans.count(1, LoanTotals(15, 4))
+    actual = bench.d.describe()
+    assert (actual["done_total"], actual["failed_total"], bench.d.workers[1].done) == (10, 3, 10)
 
 
 # -- grants -----------------------------------------------------------------------------------------------------------
@@ -461,7 +476,7 @@ def test_cancelled_tasks_behind_waiting_ones_take_no_room(bench: Bench) -> None:
         bench.submit(number)
         bench.d.cancel(A, [number])
         bench.take()
-    assert sum(map(len, bench.d._queue._lines.values())) <= Queue.DROPPED_MAX + 2
+    assert sum(map(len, bench.d.queue._lines.values())) <= Queue.DROPPED_MAX + 2
     assert bench.done(1, 1).workers == [work(1, 3)]
     assert bench.take() == Actions()
 
@@ -476,7 +491,7 @@ def test_a_cancelled_task_of_a_dead_worker_is_cancelled(bench: Bench) -> None:
 
 @pytest.mark.parametrize(("function", "context"), [(b"?", C.key), (F.key, b"?"), (F.key, P.key), (C.key, C.key)])
 def test_a_task_that_refers_to_something_unknown_fails(bench: Bench, function: bytes, context: bytes) -> None:
-    bench.d.submit(A, [Submission(1, function, context, b"", 0, 0)], [None])
+    bench.d.submit(A, [Submission(1, function, context, b"", 0, 0)], [None], bench.now)
     assert bench.take() == Actions(clients=[ToClient(A, 50, [result(1, LOST, UNKNOWN)])])
 
 
@@ -491,13 +506,13 @@ def test_what_is_forgotten_is_forgotten_by_workers_unless_another_client_or_cont
     assert bench.take() == Actions(workers=[ToWorker(1, forgotten=[F.key])])  # the context needs the program
     bench.d.forget(B, [C.key])
     assert bench.take() == Actions(workers=[ToWorker(1, forgotten=[C.key, P.key])])
-    assert not bench.d.library.definitions
-    assert not bench.d.library.contexts
+    assert not bench.d.cache.definitions
+    assert not bench.d.cache.contexts
 
 
 def test_buffers_travel_beside_their_tasks_and_results(bench: Bench) -> None:
     big = [b"x" * 10, b"y" * 20]
-    bench.d.submit(A, [Submission(1, F.key, C.key, b"", 0, 2)], [big])
+    bench.d.submit(A, [Submission(1, F.key, C.key, b"", 0, 2)], [big], bench.now)
     assert bench.take() == Actions(
         workers=[
             ToWorker(
@@ -509,7 +524,7 @@ def test_buffers_travel_beside_their_tasks_and_results(bench: Bench) -> None:
             )
         ]
     )
-    bench.d.done(1, [RunResult(TaskId(A, 1), RETURNED, b"", LONG, 1)], [[b"z"]], [], bench.now)
+    bench.d.done(1, Done(0, [RunResult(TaskId(A, 1), RETURNED, b"", LONG, 1)]), [[b"z"]], bench.now)
     assert bench.take() == Actions(clients=[ToClient(A, 50, [Result(1, RETURNED, b"", 1)], [b"z"])])
 
 
@@ -526,7 +541,7 @@ def test_higher_priorities_are_started_first_and_equal_ones_in_their_order(bench
     bench.submit(4)
     bench.submit(5, 6, context=high)
     bench.submit(7)
-    assert [t.number for t in bench.d.next_tasks(9)] == [5, 6, 4, 7, 3]
+    assert [t.id.number for t in bench.d.queue.first(9)] == [5, 6, 4, 7, 3]
     order = []
     running = 1
     for _ in range(5):
@@ -536,14 +551,14 @@ def test_higher_priorities_are_started_first_and_equal_ones_in_their_order(bench
 
 
 @pytest.mark.parametrize("status", [RAISED, TIMED_OUT, OVER_MEMORY])
-def test_a_failed_task_is_run_again_as_often_as_asked_for_after_a_growing_rest(bench: Bench, status: int) -> None:
+def test_a_failed_task_is_run_again_as_often_as_asked_for_after_a_growing_backoff(bench: Bench, status: int) -> None:
     twice = context(retries=2, backoff_ns=10 * MS)
     bench.d.learn(A, [], [twice])
     bench.submit(1, context=twice)
-    for rest_ns in (10 * MS, 20 * MS):
+    for backoff_ns in (10 * MS, 20 * MS):
         assert bench.done(1, 1, status=status) == Actions()
-        assert bench.d.next_deadline() == bench.now + rest_ns
-        bench.now += rest_ns - 1
+        assert bench.d.next_deadline() == bench.now + backoff_ns
+        bench.now += backoff_ns - 1
         assert bench.take() == Actions()
         bench.now += 1
         assert bench.take() == Actions(workers=[ToWorker(1, tasks=[task(1, context=twice)])])
@@ -568,13 +583,13 @@ def test_retries_do_not_count_where_a_task_must_not_run_again(
     bench.d.learn(A, [], [often])
     bench.submit(1, context=often, flags=flags)
     bench.done(1, 1, status=status)
-    bench.now += REPEAT_NS
+    bench.now += DEFER_NS
     bench.take()
     assert bench.d.clients[A].tasks == {}
     assert bench.d.describe()["failed_total"] == 1
 
 
-def test_a_resting_task_can_be_cancelled(bench: Bench) -> None:
+def test_a_task_in_backoff_can_be_cancelled(bench: Bench) -> None:
     later = context(retries=1, backoff_ns=1_000 * MS)
     bench.d.learn(A, [], [later])
     bench.submit(1, context=later)
@@ -621,45 +636,41 @@ def test_a_task_that_is_to_be_ended_is_not_tried_again(bench: Bench) -> None:
 def test_a_client_is_told_once_of_a_task_that_runs_for_long(bench: Bench) -> None:
     bench.submit(1, 2)
     began = bench.now
-    assert bench.d.next_look() == began + Dispatcher.STARTED_NS
+    assert bench.d.next_poll() == began + Dispatcher.STARTED_NS
     bench.now += Dispatcher.STARTED_NS
-    assert sorted(bench.d.unannounced()) == [1, 2]
+    assert sorted(bench.d.workers_to_poll()) == [1, 2]
     bench.d.runs(1, TaskId(A, 1), began, bench.now)
     bench.d.runs(2, TaskId(A, 2), began + 1, bench.now)  # not for so long yet
     assert bench.take() == Actions()  # it waits for company
-    assert bench.d.unannounced() == [2]
-    bench.now += REPEAT_NS
+    assert bench.d.workers_to_poll() == [2]
+    bench.now += DEFER_NS
     assert bench.take() == Actions(clients=[ToClient(A, 50, started=[1])])
     bench.done(2, 2)
-    bench.d.unannounced()
+    bench.d.workers_to_poll()
     assert bench.take() == Actions()
-    assert bench.d.next_look() == NEVER  # nothing to look for
+    assert bench.d.next_poll() == NEVER  # nothing to look for
 
 
 def test_output_comes_with_the_results_of_its_turn(bench: Bench) -> None:
     bench.submit(1)
     bench.d.done(
         1,
-        [],
-        [],
+        Done(0, output=[ClientOutput(A, Output("w1", 1, b"x\n")), ClientOutput(B, Output("w1", 1, b"nobody\n"))]),
         [],
         bench.now,
-        [ClientOutput(A, Output("w1", 1, b"x\n")), ClientOutput(B, Output("w1", 1, b"nobody\n"))],
     )
     bench.d.done(
         1,
-        [RunResult(TaskId(A, 1), RETURNED, b"r1", LONG, 0)],
+        Done(0, [RunResult(TaskId(A, 1), RETURNED, b"r1", LONG, 0)], output=[ClientOutput(A, Output("w1", 2, b"y\n"))]),
         [None],
-        [],
         bench.now,
-        [ClientOutput(A, Output("w1", 2, b"y\n"))],
     )
     assert bench.take() == Actions(
         clients=[ToClient(A, 50, [result(1)], output=[Output("w1", 1, b"x\n"), Output("w1", 2, b"y\n")])]
     )
 
 
-# -- homes ------------------------------------------------------------------------------------------------------------
+# -- runners ----------------------------------------------------------------------------------------------------------
 def test_an_idle_worker_that_has_the_programs_runner_is_preferred(bench: Bench) -> None:
     other = Definition(b"another program", b"")
     elsewhere = context(program=other)
@@ -672,7 +683,7 @@ def test_an_idle_worker_that_has_the_programs_runner_is_preferred(bench: Bench) 
         key, used = (1, C) if number % 3 else (2, elsewhere)
         assert [w.worker for w in bench.submit(number, context=used).workers] == [key]
         bench.done(key, number)
-    assert [w.worker for w in bench.submit(10, 11).workers] == [1, 2]  # a new home is better than waiting
+    assert [w.worker for w in bench.submit(10, 11).workers] == [1, 2]  # a new runner is better than waiting
 
 
 # -- a new router -----------------------------------------------------------------------------------------------------
@@ -731,7 +742,7 @@ def test_output_that_comes_before_its_client_is_kept_for_it() -> None:
     bench = Bench()
     bench.d.worker_joined(1, "w1", [TaskId(A, 1)], bench.now, known=[F.key])
     for client, text in ((A, b"x\n"), (B, b"y\n")):
-        bench.d.done(1, [], [], [], bench.now, [ClientOutput(client, Output("w1", 1, text))])
+        bench.d.done(1, Done(0, output=[ClientOutput(client, Output("w1", 1, text))]), [], bench.now)
     assert bench.client() == Actions(clients=[ToClient(A, 50, output=[Output("w1", 1, b"x\n")])])
     bench.now += Dispatcher.CLEAN_NS
     bench.take()
@@ -748,7 +759,7 @@ def test_a_worker_that_never_reports_does_not_hold_up_the_others() -> None:
     bench.now += REPORT_WAIT_NS
     assert bench.take() == Actions(workers=[work(2, 2, first=True)])  # what it runs still waits for it
     assert bench.d.next_deadline() == NEVER
-    bench.d.expected_gone("w1")
+    bench.d.stop_expecting("w1", bench.now)
     assert bench.done(2, 2) == Actions(workers=[work(2, 1)], clients=[ToClient(A, 50, [result(2)])])
 
 
@@ -761,7 +772,7 @@ def test_task_of_a_dead_worker_does_not_wait_for_the_report_of_another_one() -> 
     bench.submit(1, 2, flags=RESUBMITTED)
     bench.now += REPORT_WAIT_NS
     assert bench.take() == Actions()
-    bench.d.expected_gone("w1")
+    bench.d.stop_expecting("w1", bench.now)
     assert bench.take() == Actions(workers=[work(3, 1, first=True)])
 
 

@@ -1,4 +1,4 @@
-"""A seeded simulation of the dispatcher: clients, workers, loans, deaths, cancels, retries, priorities, new routers.
+"""The dispatcher in a seeded simulation: clients, workers, loans, deaths, cancels, retries, gates, restarts.
 
 Messages travel in order and take their time; a restart of the router loses some. Every submitted task must end exactly
 once, in a way that is allowed for it, and nothing may be left in any table at the end.
@@ -13,8 +13,13 @@ from typing import Any
 
 import pytest
 
+from tests.depth import deep
+from tests.unit.tasks.toy_gate import DelayGate
 from zcluster.tasks import protocol as p
-from zcluster.tasks.router.dispatcher import Dispatcher, Loans, ToClient
+from zcluster.tasks.router.actions import ToClient
+from zcluster.tasks.router.dispatcher import Dispatcher
+from zcluster.tasks.router.invariants import check_invariants
+from zcluster.tasks.router.loans import Loans
 from zcluster.tasks.router.policy import make_policy
 from zcluster.types import MS, NEVER
 
@@ -28,7 +33,7 @@ CONTEXTS = [
         PROGRAMS[n % 2].key,
         tuple(data.key for data in DATA[: n % 4]),
         b"",
-        p.Options(retries=n % 3, backoff_ns=(n % 5) * MS, priority=n % 4),
+        p.Options(retries=n % 3, backoff_ns=(n % 5) * MS, priority=n % 4, extra=(("delay_ms", n),) if n > 8 else ()),
     )
     for n in range(12)
 ]
@@ -71,11 +76,11 @@ class SimulatedClient:
             self.lender.loaned.append(p.TaskId(self.number, self.last))
             self.loaned = self.last
             return
-        if not call["flags"] and not call["context"].options.retries:
+        if not call["flags"] and not call["context"].options.retries and not call["context"].options.extra:
             call["flags"] = p.LOANABLE
         self.send([call], 0)
 
-    def claim(self) -> None:
+    def register(self) -> None:
         if self.loaned:
             assert self.lender is not None
             call, name = self.calls[self.loaned], self.lender.name
@@ -106,7 +111,7 @@ class SimulatedClient:
 
     def cancel(self) -> None:
         rng = self.world.rng
-        self.claim()
+        self.register()
         chosen = rng.sample(sorted(self.calls), min(3, len(self.calls)))
         running = rng.random() < 0.5
         for number in chosen:
@@ -158,7 +163,7 @@ class SimulatedClient:
 
 
 class SimulatedWorker:
-    """What a worker does, with its homes."""
+    """What a worker does, with its runners."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world, self.name = world, name
@@ -173,7 +178,7 @@ class SimulatedWorker:
         self.sequence = 0
         self.stopped = False
         self.loaned: deque[p.TaskId] = deque()  # from clients, not begun
-        self.unclaimed: dict[p.TaskId, int] = {}  # loaned ones that have ended -> status
+        self.unregistered: dict[p.TaskId, int] = {}  # loaned ones that have ended -> status
 
     def receive(self) -> None:
         message = self.inbox.popleft()
@@ -195,7 +200,7 @@ class SimulatedWorker:
             if share.loan is not None:
                 self.lend(share.loan)
             for task in share.tasks:
-                status = self.unclaimed.pop(task.id, None) if task.flags & p.LOANED else None
+                status = self.unregistered.pop(task.id, None) if task.flags & p.LOANED else None
                 if status is not None:
                     self.results.append(p.RunResult(task.id, status, b"", MS))
                     continue
@@ -241,7 +246,7 @@ class SimulatedWorker:
             if status != p.DIED and not client.gone and rng.random() < 0.8:
                 client.end(self.running.number, status)
             else:
-                self.unclaimed[self.running] = status
+                self.unregistered[self.running] = status
         else:
             del self.held[self.running]
             answered = p.ANSWERED if status == p.RETURNED and rng.random() < 0.3 else 0
@@ -277,7 +282,7 @@ class World:
         """The first one, or the next. What was on its way is lost, or not."""
         policy = self.rng.choice(["round_robin", "random", "least_loaded", "power_of_two"])
         make = [make_policy(policy, self.rng) for _ in range(2)]
-        self.dispatcher = Dispatcher(*make, queue_max=40, attempts_max=ATTEMPTS_MAX)
+        self.dispatcher = Dispatcher(*make, queue_max=40, attempts_max=ATTEMPTS_MAX, gates={"delay_ms": DelayGate})
         self.sequences: dict[int, int] = {}
         self.joined: set[int] = set()
         self.verdicts.clear()
@@ -306,7 +311,7 @@ class World:
             pass  # it will be asked who it is
         elif kind == "submit":
             self.dispatcher.learn(client.number, rest[0], rest[1])
-            self.dispatcher.submit(client.number, rest[2], [None] * len(rest[2]), rest[3])
+            self.dispatcher.submit(client.number, rest[2], [None] * len(rest[2]), self.now, rest[3])
         elif kind == "forget":
             self.dispatcher.forget(client.number, rest[0])
         else:
@@ -323,18 +328,18 @@ class World:
             self.dispatcher.worker_joined(worker.key, worker.name, rest[0], self.now, rest[1])
         elif worker.key and rest[0] > self.sequences[worker.key]:
             self.sequences[worker.key] = rest[0]
-            self.dispatcher.done(worker.key, rest[1], [None] * len(rest[1]), rest[2], self.now)
+            self.dispatcher.done(worker.key, p.Done(*rest), [None] * len(rest[1]), self.now)
 
     def take(self) -> None:
         dispatcher = self.dispatcher
-        for key in dispatcher.unannounced() if dispatcher.next_look() <= self.now else ():
+        for key in dispatcher.workers_to_poll() if dispatcher.next_poll() <= self.now else ():
             running = next(w.running for w in (*self.workers.values(), *self.dying()) if w.key == key)
             if running is not None:
                 dispatcher.runs(key, running, self.now - 9 * MS, self.now)
         if dispatcher.next_deadline() <= self.now:
             dispatcher.deadline(self.now)
         actions = dispatcher.take(self.now)
-        waiting = dispatcher.next_tasks(1)
+        waiting = dispatcher.queue.first(1)
         for share in actions.workers:
             for task in share.tasks:
                 if task.flags & p.LOANED:
@@ -344,20 +349,20 @@ class World:
             worker = next((w for w in self.workers.values() if w.key == share.worker), None)
             if worker is not None:
                 worker.inbox.append(("work", self.sequences[share.worker], share))
-        for news in actions.clients:
-            self.clients[news.client].inbox.append(news)
+        for update in actions.clients:
+            self.clients[update.client].inbox.append(update)
 
     def dying(self) -> list[SimulatedWorker]:
         return [worker for _, worker, _ in self.verdicts]
 
     # -- what happens -------------------------------------------------------------------------------------------------
     def kill_worker(self, worker: SimulatedWorker) -> None:
-        """And start it anew."""
+        """And start it again."""
         if worker.key:
             self.dispatcher.worker_leaving(worker.key, worker.running, self.now)
             self.verdicts.append((self.now + 20 * MS, worker, self.rng.random() < 0.7))
         else:
-            self.dispatcher.expected_gone(worker.name)
+            self.dispatcher.stop_expecting(worker.name, self.now)
         fresh = self.workers[worker.name] = SimulatedWorker(self, worker.name)
         fresh.inbox.append(("who",))
 
@@ -390,7 +395,7 @@ class World:
             (12, lambda: [w.receive() for w in workers if w.inbox and not w.stopped]),
             (12, lambda: [self.hear_worker(w) for w in (*workers, *self.dying()) if w.to_router]),
             (12, lambda: [w.step() for w in workers if not w.stopped and rng.random() < 0.7]),
-            (3, lambda: [client.claim() for client in clients if rng.random() < 0.5]),
+            (3, lambda: [client.register() for client in clients if rng.random() < 0.5]),
         ]
         if self.calm:
             for _, what in happenings:
@@ -410,6 +415,7 @@ class World:
         self.judge()
         if rng.random() < 0.7:
             self.take()
+        check_invariants(self.dispatcher)
 
     def settle(self) -> None:
         """No more trouble: everything must come to its end."""
@@ -426,22 +432,23 @@ class World:
 
 def left_over(dispatcher: Dispatcher) -> dict[str, Any]:
     """What the dispatcher still keeps about tasks and clients."""
-    queue, place, out = dispatcher._queue, dispatcher._place, dispatcher._out
-    recovery, library = dispatcher._recovery, dispatcher.library
+    queue, place, out = dispatcher.queue, dispatcher.placement, dispatcher._out
+    recovery, cache = dispatcher.recovery, dispatcher.cache
     tables = {
         "clients": dispatcher.clients,
         "assigned": {task_id for worker in dispatcher.workers.values() for task_id in worker.assigned},
         "known": {key for worker in dispatcher.workers.values() for key in worker.known},
-        "queue": (queue.waiting, queue.resting, any(queue._lines.values()), queue._rests),
-        "place": (place.occupied, place.fresh, place.deep, place._runners),
-        "out": (out._patient, out._workers, out._clients),
-        "recovery": (recovery.unclaimed, recovery.awaiting_reports, recovery._orphans, recovery._orphan_bytes),
-        "library": (library.definitions, library.contexts, library._users),
+        "queue": (queue.queued, queue.in_backoff, any(queue._lines.values()), queue._backoffs),
+        "place": (place.occupied, place.unannounced, place.prefetching, place._runners),
+        "gates": (dispatcher.gates.held, dispatcher.gates._passages),
+        "out": (out._deferred, out._workers, out._clients),
+        "recovery": (recovery.reported, recovery.awaiting_reports, recovery._orphans, recovery._orphan_bytes),
+        "cache": (cache.definitions, cache.contexts, cache._users),
     }
     return {name: table for name, table in tables.items() if (any(table) if isinstance(table, tuple) else bool(table))}
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(deep(8)))
 def test_every_task_ends_once_and_nothing_is_left(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Loans, "IN_A_ROW", 1)
     world = World(seed)

@@ -5,21 +5,22 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from tests.unit.tasks.test_dispatcher import A, Bench, context
-from zcluster.tasks.protocol import (
-    ACCOUNTS_QUESTION,
-    ENDED,
-    LOST,
-    RAISED,
-    STATUS_QUESTION,
-    CancelReply,
-    Definition,
-    Result,
-    TaskId,
-)
+from zcluster import wire
+from zcluster.tasks import queries
+from zcluster.tasks.protocol import ENDED, LOST, RAISED, CancelReply, Definition, Result, TaskId
+from zcluster.tasks.queries import CancelTask, GetAccounts, GetTimeline, ListTasks, Query
 from zcluster.tasks.router.accounts import FUNCTIONS_MAX, OTHERS, Accounts
-from zcluster.tasks.router.dispatcher import CANCELLED_BY_OTHERS, Actions, ToClient, ToWorker
-from zcluster.tasks.router.loop import answer_question, describe_tasks
+from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
+from zcluster.tasks.router.dispatcher import CANCELLED_BY_OPERATOR
+from zcluster.tasks.router.queries import Reporter
+
+
+def answer(bench: Bench, query: Query, peers: Any = None) -> dict[str, Any]:
+    backend: Any = SimpleNamespace(peers=peers or {})
+    return Reporter(bench.d, backend, bench.now).answer(query, {A: 300}, bench.now)
 
 
 def ask(bench: Bench, running: int | None, count: int) -> dict[str, Any]:
@@ -28,7 +29,7 @@ def ask(bench: Bench, running: int | None, count: int) -> dict[str, Any]:
         running=lambda: TaskId(A, running) if running else None, began=lambda: bench.now - 2_000_000_000
     )
     peers: Any = {1: SimpleNamespace(name="n1.w1", record=record)}
-    return describe_tasks(bench.d, peers, {A: 300}, count, bench.now)
+    return answer(bench, ListTasks(count), peers)
 
 
 def test_the_running_task_and_the_beginning_of_the_queue_are_listed() -> None:
@@ -42,7 +43,7 @@ def test_the_running_task_and_the_beginning_of_the_queue_are_listed() -> None:
         "tasks": {"n1.w1": {"id": 1, **task, "seconds": 2.0}},
         "queue": [{"id": number, **task} for number in (2, 3, 4)],
     }
-    assert [t.number for t in bench.d.next_tasks(3)] == [3, 4, 5]
+    assert [t.id.number for t in bench.d.queue.first(3)] == [3, 4, 5]
     assert ask(bench, None, 3)["tasks"] == {}
 
 
@@ -62,8 +63,8 @@ def test_what_raised_and_what_was_lost_is_counted_as_failed() -> None:
     bench.submit(1, 2, 3)
     for number, status in enumerate((RAISED, 0, LOST), 1):
         bench.done(1, number, status=status)
-    found = bench.d.describe()
-    assert (found["done_total"], found["failed_total"]) == (3, 2)
+    actual = bench.d.describe()
+    assert (actual["done_total"], actual["failed_total"]) == (3, 2)
 
 
 def test_functions_that_take_the_time_are_told_on_request() -> None:
@@ -73,11 +74,11 @@ def test_functions_that_take_the_time_are_told_on_request() -> None:
     bench.submit(1, 2, 3)
     for number in (1, 2, 3):
         bench.done(1, number, ns=1_500_000_000)
-    assert "functions" not in answer_question(bench.d, {}, {}, STATUS_QUESTION.pack(0, 0), bench.now)
-    found = answer_question(bench.d, {}, {}, STATUS_QUESTION.pack(0, 0) + ACCOUNTS_QUESTION, bench.now)
-    assert found["functions"] == [{"function": "m:f", "runs": 3, "seconds": 4.5, "running_seconds": 0.0}]
-    assert (found["metrics"]["returned"], found["metrics"]["failed"]) == (3, 0)
-    assert found["metrics"]["runs"]["sum_ns"] == 4_500_000_000
+    assert "functions" not in answer(bench, ListTasks(1))
+    actual = answer(bench, GetAccounts())
+    assert actual["functions"] == [{"function": "m:f", "runs": 3, "seconds": 4.5, "running_seconds": 0.0}]
+    assert (actual["metrics"]["returned"], actual["metrics"]["failed"]) == (3, 0)
+    assert actual["metrics"]["runs"]["sum_ns"] == 4_500_000_000
 
 
 def test_a_task_that_outlives_its_program_is_known_by_its_name() -> None:
@@ -101,16 +102,16 @@ def test_counters_of_ended_tasks_never_fall() -> None:
     """A loaned task that is claimed late is taken back from the books for a moment."""
     accounts = Accounts()
     assert accounts.describe(8, 2)["returned"] == 6
-    found = accounts.describe(7, 2)
-    assert (found["returned"], found["failed"]) == (6, 2)
+    actual = accounts.describe(7, 2)
+    assert (actual["returned"], actual["failed"]) == (6, 2)
 
 
 def test_functions_beyond_the_bound_are_summed_up() -> None:
     accounts = Accounts()
     for number in range(FUNCTIONS_MAX + 5):
         accounts.add_all(f"m:f{number}", 1, 1_000_000_000)
-    found = accounts.functions({"m:new": 7_000_000_000})
-    assert [(each["function"], each["runs"]) for each in found[:2]] == [("m:new", 0), (OTHERS, 5)]
+    actual = accounts.functions({"m:new": 7_000_000_000})
+    assert [(each["function"], each["runs"]) for each in actual[:2]] == [("m:new", 0), (OTHERS, 5)]
 
 
 def test_a_task_has_the_name_that_its_program_gave_it() -> None:
@@ -128,12 +129,37 @@ def test_a_listed_task_can_be_cancelled_by_its_id() -> None:
     bench.submit(1, 2, 3)
     running, queued = ask(bench, 1, 1)["tasks"]["n1.w1"]["id"], ask(bench, 1, 1)["queue"][0]["id"]
     for number in (running, queued):
-        found = answer_question(bench.d, {}, {A: 300}, STATUS_QUESTION.pack(0, number), bench.now)
-        assert found == {"cancelled": {"id": number, "function": "m:f", "client_pid": 300, "attempt": 1}}
+        actual = answer(bench, CancelTask(number))
+        assert actual == {"cancelled": {"id": number, "function": "m:f", "client_pid": 300, "attempt": 1}}
     assert bench.take() == Actions(
         workers=[ToWorker(1, end=[TaskId(A, 1)])],
-        clients=[ToClient(A, 50, [Result(2, ENDED, CANCELLED_BY_OTHERS)], cancelled=[CancelReply(2, False)])],
+        clients=[ToClient(A, 50, [Result(2, ENDED, CANCELLED_BY_OPERATOR)], cancelled=[CancelReply(2, False)])],
     )
-    assert bench.recalled(1, (1, True)).clients[0].results == [Result(1, ENDED, CANCELLED_BY_OTHERS)]
+    assert bench.recalled(1, (1, True)).clients[0].results == [Result(1, ENDED, CANCELLED_BY_OPERATOR)]
     for number in (running, queued, 0, 99):
-        assert answer_question(bench.d, {}, {}, STATUS_QUESTION.pack(0, number), bench.now) == {"cancelled": None}
+        assert answer(bench, CancelTask(number)) == {"cancelled": None}
+
+
+@pytest.mark.parametrize(
+    ("asked", "released_body"),
+    [
+        ([ListTasks(5)], "0500 0000000000000000"),
+        ([CancelTask(9)], "0000 0900000000000000"),
+        ([ListTasks(1), GetAccounts()], "0100 0000000000000000 61"),
+        ([ListTasks(1), GetTimeline(7)], "0100 0000000000000000 0700000000000000"),
+    ],
+)
+@pytest.mark.parametrize("status", [{}, {queries.PROTOCOL_FIELD: 5}])
+def test_queries_reach_routers_of_this_protocol_and_of_the_last(
+    asked: list[Query], released_body: str, status: dict[str, int]
+) -> None:
+    requests = []
+
+    def send(kind: int, body: bytes) -> tuple[int, bytes]:
+        requests.append((kind, body))
+        return wire.RESULT, wire.encode(status)
+
+    assert queries.ask(send, *asked) == status
+    kind, body = requests[-1]
+    assert queries.decode(kind, body) == asked
+    assert kind == queries.QUERY if status else (kind, body) == (wire.STATUS, bytes.fromhex(released_body))

@@ -5,24 +5,26 @@ from __future__ import annotations
 import pytest
 
 from zcluster.tasks.protocol import NO_RERUN, TaskId
-from zcluster.tasks.router.dispatcher import Client, Task
+from zcluster.tasks.router.task import ABANDONED, ASSIGNED, Client, Task, Worker
 from zcluster.tasks.router.worker_death import judge_worker_death
 
-CLIENT = Client(1)
+WORKER = Worker(1, "w", 0)
 RUNNING = "worker w died while it ran the task"
 MAYBE = "worker w died; the task may have run"
 
 
 def held(*flags: int) -> dict[TaskId, Task]:
-    return {
-        TaskId(1, number): Task(CLIENT, number, b"f", None, b"", flag, None) for number, flag in enumerate(flags, 1)
-    }
+    client = Client(1)
+    for number, flag in enumerate(flags, 1):
+        client.tasks[number] = Task(TaskId(1, number), client, b"f", flags=flag)
+        client.tasks[number].move(ASSIGNED, WORKER)
+    return {task.id: task for task in client.tasks.values()}
 
 
 def judge(tasks: dict[TaskId, Task], running: int | None, charged: bool = True) -> dict[int, str | None]:
     name = TaskId(1, running) if running is not None else None
     judged = judge_worker_death(tasks, name, charged=charged, attempts_max=2, worker="w")
-    return {task.number: why for task, why in judged}
+    return {task.id.number: why for task, why in judged}
 
 
 def test_all_but_what_must_not_run_twice_is_run_again_in_its_order() -> None:
@@ -59,5 +61,5 @@ def test_a_deliberate_kill_charges_nobody() -> None:
 
 def test_tasks_that_nobody_waits_for_have_no_fate_but_count_in_the_order() -> None:
     tasks = held(0, NO_RERUN)
-    tasks[TaskId(1, 1)].client = None
+    tasks[TaskId(1, 1)].move(ABANDONED, WORKER)
     assert judge(tasks, 1) == {2: None}

@@ -1,1 +1,24 @@
-"""The router process: it queues tasks and assigns them to workers."""
+"""The router process: it takes tasks from clients, hands them to workers, and passes the results back.
+
+The router stores nothing and unpickles nothing. Its decisions are pure, with the time handed in; only the first group
+of modules below touches sockets, processes or the clock.
+
+    input and output   loop           one thread: poll, receive, decide, send
+                       frontend       the socket for clients
+                       backend        the socket for workers, and the evidence of their death
+                       sockets        what the two sockets share: admission and refusal
+                       queries        answers to status requests and queries
+    decisions          task           the task record, its states and the table of transitions. Start here
+                       dispatcher     events in, `actions` out
+                       gates          the seam for task options: hold a task ahead of the queue
+                       queue          the order of tasks, and the clients' credit
+                       placement      which workers can take a task; `policy` chooses among them
+                       definitions    the definition cache
+                       loans          lending a worker to a client
+                       worker_death   which tasks run again after a worker has died
+                       recovery       rebuilding the state after a router restart
+                       outgoing       collects the `actions` of a turn
+                       invariants     the checks that the simulation runs after every step
+    statistics         accounts       run time by function
+                       timeline       which worker ran which task when
+"""

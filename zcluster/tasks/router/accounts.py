@@ -1,7 +1,7 @@
-"""Who takes the workers' time: runs and durations of each function, for `zcluster top` and `zcluster.metrics`. Pure.
+"""Run counts and durations by function, for `zcluster top` and the metrics. Pure.
 
-A function is known by the name that people see, `module:name`, so its numbers outlive its programs. Runs that gave no
-answer (their process died) are not in them.
+Functions are keyed by their display name, `module:name`, so their numbers outlive their programs. Runs that were lost
+with their worker are not counted.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from zcluster.tasks.protocol import Definition
 from zcluster.types import Nanoseconds
 
 FUNCTIONS_MAX: Final = 1_000
-"""So many are told apart; what comes later is summed up under OTHERS."""
+"""Functions beyond this many are summed up under OTHERS."""
 OTHERS: Final = "(others)"
 LISTED_MAX: Final = 50
 
 
 class Accounts:
-    """See above. Names are kept for a while when nobody refers to them any more: tasks may outlive their programs."""
+    """The totals by function. Names outlast their definitions, because a task may outlive its program."""
 
     NAMES_MAX: Final = 4_096
 
@@ -31,33 +31,32 @@ class Accounts:
         self._returned = self._failed = 0
 
     def learn(self, definitions: Iterable[Definition]) -> None:
-        """What functions are called."""
+        """Remember the display names of definitions."""
         for definition in definitions:
             self._names[definition.key] = definition.name
         while len(self._names) > self.NAMES_MAX:
             del self._names[next(iter(self._names))]
 
     def name_of(self, function: bytes) -> str:
-        """ "" where that is not known: an earlier router was told."""
+        """Return a function's display name, or an empty string if only an earlier router knew it."""
         return self._names.get(function, "")
 
     def add(self, function: bytes, duration: Nanoseconds) -> None:
-        """A run has ended."""
+        """Count one run."""
         self._times.add(duration)
         self.add_all(self.name_of(function), 1, duration)
 
     def add_all(self, function: str, runs: int, duration: Nanoseconds) -> None:
-        """So many short runs, of which only the sum is known."""
-        found = self._functions.get(function)
-        if found is None:
+        """Count several runs of which only the total duration is known."""
+        totals = self._functions.get(function)
+        if totals is None:
             name = function if len(self._functions) < FUNCTIONS_MAX else OTHERS
-            found = self._functions.setdefault(name, [0, 0])
-        found[0] += runs
-        found[1] += duration
+            totals = self._functions.setdefault(name, [0, 0])
+        totals[0] += runs
+        totals[1] += duration
 
     def functions(self, running: Mapping[str, Nanoseconds]) -> list[dict[str, Any]]:
-        """Those that took most of the time, the first one the most. `running`: for how long each has run so far, in
-        runs that go on."""
+        """List the functions by total time, descending. `running` holds the elapsed time of their current runs."""
         totals = {
             **dict.fromkeys(running, (0, 0)),
             **{name: (runs, ns) for name, (runs, ns) in self._functions.items()},
@@ -74,7 +73,6 @@ class Accounts:
         ]
 
     def describe(self, done: int, failed: int) -> dict[str, Any]:
-        """`done`, `failed`: tasks that have ended by the dispatcher's books, which may take one back for a moment; a
-        counter never falls."""
+        """Return the metrics. They never fall, although `done` and `failed` may when a loaned task is registered."""
         self._returned, self._failed = max(self._returned, done - failed), max(self._failed, failed)
         return {"returned": self._returned, "failed": self._failed, "runs": self._times.describe()}

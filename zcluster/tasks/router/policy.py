@@ -1,10 +1,10 @@
-"""Which worker gets the next task: four ways, one interface. Pure: randomness is handed in.
+"""Load-balancing policies, which choose the worker for the next task. Pure: randomness is handed in.
 
-A policy knows the workers that may take a task now, each with its load (tasks it holds); the dispatcher adds, removes
+A policy knows the workers that may take a task now, each with its load (tasks it holds); `Placement` adds, removes
 and updates them. `pick` costs O(1) or O(log n).
 
-With a bounded central queue that hands out late, the differences are small for equal tasks; for mixed ones the order
-of tails is least_loaded, power_of_two, round_robin, random.
+The central queue assigns tasks late, so the policies differ little when tasks are equally long. With mixed durations
+the tail latency is best with least_loaded, followed by power_of_two, round_robin and random.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ class Policy(Protocol):
     """The workers that may take a task, and the choice among them."""
 
     def add(self, worker: int, load: int) -> None:
-        """`worker` may take tasks. It must not be known."""
+        """Add a worker that may take tasks. It must not be present yet."""
 
     def remove(self, worker: int) -> None:
-        """`worker` takes no more; unknown ones are ignored."""
+        """Remove a worker. An unknown one is ignored."""
 
     def update(self, worker: int, load: int) -> None:
-        """The load of a known worker."""
+        """Set the load of a known worker."""
 
     def pick(self) -> int | None:
-        """The worker for the next task, or None when there is none. Its load is not changed by this."""
+        """Return the worker for the next task, or None if there is none. Its load does not change."""
 
 
 class RoundRobin:
-    """Each in turn; one that comes (back) goes to the end of the line."""
+    """Picks each worker in turn. A worker that is added goes to the end of the line."""
 
     def __init__(self, rng: random.Random) -> None:
         self._line: dict[int, None] = {}
@@ -59,7 +59,7 @@ class RoundRobin:
 
 
 class Random:
-    """Anyone, with equal chances. A swap with the last one keeps removal O(1)."""
+    """Picks uniformly at random. Swapping with the last worker keeps removal O(1)."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
@@ -94,7 +94,7 @@ class Random:
 
 
 class PowerOfTwo(Random):
-    """Two different ones at random, the less loaded of them."""
+    """Picks the less loaded of two random workers."""
 
     def pick(self) -> int | None:
         count = len(self._workers)
@@ -109,9 +109,9 @@ class PowerOfTwo(Random):
 
 
 class LeastLoaded:
-    """The one that holds the fewest tasks; among equals the one that was given work the longest ago.
+    """Picks the worker with the fewest tasks; among equals, the one whose load changed longest ago.
 
-    A heap of (load, turn, worker); entries that were overtaken by a later one are dropped when they come up.
+    The heap holds (load, turn, worker). Superseded entries are discarded when they reach the top.
     """
 
     def __init__(self, rng: random.Random | None = None) -> None:
@@ -158,5 +158,5 @@ POLICIES: dict[str, Callable[[random.Random], Policy]] = {
 
 
 def make_policy(name: str, rng: random.Random) -> Policy:
-    """The policy of a name in `config.BALANCERS`."""
+    """Create the policy with this name from `config.BALANCERS`."""
     return POLICIES[name](rng)

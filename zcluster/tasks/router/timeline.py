@@ -1,12 +1,11 @@
-"""Which worker ran which task when: kept by the router for whoever draws it, and only while somebody asks.
+"""The timeline: which worker ran which task when, for the dashboard. Pure: the time is handed in.
 
-    DONE, deaths --> Timeline --> bars, the oldest first, and sums by function
+    DONE, worker deaths --> Timeline --> bars, the oldest first, and sums by function
 
-A bar is one run of a task; short ones of a kind that follow each other share one, so that there are never many more
-than can be seen. There is no `Timeline` until the first question, and none once nobody has asked for ASKED_NS.
+A bar is one run of a task. Consecutive short runs of one kind share a bar, so there are never many more bars than a
+page can show. The router creates the `Timeline` at the first query and discards it after ASKED_NS without one.
 
-Not here: tasks that a client runs on a worker lent to it, of which only sums are known (`loan`); what runs now, which
-the workers' own records say (`router`). Pure: `now` is handed in.
+Not here: loaned tasks, of which only totals are known (`loans`), and the tasks that are running now (`queries`).
 """
 
 from __future__ import annotations
@@ -21,17 +20,18 @@ import msgspec
 
 from zcluster.tasks.failures import FailedRun, FailureGroup
 from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, RunResult, TaskId
-from zcluster.tasks.router.dispatcher import Dispatcher, Task
+from zcluster.tasks.router.dispatcher import Dispatcher
+from zcluster.tasks.router.task import Task
 from zcluster.types import MS, Nanoseconds
 
 _kind = attrgetter("function", "context.options.name")
 
 
 class Bar(msgspec.Struct, array_like=True, gc=False):
-    """`count` runs, from `began` to `ended` (monotonic ns), that ended alike.
+    """`count` runs, from `began` to `ended` (monotonic ns), with the same outcome.
 
-    function: None: nobody knows any more. program: the pid of who submitted them, 0: not known. status: see `protocol`.
-    attempt: above 1: it was run before.
+    `function` is None if the name is unknown. `program` is the pid of the client, or 0 if that is unknown. `status` is
+    a status of `protocol`, and `attempt` counts from 1.
     """
 
     worker: str
@@ -52,9 +52,10 @@ class Cause(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Timeline:
-    """What has happened since `since`.
+    """The runs since `since`.
 
-    programs: client -> pid, also of those that have gone meanwhile.
+    Attributes:
+        programs: pids by client id, including clients that have gone.
     """
 
     ASKED_NS: Final = 10_000 * MS
@@ -63,9 +64,9 @@ class Timeline:
     FUNCTIONS_MAX: Final = 1_000
     PENDING_CAUSES_MAX: Final = 4_096
     SHARED_NS: Final = 10 * MS
-    """A bar of several runs is as long as this, and has no gap of half of it."""
+    """Maximum length of a shared bar. The gaps within it are at most half as long."""
     COUNT_NS: Final = 5_000
-    """What it takes to count a task, twenty times: so often, at most, the unfinished ones are counted."""
+    """Pause per task between two counts of the unfinished tasks: twenty times the cost of counting one."""
 
     def __init__(self, since: Nanoseconds) -> None:
         self.programs: dict[int, int] = {}
@@ -73,7 +74,7 @@ class Timeline:
         self._bars: deque[Bar] = deque(maxlen=self.BARS_MAX)
         self._number = since  # of the next bar; those of an earlier recording are lower
         self._open: dict[str, Bar] = {}  # worker -> its last bar, while it may grow
-        self._began: dict[TaskId, Nanoseconds] = {}  # of tasks that ran when somebody asked
+        self._began: dict[TaskId, Nanoseconds] = {}  # of tasks that were running at the last query
         self._names: dict[bytes, str] = {}  # of functions whose client may have gone before their last runs ended
         self._ended: dict[str, list[int]] = {}  # function -> [returned, otherwise, nanoseconds]
         self._unfinished: dict[str, int] = {}
@@ -81,7 +82,7 @@ class Timeline:
         self._pending_causes: dict[TaskId, Cause] = {}  # a failure may arrive before its task's result
         self._causes: deque[Cause | None] = deque(maxlen=self.BARS_MAX)  # one for each of `_bars`
 
-    # -- what has happened --------------------------------------------------------------------------------------------
+    # -- recording ----------------------------------------------------------------------------------------------------
     def failed(
         self, dispatcher: Dispatcher, key: int, failures: Iterable[tuple[FailedRun, FailureGroup]], now: Nanoseconds
     ) -> None:
@@ -104,7 +105,7 @@ class Timeline:
         results: Sequence[RunResult],
         now: Nanoseconds,
     ) -> None:
-        """Results of a worker that the dispatcher is about to hear of. It ran them one after the other."""
+        """Record a worker's results, which it ran back to back. Call this before `Dispatcher.done`."""
         worker = dispatcher.workers[key]
         ended, bars = now, []
         for result in reversed(results):
@@ -124,7 +125,7 @@ class Timeline:
     def worker_died(
         self, dispatcher: Dispatcher, key: int, running: TaskId | None, began: Nanoseconds, ended: Nanoseconds
     ) -> None:
-        """With a task, perhaps."""
+        """Record the run, if any, that ended with the death of its worker."""
         worker = dispatcher.workers.get(key)
         task = worker.assigned.get(running) if worker is not None and running is not None else None
         if worker is not None and running is not None and task is not None:
@@ -140,7 +141,7 @@ class Timeline:
         began: Nanoseconds,
         ended: Nanoseconds,
     ) -> Bar:
-        name = dispatcher.library.name(task) or self._names.get(task.function)
+        name = dispatcher.cache.name(task) or self._names.get(task.function)
         return Bar(worker, name, self.programs.get(client, 0), status, task.attempt, began, ended)
 
     def _add(self, bar: Bar, cause: Cause | None = None) -> None:
@@ -171,7 +172,7 @@ class Timeline:
         self._causes.append(cause)
         self._number += 1
 
-    # -- who asks -----------------------------------------------------------------------------------------------------
+    # -- queries ------------------------------------------------------------------------------------------------------
     def answer(
         self,
         after: int,
@@ -180,18 +181,19 @@ class Timeline:
         running: Iterable[tuple[TaskId, Nanoseconds]],
         now: Nanoseconds,
     ) -> dict[str, Any]:
-        """The bars from number `after` on, the newest ANSWER_MAX at most; see `protocol.TIMELINE_QUESTION`.
+        """Return the bars from number `after` on, at most the newest ANSWER_MAX; see `tasks.queries.GetTimeline`.
 
         Args:
-            programs: client -> pid, of those that are here. running: what runs, and since when.
+            programs: pids of the connected clients, by client id.
+            running: the running tasks, with their start times.
         """
         self._asked = now
         self.programs |= programs
         self._began = dict(running)
         if len(self._names) > self.FUNCTIONS_MAX:
             self._names.clear()
-        self._names |= {key: definition.name for key, definition in dispatcher.library.definitions.items()}
-        self._open.clear()  # what was told does not grow any more
+        self._names |= {key: definition.name for key, definition in dispatcher.cache.definitions.items()}
+        self._open.clear()  # a bar that has been sent must not grow
         if now >= self._count_at:
             self._count_unfinished(dispatcher, now)
         count = min(max(0, self._number - after), len(self._bars), self.ANSWER_MAX)
@@ -206,15 +208,15 @@ class Timeline:
         }
 
     def _count_unfinished(self, dispatcher: Dispatcher, now: Nanoseconds) -> None:
-        """Tasks that wait or run, by function."""
-        found: dict[str, int] = {}
+        """Count the unfinished tasks by function."""
+        counts: dict[str, int] = {}
         total = 0
         for client in dispatcher.clients.values():
             total += len(client.tasks)
             for (function, name), count in Counter(map(_kind, client.tasks.values())).items():
-                name = name or dispatcher.function_name(function)
-                found[name] = found.get(name, 0) + count
-        self._unfinished, self._count_at = found, now + total * self.COUNT_NS
+                name = name or dispatcher.accounts.name_of(function)
+                counts[name] = counts.get(name, 0) + count
+        self._unfinished, self._count_at = counts, now + total * self.COUNT_NS
 
     def is_wanted(self, now: Nanoseconds) -> bool:
         return now - self._asked <= self.ASKED_NS

@@ -1,71 +1,68 @@
-"""What the death of a worker, or of the process that ran a task for it, means for the tasks. Pure.
+"""Decides which tasks run again after the death of a worker or of its runner. Pure.
 
-a worker starts its tasks in the order in which it got them:
+A worker starts its tasks in the order in which it received them, so its running-task record divides them:
 
-    before the running one     started, and their results were perhaps lost with it    again, unless NO_RERUN
-    the running one            charged, if nobody meant to kill the worker             again, unless NO_RERUN, or
-                                                                                       it was charged too often
-    behind it                  not started                                             again
+    before the running task    started; their results may be lost     run again, unless NO_RERUN
+    the running task           charged, unless the kill was           run again, unless NO_RERUN or charged too often
+                               deliberate
+    after the running task     not started                            run again
 
-Where it is not known what was running, any of them may have been started. A worker that lives says itself which task
-died with its process: that one is charged, and no other is concerned.
+If the running task is unknown, any of them may have started. If only a runner dies, its worker names the one task that
+died with it; that task is charged, and no other is affected.
 
-A charged task uses up its retries first, if its program has asked for some; without them it is run again at once, until
-`attempts_max` processes have died under it. So the more generous of the two counts.
+A charged task first uses up its retries, if it has any. Without retries it runs again at once, until `attempts_max`
+processes have died under it. So the more generous of the two limits applies.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from zcluster.tasks.protocol import NO_RERUN, TaskId
-
-if TYPE_CHECKING:
-    from zcluster.tasks.router.dispatcher import Task
+from zcluster.tasks.router.task import ASSIGNED, Task
 
 LossReason = str | None
-"""Why a task is lost, to be told to its client; None: it is run again."""
+"""The text that tells a client why its task is lost, or None if the task runs again."""
 
 
 def judge_worker_death(
     held: Mapping[TaskId, Task], running: TaskId | None, *, charged: bool, attempts_max: int, worker: str
 ) -> list[tuple[Task, LossReason]]:
-    """In the order of `held`, without the tasks that nobody waits for any more. Charges the running one.
+    """Charge the running task, and return a verdict for each ASSIGNED task, in the order of `held`.
 
     Args:
-        held: what the worker had, in the order in which it got it.
-        running: what it was running, by its own record in shared memory; None: nothing.
-        charged: False when somebody meant to kill it.
-        attempts_max: processes that may die under one task.
-        worker: its name.
+        held: the worker's tasks, in the order in which it received them.
+        running: the task in its running-task record, if any.
+        charged: False if the worker was killed on purpose.
+        attempts_max: a task is given up when this many processes have died under it.
+        worker: the worker's name.
     """
     started = True
-    judged: list[tuple[Task, LossReason]] = []
+    verdicts: list[tuple[Task, LossReason]] = []
     for task_id, task in held.items():
         is_running = task_id == running
-        if task.client is not None:
-            why: LossReason = None
+        if task.state is ASSIGNED:
+            reason: LossReason = None
             if is_running and task.flags & NO_RERUN:
-                why = f"worker {worker} died while it ran the task"
+                reason = f"worker {worker} died while it ran the task"
             elif is_running and charged:
-                why = _charge(task, attempts_max, worker)
+                reason = _charge(task, attempts_max, worker)
             elif is_running:
-                task.attempt += 1  # nobody is charged, but people see that it is run again
+                task.attempt += 1  # not a charge, but users see that it runs again
             elif started and task.flags & NO_RERUN:
-                why = f"worker {worker} died; the task may have run"
-            judged.append((task, why))
+                reason = f"worker {worker} died; the task may have run"
+            verdicts.append((task, reason))
         if is_running:
             started = False
-    return judged
+    return verdicts
 
 
 def judge_process_death(task: Task, attempts_max: int, worker: str, how: str) -> LossReason:
-    """A worker says that the process in which it ran the task has died. `how`: in its words."""
+    """Charge a task whose runner has died, and return the verdict. `how` is the worker's description."""
     if task.flags & NO_RERUN:
         return f"worker {worker} died while it ran the task: {how}"
-    why = _charge(task, attempts_max, worker)
-    return None if why is None else f"{why}: {how}"
+    reason = _charge(task, attempts_max, worker)
+    return None if reason is None else f"{reason}: {how}"
 
 
 def _charge(task: Task, attempts_max: int, worker: str) -> LossReason:

@@ -1,0 +1,131 @@
+"""Queries to the router, for the CLI, the dashboard and metrics. Pure: the caller supplies the transport.
+
+Requests have the replicas' framing, [head][body]. The kind `wire.STATUS` asks for the router's status. The kind `QUERY`
+carries a list of queries, and each adds its fields to that status. A task in an answer is this map:
+
+    {"id": for CancelTask, "function": "module:name" or the task's display name, "client_pid", "attempt": 1 or more}
+
+Routers of protocol 4 and earlier know no QUERY. They take a binary body with STATUS instead, and the last section of
+this module translates in both directions, so that tools and routers of different releases work together in an upgrade.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from struct import Struct
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from zcluster import wire
+
+QUERY: Final = 70
+"""The kind of a request with queries. No message of `protocol` has this number."""
+PROTOCOL_FIELD: Final = "task_protocol"
+"""The status field with the router's protocol number. Routers without it know no QUERY."""
+LISTED_MAX: Final = 1000
+
+
+class ListTasks(msgspec.Struct, frozen=True, tag=True):
+    """Ask for the running tasks, and the first `count` queued ones (at most LISTED_MAX).
+
+    Answer: {"tasks": {worker: task with "seconds" since its start}, "queue": [task, ...]}
+    """
+
+    count: Annotated[int, msgspec.Meta(ge=0)]
+
+
+class CancelTask(msgspec.Struct, frozen=True, tag=True):
+    """Cancel a listed task, even if it runs. Answer: {"cancelled": task, or None if there is none with this id}."""
+
+    id: int
+
+
+class GetAccounts(msgspec.Struct, frozen=True, tag=True):
+    """Ask for the run time by function. Answer: {"functions", "metrics"}; see `router.accounts`."""
+
+
+class GetTimeline(msgspec.Struct, frozen=True, tag=True):
+    """Ask for the timeline's bars from number `after` on (0: all). The router records only while it is asked.
+
+    Answer: {"timeline": {
+        "now", "since": monotonic nanoseconds, "next": the number of the next bar,
+        "bars": [timeline.Bar, ...], "causes": [timeline.Cause or None, for each bar],
+        "failures": [failures.FailureGroup, ...], "ended": {function: [returned, failed, total nanoseconds]},
+        "unfinished": {function: count}, "loaned": {worker: [function, ended, failed]}}}
+    """
+
+    after: int
+
+
+Query = ListTasks | CancelTask | GetAccounts | GetTimeline
+Send = Callable[[int, bytes], tuple[int, bytes] | None]
+"""Sends a request (kind, body) to the router. Returns the reply (kind, body), or None if none came in time."""
+
+_decode: Final = msgspec.msgpack.Decoder(list[Query]).decode
+
+
+def ask(send: Send, *queries: Query) -> dict[str, Any] | None:
+    """Return the router's status with the answers to `queries`, or None if the router does not answer.
+
+    A router that is older than a query leaves out its fields.
+    """
+    status = _result(send(wire.STATUS, b""))
+    if status is None:
+        return None
+    if PROTOCOL_FIELD in status:
+        return _result(send(QUERY, msgspec.msgpack.encode(queries)))
+    return _result(send(wire.STATUS, _encode_protocol_4(queries)))
+
+
+def _result(reply: tuple[int, bytes] | None) -> dict[str, Any] | None:
+    if reply is None:
+        return None
+    kind, body = reply
+    answer: dict[str, Any] | None = wire.decode(body) if kind == wire.RESULT else None
+    return answer
+
+
+def decode(kind: int, body: bytes) -> list[Query]:
+    """Return the queries of a STATUS or QUERY request. Raises: ValueError if it is malformed."""
+    if kind != QUERY:
+        return _decode_protocol_4(body)
+    try:
+        queries: list[Query] = _decode(body)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise ValueError(str(error)) from None
+    return queries
+
+
+# -- protocol 4: count (u16), id to cancel (u64), then b"a" for the accounts or a bar number (u64) for the timeline ----
+_HEAD_4: Final = Struct("<HQ")
+_ACCOUNTS_4: Final = b"a"
+_TIMELINE_4: Final = Struct("<Q")
+
+
+def _encode_protocol_4(queries: Iterable[Query]) -> bytes:
+    count, task_id, tail = 0, 0, b""
+    for query in queries:
+        match query:
+            case ListTasks():
+                count = min(query.count, LISTED_MAX)
+            case CancelTask():
+                task_id = query.id
+            case GetAccounts():
+                tail = _ACCOUNTS_4
+            case GetTimeline():
+                tail = _TIMELINE_4.pack(query.after)
+    return _HEAD_4.pack(count, task_id) + tail
+
+
+def _decode_protocol_4(body: bytes) -> list[Query]:
+    count, task_id = _HEAD_4.unpack_from(body.ljust(_HEAD_4.size, b"\0"))
+    tail = body[_HEAD_4.size :]
+    queries: list[Query] = [CancelTask(task_id)] if task_id else []
+    if count:
+        queries.append(ListTasks(count))
+    if tail == _ACCOUNTS_4:
+        queries.append(GetAccounts())
+    elif len(tail) >= _TIMELINE_4.size:
+        queries.append(GetTimeline(*_TIMELINE_4.unpack_from(tail)))
+    return queries

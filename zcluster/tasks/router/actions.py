@@ -1,0 +1,40 @@
+"""The dispatcher's output: everything to be sent at the end of a turn, grouped by receiver."""
+
+from __future__ import annotations
+
+import msgspec
+
+from zcluster.tasks.protocol import Assignment, CancelReply, Context, Definition, Loan, Output, Result, TaskId
+
+
+class ToWorker(msgspec.Struct):
+    """One worker's share of a turn. `buffers` holds the extra frames of `tasks`, in order."""
+
+    worker: int
+    definitions: list[Definition] = []
+    contexts: list[Context] = []
+    forgotten: list[bytes] = []
+    tasks: list[Assignment] = []
+    buffers: list[bytes] = []
+    recall: list[TaskId] = []
+    end: list[TaskId] = []
+    loan: Loan | None = None
+
+
+class ToClient(msgspec.Struct):
+    """One client's share of a turn. `granted` is the total number of tasks that it may submit since it joined."""
+
+    client: int
+    granted: int
+    results: list[Result] = []
+    buffers: list[bytes] = []
+    cancelled: list[CancelReply] = []
+    started: list[int] = []
+    output: list[Output] = []
+
+
+class Actions(msgspec.Struct):
+    """All shares of one turn."""
+
+    workers: list[ToWorker] = []
+    clients: list[ToClient] = []

@@ -1,0 +1,301 @@
+"""The router's socket for workers: their messages, and the evidence of whether they are alive, stopped or dead.
+
+The only proof of death is a pidfd. A dead worker's tasks are judged a moment later, so that its last results can arrive
+and a deliberate kill can be marked in its running-task record; then no task is charged. A stopped or unresponsive
+worker is never declared dead: it only gets no new tasks.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from zcluster.config import WORKER
+from zcluster.tasks import protocol as p
+from zcluster.tasks import shared_files
+from zcluster.tasks.failures import RecentFailures
+from zcluster.tasks.router.actions import ToWorker
+from zcluster.tasks.router.loans import LoanTotals
+from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
+from zcluster.tasks.router.timeline import Timeline
+from zcluster.tasks.running import SUFFIX, RunningTaskReader, read_record
+from zcluster.transport.liveness import ProcessWatch
+from zcluster.types import MS, NEVER, Nanoseconds
+
+
+class WorkerPeer:
+    """The process and connection of one incarnation of a worker."""
+
+    __slots__ = (
+        "acknowledged",
+        "identity",
+        "key",
+        "name",
+        "pid",
+        "record",
+        "sequence",
+        "stat",
+        "unacknowledged_bytes",
+        "watch",
+    )
+
+    def __init__(self, key: int, name: str, pid: int, watch: ProcessWatch, record: RunningTaskReader | None) -> None:
+        self.key = key
+        self.name = name
+        self.pid = pid
+        self.watch = watch
+        self.record = record
+        self.identity = b""
+        self.sequence = 0  # of the last DONE received
+        self.acknowledged = 0
+        self.unacknowledged_bytes = 0  # the worker keeps these until the router acknowledges them
+        self.stat = -1
+        with suppress(OSError):  # the process has just died, which `watch` will report
+            self.stat = os.open(f"/proc/{pid}/stat", os.O_RDONLY)
+
+    def running(self) -> p.TaskId | None:
+        """Return the running task according to the worker's record in shared memory."""
+        return None if self.record is None else self.record.running()
+
+    def is_stopped(self) -> bool:
+        """Return whether the process is stopped by a signal or a tracer."""
+        try:
+            return os.pread(self.stat, 512, 0).rsplit(b")", 1)[1].split()[0] in (b"T", b"t")
+        except (OSError, IndexError):
+            return False
+
+    def close(self) -> None:
+        self.watch.close()
+        if self.stat >= 0:
+            os.close(self.stat)
+        if self.record is not None:
+            self.record.close()
+
+
+class _PendingVerdict(NamedTuple):
+    due: Nanoseconds
+    peer: WorkerPeer
+
+
+class Backend(PeerSocket):
+    """The connections of all workers.
+
+    Attributes:
+        peers: the living workers, by the dispatcher's key.
+        timeline: None while no dashboard asks for it.
+        failures: the latest failed runs.
+    """
+
+    DOUBT_NS: Final = 100 * MS
+    """A worker that has sent nothing for longer is checked for being stopped before it gets work."""
+    SILENT_NS: Final = 2_500 * MS
+    """An idle worker that has not answered pings for this long gets no new tasks."""
+    PING_NS: Final = 500 * MS
+    VERDICT_NS: Final = 20 * MS
+    """Delay between a worker's death and the verdict on its tasks."""
+    UNACKNOWLEDGED_BYTES_MAX: Final = 1 << 20
+    """Results are acknowledged with the next tasks or once a second, and at once beyond this size."""
+
+    def __init__(self, common: Common) -> None:
+        super().__init__(WORKER, common)
+        self.peers: dict[int, WorkerPeer] = {}
+        self.timeline: Timeline | None = None
+        self.failures = RecentFailures()
+        self._run_directory = self.spec.path / "run"
+        self._by_identity: dict[bytes, WorkerPeer] = {}
+        self._last_key = 0
+        self._verdicts: deque[_PendingVerdict] = deque()
+        self._expected: dict[str, ProcessWatch] = {}  # living workers that have not reported yet, by name
+        self._expect_running_workers()
+        shared_files.make_directory(self.spec.directory, self.spec.socket_directory)
+
+    # -- joining ------------------------------------------------------------------------------------------------------
+    def _expect_running_workers(self) -> None:
+        """Find the workers of an earlier router. They must report before a resubmitted task may start again."""
+        now = time.monotonic_ns()
+        for path in self._run_directory.glob(f"*{SUFFIX}"):
+            try:
+                record = RunningTaskReader(path)
+            except (OSError, ValueError):
+                continue
+            watch = ProcessWatch(record.pid, record.ticks)
+            name = path.name.removesuffix(SUFFIX)
+            if watch.dead:
+                watch.close()
+            else:
+                self.dispatcher.expect(name, record.running(), now)
+                self._expected[name] = watch
+                self.deaths.watch(watch, partial(self._expected_died, name))
+            record.close()
+
+    def _expected_died(self, name: str) -> None:
+        self._unwatch_expected(name)
+        self.dispatcher.stop_expecting(name, time.monotonic_ns())
+
+    def _unwatch_expected(self, name: str) -> None:
+        watch = self._expected.pop(name, None)
+        if watch is not None:
+            self.deaths.unwatch(watch)
+            watch.close()
+
+    def _report(self, identity: bytes, report: p.Report) -> None:
+        if self.maybe_refuse(identity, report):
+            return
+        peer = next((w for w in self.peers.values() if w.pid == report.pid and w.name == report.name), None)
+        if peer is None:
+            watch = ProcessWatch(report.pid, report.ticks)
+            if watch.dead:
+                watch.close()
+                return
+            record = read_record(self._run_directory, report.name, report.pid)
+            self._last_key += 1
+            peer = WorkerPeer(self._last_key, report.name, report.pid, watch, record)
+            self.peers[peer.key] = peer
+            self.deaths.watch(watch, partial(self._died, peer))
+        if peer.identity == identity:
+            return  # the worker was asked twice; the tasks that this report lacks are on their way to it
+        self._by_identity.pop(peer.identity, None)
+        peer.identity = identity
+        peer.sequence = peer.acknowledged = 0  # repeated results count again, since the report lists their tasks
+        self._by_identity[identity] = peer
+        self.dispatcher.worker_joined(peer.key, peer.name, report.held, time.monotonic_ns(), report.known)
+        self.count_loaned(peer)
+        self._unwatch_expected(report.name)
+
+    # -- receiving ----------------------------------------------------------------------------------------------------
+    def handle(self, identity: bytes, message: Message) -> None:
+        kind, body = p.unpack(message[0])
+        peer = self._by_identity.get(identity)
+        if kind == p.REPORT:
+            self._report(identity, body)
+        elif kind not in (p.DONE, p.PONG, p.LEAVE):
+            raise ValueError("not a worker's message")
+        elif peer is None:
+            self.ask_who(identity)
+        elif kind == p.DONE:
+            self._done(peer, body, message)
+        elif kind == p.LEAVE:
+            self._send_work(peer, ToWorker(peer.key))
+            self.dispatcher.worker_leaving(peer.key, body.running, time.monotonic_ns())
+        else:
+            self.dispatcher.worker_heard(peer.key, time.monotonic_ns())
+
+    def _done(self, peer: WorkerPeer, body: p.Done, message: Message) -> None:
+        buffers: Iterable[p.Buffers] = NO_BUFFERS
+        if len(message) > 1:
+            buffers = p.split_buffers([result.buffer_count for result in body.results], message[1:])
+        if body.sequence <= peer.sequence:
+            return  # a duplicate
+        peer.sequence = body.sequence
+        now = time.monotonic_ns()
+        failures = self.failures.add(peer.name, body.failures, now) if body.failures else ()
+        if self.timeline is not None:
+            self.timeline.failed(self.dispatcher, peer.key, failures, now)
+            self.timeline.done(self.dispatcher, peer.key, body.results, now)
+        self.dispatcher.done(peer.key, body, buffers, now)
+        peer.unacknowledged_bytes += sum(map(len, message))
+        if peer.unacknowledged_bytes > self.UNACKNOWLEDGED_BYTES_MAX:
+            self._send_work(peer, ToWorker(peer.key))
+
+    # -- sending ------------------------------------------------------------------------------------------------------
+    def deliver(self, share: ToWorker) -> None:
+        """Send a worker its share of a turn. A failed send needs no retry: a living worker reconnects and reports."""
+        peer = self.peers.get(share.worker)
+        if peer is None:
+            return
+        if share.loan is not None:
+            self.count_loaned(peer)
+            self.dispatcher.loans.attribute(peer.key, share.loan)
+        if share.tasks or share.forgotten or share.definitions or share.loan is not None:
+            self._send_work(peer, share)
+        if share.recall:
+            self.send(peer.identity, [p.pack(p.RECALL, share.recall)])
+        if share.end:
+            self.send(peer.identity, [p.pack(p.END, share.end)])
+
+    def _send_work(self, peer: WorkerPeer, share: ToWorker) -> None:
+        """Send WORK, which acknowledges all results so far. With an empty share it does only that."""
+        peer.acknowledged, peer.unacknowledged_bytes = peer.sequence, 0
+        work = p.Work(peer.sequence, share.definitions, share.contexts, share.forgotten, share.tasks, share.loan)
+        self.send(peer.identity, [p.pack(p.WORK, work), *share.buffers])
+
+    def retire(self, client: int, program: bytes, join_threads: bool) -> list[str]:
+        """Ask workers to end the runners of a client's program. Return the names of the workers asked."""
+        message = [p.pack(p.RETIRE_FOR, p.RetireFor(client, program, join_threads))]
+        peers = (self.peers.get(worker.key) for worker in self.dispatcher.workers_to_retire(client, program))
+        return [peer.name for peer in peers if peer is not None and self.send(peer.identity, message)]
+
+    # -- running-task records -----------------------------------------------------------------------------------------
+    def count_loaned(self, peer: WorkerPeer) -> None:
+        """Pass a worker's counters of loaned tasks to the dispatcher."""
+        if peer.record is not None and peer.key in self.dispatcher.workers:
+            self.dispatcher.loans.count(peer.key, LoanTotals(*peer.record.loaned()))
+
+    def poll_running(self, now: Nanoseconds) -> None:
+        """Tell the dispatcher which tasks are running on the workers that it asks about."""
+        for key in self.dispatcher.workers_to_poll():
+            peer = self.peers.get(key)
+            if peer is not None and peer.record is not None:
+                running = peer.record.running()
+                if running is not None:
+                    self.dispatcher.runs(key, running, peer.record.began(), now)
+
+    # -- liveness -----------------------------------------------------------------------------------------------------
+    def _died(self, peer: WorkerPeer) -> None:
+        now = time.monotonic_ns()
+        self.deaths.unwatch(peer.watch)
+        self.peers.pop(peer.key, None)
+        self.dispatcher.worker_leaving(peer.key, peer.running(), now)
+        self._verdicts.append(_PendingVerdict(now + self.VERDICT_NS, peer))
+
+    def next_verdict(self) -> Nanoseconds:
+        return self._verdicts[0].due if self._verdicts else NEVER
+
+    def judge_dead(self, now: Nanoseconds) -> None:
+        """Report the workers whose verdict is due to the dispatcher as lost."""
+        while self._verdicts and self._verdicts[0].due <= now:
+            peer = self._verdicts.popleft().peer
+            self._by_identity.pop(peer.identity, None)
+            self.count_loaned(peer)
+            charged = peer.record is not None and not peer.record.killed_on_purpose()
+            if self.timeline is not None and peer.record is not None:
+                began, ended = peer.record.began(), now - self.VERDICT_NS
+                self.timeline.worker_died(self.dispatcher, peer.key, peer.running(), began, ended)
+            self.dispatcher.worker_lost(peer.key, peer.running(), charged, now)
+            peer.close()
+
+    def check_stopped(self, now: Nanoseconds) -> None:
+        """Check whether the workers that have sent nothing for DOUBT_NS are stopped."""
+        for key, worker in self.dispatcher.workers.items():
+            if now - worker.heard > self.DOUBT_NS and not worker.silent:
+                peer = self.peers.get(key)
+                if peer is not None and peer.is_stopped():
+                    self.dispatcher.worker_silent(key, peer.running(), now)
+
+    def tick(self, now: Nanoseconds) -> None:
+        """Acknowledge results, ping quiet workers, and report unresponsive ones. Called once a second."""
+        if self.timeline is not None and not self.timeline.is_wanted(now):
+            self.timeline = None
+        for key, peer in self.peers.items():
+            worker = self.dispatcher.workers.get(key)
+            if worker is None:
+                continue
+            running = peer.running()
+            if not worker.silent and now - worker.heard > self.DOUBT_NS and peer.is_stopped():
+                self.dispatcher.worker_silent(key, running, now)
+            elif not worker.silent and running is None and not worker.assigned and now - worker.heard > self.SILENT_NS:
+                self.dispatcher.worker_silent(key, None, now)
+            if peer.acknowledged != peer.sequence:
+                self._send_work(peer, ToWorker(key))
+            if not peer.is_stopped() and now - worker.heard > self.PING_NS:
+                self.send(peer.identity, [p.pack(p.PING)])
+
+    def close(self) -> None:
+        super().close()
+        for peer in self.peers.values():
+            peer.close()

@@ -1,0 +1,227 @@
+"""The router's socket for clients: decodes their messages for the dispatcher, and delivers its updates in order."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterable
+from typing import Any, Final
+
+from zcluster import wire
+from zcluster.config import CLIENT
+from zcluster.tasks import protocol as p
+from zcluster.tasks import queries, shared_files
+from zcluster.tasks.direct import remove_endpoint
+from zcluster.tasks.router.actions import ToClient
+from zcluster.tasks.router.backend import Backend
+from zcluster.tasks.router.queries import Reporter
+from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
+from zcluster.transport.liveness import ProcessWatch
+from zcluster.types import MS, NEVER, Nanoseconds
+
+_CLIENT_KINDS: Final = frozenset({p.SUBMIT, p.CANCEL, p.OUTPUT_READ, p.RETIRE, p.PING, p.BYE})
+
+
+class ClientPeer:
+    """The process and connection of one client. A client is one pool, so a process may have several.
+
+    Messages that the client cannot take now are kept until it reads or has gone. Task output is kept separately: the
+    oldest is dropped when there is too much, and the rest is sent ahead of the results that came after it.
+    """
+
+    OUTPUT_BYTES_MAX: Final = 1 << 20
+    """Bound on the output kept here. More is sent only while at most half as much is unacknowledged."""
+
+    __slots__ = (
+        "id",
+        "identity",
+        "lost_bytes",
+        "output",
+        "output_bytes",
+        "stalled_since",
+        "unread_bytes",
+        "unsent",
+        "watch",
+    )
+
+    def __init__(self, client_id: int, watch: ProcessWatch) -> None:
+        self.id = client_id
+        self.watch = watch
+        self.identity = b""
+        self.unsent: deque[Message] = deque()
+        self.output: deque[p.Output] = deque()
+        self.output_bytes = 0
+        self.lost_bytes = 0  # dropped from the front of `output`
+        self.unread_bytes = 0  # output sent since the client's last OUTPUT_READ
+        self.stalled_since: Nanoseconds = NEVER  # `unsent` has not been empty since then
+
+    def keep(self, output: Iterable[p.Output]) -> None:
+        """Queue output for sending, and drop the oldest beyond the bound."""
+        for piece in output:
+            self.output.append(piece)
+            self.output_bytes += len(piece.lines)
+        while self.output_bytes > self.OUTPUT_BYTES_MAX:
+            lost = len(self.output.popleft().lines)
+            self.output_bytes -= lost
+            self.lost_bytes += lost
+
+    def kept(self) -> list[p.Output]:
+        """Return the output to send, preceded by a notice if some was dropped."""
+        if not self.lost_bytes:
+            return list(self.output)
+        text = f"[{self.lost_bytes:,} bytes that tasks wrote were dropped: this program did not take them in time]\n"
+        return [p.Output("zcluster", 2, text.encode()), *self.output]
+
+    def output_sent(self) -> None:
+        self.unread_bytes += self.output_bytes
+        self.output.clear()
+        self.output_bytes = self.lost_bytes = 0
+
+    def is_reading(self) -> bool:
+        """Return whether the client has acknowledged most of the output that it was sent."""
+        return self.unread_bytes <= self.OUTPUT_BYTES_MAX // 2
+
+
+class Frontend(PeerSocket):
+    """The connections of all clients. Status requests and queries arrive here too."""
+
+    GONE_NS: Final = 10_000 * MS
+    """A disconnected client whose messages have been waiting this long counts as closed."""
+
+    def __init__(self, common: Common, backend: Backend) -> None:
+        super().__init__(CLIENT, common)
+        self._backend = backend
+        self._reporter = Reporter(self.dispatcher, backend, time.monotonic_ns())
+        self._by_identity: dict[bytes, ClientPeer] = {}
+        self._peers: dict[int, ClientPeer] = {}  # by client id
+
+    # -- receiving ----------------------------------------------------------------------------------------------------
+    def handle(self, identity: bytes, message: Message) -> None:
+        frame = message[0]
+        if len(frame) == wire.HEAD_BYTES and frame[0] in (wire.STATUS, queries.QUERY):
+            self._answer_queries(identity, message)
+            return
+        kind, body = p.unpack(frame)
+        peer = self._by_identity.get(identity)
+        if kind == p.HELLO:
+            self._hello(identity, body)
+        elif kind not in _CLIENT_KINDS:
+            raise ValueError("not a client's message")
+        elif peer is None:
+            self.ask_who(identity)
+        elif kind == p.SUBMIT:
+            self._submit(peer, body, message)
+        else:
+            self._control(peer, kind, body)
+
+    def _control(self, peer: ClientPeer, kind: int, body: Any) -> None:
+        if kind == p.CANCEL:
+            self.dispatcher.cancel(peer.id, body.numbers, body.running)
+        elif kind == p.OUTPUT_READ:
+            peer.unread_bytes = 0
+            self._send_waiting(peer)
+        elif kind == p.PING:
+            self.send(peer.identity, [p.pack(p.PONG)])
+        elif kind == p.RETIRE:
+            asked = " ".join(self._backend.retire(peer.id, body.program, body.join_threads))
+            peer.keep([p.Output("", p.RETIRING, asked.encode())])
+            self._send_waiting(peer)
+        elif kind == p.BYE:
+            self._gone(peer)
+            self.ask_who(peer.identity)  # confirms that the router has forgotten the client
+
+    def _submit(self, peer: ClientPeer, body: p.Submit, message: Message) -> None:
+        buffers: Iterable[p.Buffers] = NO_BUFFERS
+        if len(message) > 1:
+            buffers = p.split_buffers([task.buffer_count for task in body.tasks], message[1:])
+        if body.definitions or body.contexts:
+            self.dispatcher.learn(peer.id, body.definitions, body.contexts)
+        now = time.monotonic_ns()
+        self.dispatcher.submit(peer.id, body.tasks, buffers, now, body.lender)
+        if body.lender:  # the loaned task may be late because its worker is stopped
+            self._backend.check_stopped(now)
+        if body.forgotten:
+            self.dispatcher.forget(peer.id, body.forgotten)
+
+    def _hello(self, identity: bytes, hello: p.Hello) -> None:
+        if self.maybe_refuse(identity, hello):
+            return
+        if self._backend.timeline is not None:
+            self._backend.timeline.programs[hello.client] = hello.pid
+        peer = self._peers.get(hello.client)
+        if peer is None:
+            watch = ProcessWatch(hello.pid, hello.ticks)
+            if watch.dead:
+                watch.close()
+                return
+            peer = self._peers[hello.client] = ClientPeer(hello.client, watch)
+            self.deaths.watch(watch, lambda: self._gone(peer))
+        self._by_identity.pop(peer.identity, None)
+        peer.identity = identity
+        self._by_identity[identity] = peer
+        self.dispatcher.client_joined(peer.id)
+        peer.unread_bytes = 0
+        self._send_waiting(peer)
+
+    def _gone(self, peer: ClientPeer) -> None:
+        self.deaths.unwatch(peer.watch)
+        peer.watch.close()
+        self._by_identity.pop(peer.identity, None)
+        self._peers.pop(peer.id, None)
+        self.dispatcher.client_gone(peer.id)
+        remove_endpoint(self.spec, peer.id)
+
+    def _answer_queries(self, identity: bytes, message: Message) -> None:
+        kind, request = wire.HEAD.unpack(message[0])
+        asked = queries.decode(kind, message[1] if len(message) > 1 else b"")
+        now = time.monotonic_ns()
+        answer = self._reporter.status(self.dropped_garbage + self._backend.dropped_garbage, now)
+        for query in asked:
+            answer |= self._reporter.answer(query, {peer.id: peer.watch.pid for peer in self._peers.values()}, now)
+        self.send(identity, [wire.pack_head(wire.RESULT, request), wire.encode(answer)])
+
+    # -- sending ------------------------------------------------------------------------------------------------------
+    def deliver(self, share: ToClient) -> None:
+        """Send a client its share of a turn, behind any output and messages that are still waiting."""
+        peer = self._peers[share.client]
+        if share.output:
+            peer.keep(share.output)
+            self._send_waiting(peer)
+        update = self._update(share, [])
+        if peer.unsent or peer.output or not self.send(peer.identity, update):
+            peer.unsent.append(update)
+            self._send_waiting(peer)
+
+    def _update(self, share: ToClient, output: list[p.Output]) -> Message:
+        workers = len(self._backend.peers)
+        update = p.Update(share.granted, workers, share.results, share.cancelled, share.started, output)
+        return [p.pack(p.UPDATE, update), *share.buffers]
+
+    def _send_waiting(self, peer: ClientPeer) -> None:
+        if peer.output:
+            if not peer.is_reading() or not self.send(peer.identity, self._update(ToClient(peer.id, 0), peer.kept())):
+                return
+            peer.output_sent()
+        while peer.unsent and self.send(peer.identity, peer.unsent[0]):
+            peer.unsent.popleft()
+
+    def tick(self, now: Nanoseconds) -> None:
+        """Retry unsent messages, and drop clients that have disconnected without BYE. Called once a second."""
+        self._reporter.measure_rate(now)
+        shared_files.sweep(self.spec.directory, self.spec.socket_directory, self._peers)
+        for peer in list(self._peers.values()):
+            self._send_waiting(peer)
+            if not peer.unsent:
+                peer.stalled_since = NEVER
+            elif peer.stalled_since == NEVER:
+                peer.stalled_since = now
+            elif now - peer.stalled_since > self.GONE_NS and not self._is_connected(peer):  # otherwise it is only slow
+                self._gone(peer)
+
+    def _is_connected(self, peer: ClientPeer) -> bool:
+        return self.is_connected(peer.identity, self._update(ToClient(peer.id, 0), []))
+
+    def close(self) -> None:
+        super().close()
+        for peer in self._peers.values():
+            peer.watch.close()

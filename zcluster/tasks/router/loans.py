@@ -1,0 +1,138 @@
+"""The router's side of loans: offering a worker to a client, and accounting for tasks that bypassed the router. Pure.
+
+A client that submits short tasks of one kind, one at a time, is offered the worker that ran the last one. The router
+does not learn whether the client accepts. A lent worker counts as idle, though other idle workers are preferred. The
+router knows of a loaned task only once the client registers it, by submitting it with the flag LOANED:
+
+    the lender is alive      the task is assigned to it, and the worker finds out what became of it
+    the lender has died      the task is charged if it was running, and queued
+    the lender is unknown    after a router restart the task awaits the reports; otherwise it is queued
+
+`tasks.client.loan` describes the whole exchange.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from zcluster.tasks.protocol import LOANABLE, Loan, TaskId
+from zcluster.tasks.router.accounts import Accounts
+from zcluster.tasks.router.outgoing import Outgoing
+from zcluster.tasks.router.placement import Durations, Placement
+from zcluster.tasks.router.queue import Queue
+from zcluster.tasks.router.task import Task, Worker
+from zcluster.types import Nanoseconds
+
+
+class LoanTotals(NamedTuple):
+    """A worker's counters of unregistered loaned tasks, from its running-task record."""
+
+    ended: int = 0
+    failed: int = 0
+    duration_ns: Nanoseconds = 0
+
+
+class _Ledger(msgspec.Struct):
+    """The totals of a worker that have been counted, and the display name of the function of its latest loan."""
+
+    counted: LoanTotals
+    function: str = ""
+
+
+class _Streak(msgspec.Struct):
+    """A client's run of short, loanable tasks with the same function and context."""
+
+    loan: Loan
+    length: int = 0
+
+
+class Loans:
+    """All that the router knows about loans."""
+
+    IN_A_ROW: Final = 8
+    """Length of the streak that earns a loan."""
+    DEATHS_MAX: Final = 100
+
+    def __init__(
+        self, workers: Mapping[int, Worker], placement: Placement, queue: Queue, out: Outgoing, accounts: Accounts
+    ) -> None:
+        self._workers, self._placement, self._queue = workers, placement, queue
+        self._out, self._accounts = out, accounts
+        self._streaks: dict[int, _Streak] = {}  # by client
+        self._ledgers: dict[int, _Ledger] = {}  # by worker
+        self._deaths: OrderedDict[TaskId, str] = OrderedDict()  # unregistered task -> the worker that died under it
+
+    # -- lending ------------------------------------------------------------------------------------------------------
+    def answered(self, task: Task, worker: Worker, duration_ns: Nanoseconds) -> None:
+        """Note that a worker has answered a task directly, and lend it to the client at the end of a streak."""
+        client = task.id.client
+        if not task.flags & LOANABLE or duration_ns >= Durations.SHORT_NS or task.context is None:
+            self._streaks.pop(client, None)
+            return
+        loan = Loan(client, task.function, task.context.key)
+        streak = self._streaks.get(client)
+        if streak is None or streak.loan != loan:
+            streak = self._streaks[client] = _Streak(loan)
+        streak.length += 1
+        if streak.length >= self.IN_A_ROW and not worker.silent:
+            streak.length = 0
+            worker.borrower = client
+            worker.out.loan = loan
+            self._out.mark_worker(worker)
+
+    def client_gone(self, client: int) -> None:
+        self._streaks.pop(client, None)
+        for task_id in [task_id for task_id in self._deaths if task_id.client == client]:
+            del self._deaths[task_id]
+        for worker in self._workers.values():
+            if worker.borrower == client:
+                worker.borrower = 0
+                self._placement.update(worker)
+
+    # -- registered tasks ---------------------------------------------------------------------------------------------
+    def lender(self, task: Task) -> Worker | None:
+        """Return the worker that may have received a task under a loan, if it is known."""
+        return next((w for w in self._workers.values() if w.name == task.lender), None) if task.lender else None
+
+    def register(self, task: Task, lender: Worker) -> None:
+        """Assign a loaned task to its lender, which ends the loan."""
+        lender.borrower = 0
+        lender.silent = lender.leaving  # if it is stopped, the backend reports that again, and the task may move
+        self._queue.assign_loaned(lender, task)
+
+    def worker_lost(self, worker: Worker, unregistered: TaskId | None) -> None:
+        """Forget a dead worker. `unregistered` is the task to charge should its client register it later."""
+        self._ledgers.pop(worker.key, None)
+        if unregistered is not None:
+            self._deaths[unregistered] = worker.name
+            if len(self._deaths) > self.DEATHS_MAX:
+                self._deaths.popitem(last=False)
+
+    def pop_death(self, task_id: TaskId) -> str | None:
+        """Return the name of the worker that died while it ran this task unregistered, if one did."""
+        return self._deaths.pop(task_id, None)
+
+    # -- statistics ---------------------------------------------------------------------------------------------------
+    def count(self, key: int, totals: LoanTotals) -> None:
+        """Add a worker's loaned tasks since the last call to the statistics. The first call sets the baseline."""
+        ledger = self._ledgers.setdefault(key, _Ledger(totals))
+        ended = totals.ended - ledger.counted.ended
+        self._workers[key].done += ended
+        self._out.done_total += ended
+        self._out.failed_total += totals.failed - ledger.counted.failed
+        if ended > 0 and ledger.function:
+            self._accounts.add_all(ledger.function, ended, max(0, totals.duration_ns - ledger.counted.duration_ns))
+        ledger.counted = totals
+
+    def attribute(self, key: int, loan: Loan) -> None:
+        """Attribute a worker's further loaned tasks to the function of this loan. Call `count` first."""
+        self._ledgers.setdefault(key, _Ledger(LoanTotals())).function = self._accounts.name_of(loan.function)
+
+    def describe(self, key: int) -> tuple[str, int, int]:
+        """Return a worker's entry of `loaned` in the timeline: (function, tasks ended, tasks failed)."""
+        ledger = self._ledgers.get(key) or _Ledger(LoanTotals())
+        return ledger.function, ledger.counted.ended, ledger.counted.failed

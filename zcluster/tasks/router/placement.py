@@ -1,0 +1,159 @@
+"""Which workers can take a task now, and how many. Pure.
+
+A worker normally holds one task. Tasks that have been measured to be short (`Durations`) are prefetched: a worker may
+hold several of them, up to PREFETCH_NS of expected work. A `policy` chooses among the eligible workers, with two
+exceptions for idle ones: a worker that already has a runner for the program is preferred, and a lent worker comes last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final
+
+from zcluster.tasks.protocol import CHUNK
+from zcluster.tasks.router.policy import LeastLoaded, Policy
+from zcluster.tasks.router.task import Task, Worker
+from zcluster.types import MS, NEVER, Nanoseconds
+
+
+class Durations:
+    """A moving average of the run time of each function, kept separately for single calls and for chunks."""
+
+    SHORT_NS: Final = 1 * MS
+    """Tasks below this are prefetched. An unmeasured function counts as exactly this long, so it is not."""
+    FUNCTIONS_MAX: Final = 4096
+
+    def __init__(self) -> None:
+        self._calls: dict[bytes, Nanoseconds] = {}
+        self._chunks: dict[bytes, Nanoseconds] = {}
+
+    def expected(self, task: Task) -> Nanoseconds:
+        return (self._chunks if task.flags & CHUNK else self._calls).get(task.function, self.SHORT_NS)
+
+    def measure(self, task: Task, duration_ns: Nanoseconds) -> None:
+        averages = self._chunks if task.flags & CHUNK else self._calls
+        before = averages.get(task.function)
+        if before is None:
+            if len(averages) >= self.FUNCTIONS_MAX:
+                averages.clear()
+            averages[task.function] = duration_ns
+        else:
+            averages[task.function] = before + (duration_ns - before >> 3)
+
+    def forget(self, function: bytes) -> None:
+        self._calls.pop(function, None)
+        self._chunks.pop(function, None)
+
+
+class Placement:
+    """Indexes the workers by load.
+
+    Args:
+        idle: chooses among the workers that hold nothing.
+        busy: chooses among the workers that may prefetch more.
+
+    Attributes:
+        occupied: keys of the workers that hold a task.
+        unannounced: keys of the occupied workers that may run a task without its client knowing.
+        prefetching: the workers that hold more than one task.
+    """
+
+    PREFETCH_NS: Final = 2 * MS
+    PREFETCH_MAX: Final = 128
+    STUCK_NS: Final = 5 * MS
+    """A prefetching worker that sends nothing for this long is running a task that is longer than expected."""
+    RUNNERS_SEARCHED_MAX: Final = 16
+
+    def __init__(self, idle: Policy, busy: Policy) -> None:
+        self.idle, self.busy = idle, busy
+        self.occupied: set[int] = set()
+        self.unannounced: set[int] = set()
+        self.prefetching: dict[int, Worker] = {}
+        self._lent = LeastLoaded()  # idle workers that are lent
+        self._policy_of: dict[int, Policy] = {}
+        self._runners: dict[bytes, dict[int, None]] = {}  # program -> worker keys, the least recently used first
+
+    def update(self, worker: Worker) -> None:
+        """Reindex a worker after its load, its loan or its `silent` flag has changed."""
+        key, load = worker.key, len(worker.assigned)
+        if load:
+            self.occupied.add(key)
+            self.unannounced.add(key)
+        else:
+            self.occupied.discard(key)
+            self.unannounced.discard(key)
+        if load > 1:
+            self.prefetching[key] = worker
+        else:
+            self.prefetching.pop(key, None)
+        policy: Policy | None = None
+        if not worker.silent:
+            if load == 0:
+                policy = self._lent if worker.borrower else self.idle
+            elif load < self.PREFETCH_MAX and worker.work_ns < self.PREFETCH_NS:
+                policy = self.busy
+        if self._policy_of.get(key) is not policy:
+            self._leave_policy(key)
+            if policy is not None:
+                policy.add(key, load)
+                self._policy_of[key] = policy
+        elif policy is not None:
+            policy.update(key, load)
+
+    def remove(self, key: int) -> None:
+        self._leave_policy(key)
+        self.prefetching.pop(key, None)
+        self.occupied.discard(key)
+        self.unannounced.discard(key)
+
+    def _leave_policy(self, key: int) -> None:
+        policy = self._policy_of.pop(key, None)
+        if policy is not None:
+            policy.remove(key)
+
+    def pick_idle(self, program: bytes) -> int | None:
+        """Return the key of the best idle worker for a program, or None if no worker is idle."""
+        key = self.idle.pick()
+        runners = self._runners.get(program)
+        if key is None:
+            return self._lent.pick()
+        if not runners or key in runners:
+            return key
+        for other in islice(runners, self.RUNNERS_SEARCHED_MAX):
+            if self._policy_of.get(other) is self.idle:
+                runners[other] = runners.pop(other)
+                return other
+        return key
+
+    def add_runner(self, program: bytes, key: int) -> None:
+        self._runners.setdefault(program, {})[key] = None
+
+    def remove_runners(self, worker: Worker, keys: Iterable[bytes]) -> None:
+        """Note that a worker has forgotten these keys. Keys of anything but a program are ignored."""
+        for program in keys:
+            runners = self._runners.get(program)
+            if runners is not None:
+                runners.pop(worker.key, None)
+                if not runners:
+                    del self._runners[program]
+
+    def room(self, worker: Worker, duration_ns: Nanoseconds) -> int:
+        """Return how many more tasks of this duration a worker may prefetch."""
+        by_time = (self.PREFETCH_NS - worker.work_ns) // max(duration_ns, 1000)
+        return min(self.PREFETCH_MAX - len(worker.assigned), by_time)
+
+    def _can_rebalance(self) -> bool:
+        return bool(self.prefetching) and (self.idle.pick() is not None or self._lent.pick() is not None)
+
+    def stuck(self, now: Nanoseconds) -> list[Worker]:
+        """Return the workers whose prefetched tasks wait behind a long one while another worker is idle."""
+        if not self._can_rebalance():
+            return []
+        return [w for w in self.prefetching.values() if not w.recalling and now - w.heard >= self.STUCK_NS]
+
+    def next_stuck(self) -> Nanoseconds:
+        """Return when to call `stuck` again if nothing happens."""
+        if not self._can_rebalance():
+            return NEVER
+        return min((w.heard + self.STUCK_NS for w in self.prefetching.values() if not w.recalling), default=NEVER)

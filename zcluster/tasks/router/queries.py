@@ -1,0 +1,142 @@
+"""The router's answers to status requests and to the queries of `tasks.queries`, which documents their fields."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, NamedTuple, assert_never
+
+from zcluster.tasks import queries
+from zcluster.tasks.protocol import PROTOCOL
+from zcluster.tasks.router.backend import Backend
+from zcluster.tasks.router.dispatcher import Dispatcher
+from zcluster.tasks.router.task import Task
+from zcluster.tasks.router.timeline import Timeline
+from zcluster.types import MS, Nanoseconds
+
+Answer = dict[str, Any]
+Pids = Mapping[int, int]
+"""Process ids by client id."""
+
+
+class _Run(NamedTuple):
+    worker: str
+    task: Task
+    elapsed_ns: Nanoseconds
+
+
+class Reporter:
+    """Builds the answers from the dispatcher's state and the workers' running-task records."""
+
+    RATE_NS: Final = 500 * MS
+    """Minimum interval over which the task rate is measured."""
+
+    def __init__(self, dispatcher: Dispatcher, backend: Backend, now: Nanoseconds) -> None:
+        self._dispatcher = dispatcher
+        self._backend = backend
+        self._rate = 0.0
+        self._rate_done = 0
+        self._rate_at = now
+
+    def measure_rate(self, now: Nanoseconds) -> None:
+        """Update the number of tasks finished per second."""
+        span_ns = now - self._rate_at
+        if span_ns >= self.RATE_NS:
+            self._rate = (self._dispatcher.done_total - self._rate_done) * 1e9 / span_ns
+            self._rate_done, self._rate_at = self._dispatcher.done_total, now
+
+    def status(self, dropped_garbage: int, now: Nanoseconds) -> Answer:
+        """Return the fields that every answer has."""
+        peers = self._backend.peers
+        for peer in peers.values():
+            self._backend.count_loaned(peer)
+        self.measure_rate(now)
+        workers = [
+            {
+                "name": worker.name,
+                "pid": peers[worker.key].pid,
+                "running": min(1, len(worker.assigned)),
+                "queued": max(0, len(worker.assigned) - 1),
+                "done": worker.done,
+            }
+            for worker in sorted(self._dispatcher.workers.values(), key=lambda worker: worker.name)
+            if worker.key in peers  # otherwise it is dead, and only the verdict on its tasks is pending
+        ]
+        return {
+            "name": "router",
+            "pid": os.getpid(),
+            queries.PROTOCOL_FIELD: PROTOCOL,
+            "workers": workers,
+            **self._dispatcher.describe(),
+            "tasks_per_s": round(self._rate, 1),
+            "dropped_garbage": dropped_garbage,
+        }
+
+    def answer(self, query: queries.Query, pids: Pids, now: Nanoseconds) -> Answer:
+        """Return the fields that one query adds to the status."""
+        match query:
+            case queries.ListTasks():
+                return self._list_tasks(query.count, pids, now)
+            case queries.CancelTask():
+                return self._cancel_task(query.id, pids)
+            case queries.GetAccounts():
+                return self._accounts(now)
+            case queries.GetTimeline():
+                return {"timeline": self._timeline(query.after, pids, now)}
+            case _:
+                assert_never(query)
+
+    def _list_tasks(self, count: int, pids: Pids, now: Nanoseconds) -> Answer:
+        running = {
+            run.worker: self._describe(run.task, pids) | {"seconds": round(run.elapsed_ns / 1e9, 3)}
+            for run in self._runs(now)
+        }
+        queued = self._dispatcher.queue.first(min(count, queries.LISTED_MAX))
+        return {"tasks": running, "queue": [self._describe(task, pids) for task in queued]}
+
+    def _cancel_task(self, label: int, pids: Pids) -> Answer:
+        task = self._dispatcher.labelled(label)
+        if task is None:
+            return {"cancelled": None}
+        description = self._describe(task, pids)
+        self._dispatcher.cancel_by_operator(task)
+        return {"cancelled": description}
+
+    def _accounts(self, now: Nanoseconds) -> Answer:
+        accounts, counts = self._dispatcher.accounts, self._dispatcher.describe()
+        running: Counter[str] = Counter()
+        for run in self._runs(now):
+            running[accounts.name_of(run.task.function)] += run.elapsed_ns
+        return {
+            "functions": accounts.functions(running),
+            "metrics": accounts.describe(counts["done_total"], counts["failed_total"]),
+        }
+
+    def _timeline(self, after: int, pids: Pids, now: Nanoseconds) -> Answer:
+        """Return the timeline, and start recording it if this is the first request."""
+        backend = self._backend
+        if backend.timeline is None:
+            backend.timeline = Timeline(now)
+        records = [peer.record for peer in backend.peers.values() if peer.record is not None]
+        running = [(task_id, record.began()) for record in records if (task_id := record.running()) is not None]
+        loaned = {peer.name: self._dispatcher.loans.describe(peer.key) for peer in backend.peers.values()}
+        answer = backend.timeline.answer(after, self._dispatcher, pids, running, now)
+        return answer | {"loaned": loaned, "failures": backend.failures.describe()}
+
+    def _runs(self, now: Nanoseconds) -> Iterator[_Run]:
+        """Yield the assigned tasks that are running, according to the workers' records."""
+        for key, peer in self._backend.peers.items():
+            worker, record = self._dispatcher.workers.get(key), peer.record
+            if worker is not None and record is not None and (task_id := record.running()) is not None:
+                task = worker.assigned.get(task_id)
+                if task is not None:
+                    yield _Run(peer.name, task, max(0, now - record.began()))
+
+    def _describe(self, task: Task, pids: Pids) -> Answer:
+        return {
+            "id": self._dispatcher.label(task),
+            "function": self._dispatcher.cache.name(task),
+            "client_pid": pids.get(task.client.id) if task.client is not None else None,
+            "attempt": task.attempt,
+        }

@@ -1,0 +1,276 @@
+"""The task queue: the order in which tasks are handed out (`Queue`), and the credit that bounds it (`Grants`). Pure."""
+
+from __future__ import annotations
+
+import heapq
+from bisect import insort
+from collections import OrderedDict, deque
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Final, NamedTuple
+
+from zcluster.tasks.protocol import LOANED, Assignment
+from zcluster.tasks.router.definitions import DefinitionCache
+from zcluster.tasks.router.outgoing import Outgoing
+from zcluster.tasks.router.placement import Durations, Placement
+from zcluster.tasks.router.task import ASSIGNED, BACKOFF, QUEUED, Client, Task, Worker
+from zcluster.types import NEVER, Nanoseconds
+
+
+class _Backoff(NamedTuple):
+    due: Nanoseconds
+    serial: int  # breaks ties, since tasks have no order
+    task: Task
+
+
+class Queue:
+    """Holds the QUEUED and BACKOFF tasks and assigns them: higher priorities first, then in order of arrival.
+
+    A worker gets several short tasks at once only while the queue is long, so that no worker ends up with all of the
+    last ones. Tasks that are stuck behind an unexpectedly long one are recalled as soon as another worker is idle.
+
+    Removal is lazy: a task that ends while it is here stays in its line or in the heap, and is skipped by its state.
+
+    Attributes:
+        queued: number of QUEUED tasks.
+        in_backoff: number of BACKOFF tasks.
+    """
+
+    DROPPED_MAX: Final = 1000
+
+    def __init__(
+        self,
+        workers: Mapping[int, Worker],
+        placement: Placement,
+        durations: Durations,
+        out: Outgoing,
+        cache: DefinitionCache,
+    ) -> None:
+        self.queued = 0
+        self.in_backoff = 0
+        self._lines: dict[int, deque[Task]] = {}  # by priority
+        self._priorities: list[int] = []  # the keys of `_lines`, the highest last
+        self._backoffs: list[_Backoff] = []  # a heap
+        self._serial = 0
+        self._dropped = 0  # since the last sweep; an upper bound on the stale entries
+        self._workers, self._placement, self._durations = workers, placement, durations
+        self._out, self._cache = out, cache
+
+    def _line(self, task: Task) -> deque[Task]:
+        assert task.context is not None
+        priority = task.context.options.priority
+        line = self._lines.get(priority)
+        if line is None:
+            line = self._lines[priority] = deque()
+            insort(self._priorities, priority)
+        return line
+
+    def append(self, task: Task) -> None:
+        task.move(QUEUED)
+        self._line(task).append(task)
+        self.queued += 1
+
+    def put_back(self, tasks: list[Task]) -> None:
+        """Queue tasks at the front of their lines, keeping their order."""
+        for task in reversed(tasks):
+            task.move(QUEUED)
+            self._line(task).appendleft(task)
+        self.queued += len(tasks)
+
+    def back_off(self, task: Task, now: Nanoseconds) -> None:
+        """Queue a task again once its `backoff_ns` has passed."""
+        task.move(BACKOFF)
+        self._serial += 1
+        heapq.heappush(self._backoffs, _Backoff(now + task.backoff_ns, self._serial, task))
+        task.backoff_ns = 0
+        self.in_backoff += 1
+
+    def next_due(self) -> Nanoseconds:
+        """Return when the next backoff ends."""
+        while self._backoffs and self._backoffs[0].task.state is not BACKOFF:
+            heapq.heappop(self._backoffs)
+        return self._backoffs[0].due if self._backoffs else NEVER
+
+    def first(self, count: int) -> list[Task]:
+        """Return the next `count` tasks to be handed out."""
+        return list(islice((task for task in self if task.state is QUEUED), count))
+
+    def __iter__(self) -> Iterator[Task]:
+        """Yield the QUEUED tasks in their order, then the BACKOFF tasks."""
+        for priority in reversed(self._priorities):
+            yield from (task for task in self._lines[priority] if task.state is QUEUED)
+        yield from (entry.task for entry in self._backoffs if entry.task.state is BACKOFF)
+
+    def remove(self, task: Task) -> None:
+        """Stop counting a task. The caller must move it to a final state next."""
+        self._dropped += 1
+        if task.state is BACKOFF:
+            self.in_backoff -= 1
+        else:
+            self.queued -= 1
+
+    def _sweep(self) -> None:
+        """Discard stale entries. While all workers are busy, nothing else gets to those behind a live task."""
+        self._dropped = 0
+        for priority, line in self._lines.items():
+            self._lines[priority] = deque(task for task in line if task.state is QUEUED)
+        self._backoffs = [entry for entry in self._backoffs if entry.task.state is BACKOFF]
+        heapq.heapify(self._backoffs)
+
+    def hand_out(self, now: Nanoseconds) -> None:
+        """Assign as many tasks as the workers can take. If none is left, recall the stuck ones."""
+        if self._dropped > self.DROPPED_MAX + self.queued + self.in_backoff:
+            self._sweep()
+        if self._backoffs:
+            while self.next_due() <= now:
+                self.in_backoff -= 1
+                self.put_back([heapq.heappop(self._backoffs).task])
+        if self.queued:
+            self._dispatch()
+        else:
+            self._peek()  # discards stale entries
+        if not self.queued:
+            self._recall_stuck(now)
+
+    def _peek(self) -> Task | None:
+        priorities = self._priorities
+        while priorities:
+            line = self._lines[priorities[-1]]
+            while line:
+                if line[0].state is QUEUED:
+                    return line[0]
+                line.popleft()
+            if len(priorities) == 1:  # the last line will probably be needed again
+                break
+            del self._lines[priorities.pop()]
+        return None
+
+    def _dispatch(self) -> None:
+        placement, cache, short_ns = self._placement, self._cache, self._durations.SHORT_NS
+        while (task := self._peek()) is not None:
+            context = task.context
+            assert context is not None
+            if task.function not in cache.definitions or context.key not in cache.contexts:
+                self._line(task).popleft()
+                self.queued -= 1
+                self._out.finish_unknown(task)
+                continue
+            expected_ns = self._durations.expected(task)
+            key = placement.pick_idle(context.program)
+            if key is None:
+                if expected_ns >= short_ns:
+                    return
+                key = placement.busy.pick()
+                if key is None:
+                    return
+            worker = self._workers[key]
+            count = 1
+            if expected_ns < short_ns:
+                count = max(1, min(placement.room(worker, expected_ns), self.queued // (2 * len(self._workers))))
+            self._assign_batch(worker, count, task, expected_ns)
+
+    def _assign_batch(self, worker: Worker, count: int, first: Task, expected_ns: Nanoseconds) -> None:
+        """Assign up to `count` tasks from the front of a line, all with the function and context of `first`."""
+        line = self._line(first)
+        function, context = first.function, first.context
+        assert context is not None
+        self._placement.add_runner(context.program, worker.key)
+        self._cache.send_missing(worker, context, function)
+        while count and line:
+            task = line[0]
+            if task.state is QUEUED:
+                if task.function != function or task.context is not context:
+                    break
+                _assign(worker, task, context.key, task.flags, expected_ns)
+                self.queued -= 1
+                count -= 1
+            line.popleft()
+        self._out.mark_worker(worker)
+        self._placement.update(worker)
+
+    def assign_loaned(self, worker: Worker, task: Task) -> None:
+        """Assign a task, past the queue, to the worker that may already have it under a loan."""
+        assert task.context is not None
+        self._cache.send_missing(worker, task.context, task.function)
+        _assign(worker, task, task.context.key, task.flags | LOANED, self._durations.expected(task))
+        self._out.mark_worker(worker)
+        self._placement.update(worker)
+
+    def _recall_stuck(self, now: Nanoseconds) -> None:
+        """Recall the later half of each stuck worker's tasks."""
+        for worker in self._placement.stuck(now):
+            held = list(worker.assigned)
+            self._out.recall(worker, held[-(len(held) // 2) :])
+            worker.recalling = True
+
+
+def _assign(worker: Worker, task: Task, context: bytes, flags: int, expected_ns: Nanoseconds) -> None:
+    task.move(ASSIGNED, worker)
+    task.expected_ns = expected_ns
+    worker.work_ns += expected_ns
+    worker.assigned[task.id] = task
+    buffers = task.buffers
+    worker.out.tasks.append(
+        Assignment(task.id, task.function, context, task.arguments, flags, len(buffers) if buffers else 0)
+    )
+    if buffers:
+        worker.out.buffers += buffers
+
+
+class Grants:
+    """Flow control: grants each client credit for a number of tasks.
+
+    `Client.granted` and `Client.submitted` count from the client's HELLO and only grow.
+
+    Args:
+        queue_max: upper bound on the tasks in the router plus the unused credit of all clients.
+    """
+
+    GRANT_MAX: Final = 4096
+
+    def __init__(self, queue_max: int) -> None:
+        self._queue_max = queue_max
+        self._unused = 0  # credit of all clients together
+        self._needs_credit: OrderedDict[int, Client] = OrderedDict()
+
+    def joined(self, client: Client) -> None:
+        """Reset a client's counts, since it has a new connection."""
+        self._unused -= client.granted - client.submitted
+        client.granted = client.submitted = 0
+        self._needs_credit[client.id] = client
+
+    def submitted(self, client: Client, count: int, client_count: int) -> None:
+        """Charge a client for `count` new tasks."""
+        client.submitted += count
+        self._unused -= count
+        if client.granted - client.submitted < self._share(client_count) // 2 + 1:
+            self._needs_credit[client.id] = client
+
+    def gone(self, client: Client) -> None:
+        self._needs_credit.pop(client.id, None)
+        self._unused -= client.granted - client.submitted
+
+    def grant(self, backlog: int, client_count: int) -> list[Client]:
+        """Grant credit while there is room, first come first served. Return the clients that got some."""
+        if not self._needs_credit:
+            return []
+        served = []
+        share = self._share(client_count)
+        free = self._queue_max - backlog - self._unused
+        for client in list(self._needs_credit.values()):
+            left = client.granted - client.submitted
+            more = min(share - left, free)
+            if more <= 0:
+                if left > 0 or client.tasks:
+                    continue
+                more = 1  # a client without any task is never shut out
+            client.granted += more
+            self._unused += more
+            free -= more
+            served.append(client)
+            if left + more > share // 2:
+                del self._needs_credit[client.id]
+        return served
+
+    def _share(self, client_count: int) -> int:
+        return max(1, min(self.GRANT_MAX, self._queue_max // (2 * max(1, client_count))))

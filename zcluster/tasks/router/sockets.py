@@ -1,0 +1,177 @@
+"""The base of the router's two sockets: receiving, sending, refusing peers, and watching their processes.
+
+Malformed messages are dropped and counted. Sending never blocks.
+"""
+
+from __future__ import annotations
+
+import select
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import repeat
+from typing import Final, cast
+
+import zmq
+
+from zcluster.config import ClusterSpec, command
+from zcluster.tasks import protocol as p
+from zcluster.tasks.router.dispatcher import Dispatcher
+from zcluster.transport.liveness import ProcessWatch
+from zcluster.transport.sockets import (
+    SHARED_BYTES,
+    Security,
+    is_readable,
+    make_socket,
+    receive_multipart,
+    send_multipart,
+)
+
+MESSAGES_PER_TURN: Final = 256
+REFUSED_MAX: Final = 1024
+NO_BUFFERS: Final = repeat(None)
+
+Message = list[bytes]
+
+
+class Deaths:
+    """Watches pidfds in an epoll set, and calls back when a process has died."""
+
+    def __init__(self, epoll: select.epoll) -> None:
+        self._epoll = epoll
+        self._callbacks: dict[int, Callable[[], None]] = {}
+
+    def watch(self, process: ProcessWatch, callback: Callable[[], None]) -> None:
+        if process.fd >= 0:
+            self._callbacks[process.fd] = callback
+            self._epoll.register(process.fd, select.EPOLLIN)
+
+    def unwatch(self, process: ProcessWatch) -> None:
+        if process.fd >= 0 and self._callbacks.pop(process.fd, None) is not None:
+            self._epoll.unregister(process.fd)
+
+    def handle(self, descriptor: int) -> None:
+        """Handle a readable descriptor. Descriptors other than watched pidfds are ignored."""
+        callback = self._callbacks.get(descriptor)
+        if callback is not None:
+            callback()
+
+
+@dataclass(frozen=True, slots=True)
+class Common:
+    """The objects that frontend and backend share. `incarnation` distinguishes this router process from others."""
+
+    spec: ClusterSpec
+    context: zmq.Context[zmq.Socket[bytes]]
+    security: Security | None
+    dispatcher: Dispatcher
+    deaths: Deaths
+    incarnation: int
+
+
+class PeerSocket(ABC):
+    """A ROUTER socket for one kind of peer.
+
+    Attributes:
+        unread: the socket must be read before the loop sleeps, whatever its edge-triggered descriptor says.
+        dropped_garbage: number of malformed messages.
+    """
+
+    def __init__(self, role: str, common: Common) -> None:
+        self.spec = common.spec
+        self.dispatcher = common.dispatcher
+        self.deaths = common.deaths
+        self.unread = True
+        self.dropped_garbage = 0
+        self._sent = False  # since the last `check_unread`; a send may consume the descriptor's edge
+        self._who = [p.pack(p.WHO, p.Who(common.incarnation))]
+        self._refused: dict[bytes, None] = {}  # identities, the oldest first
+        self._socket = make_socket(
+            common.context,
+            zmq.ROUTER,
+            bind=common.spec.endpoint("router", role),
+            security=common.security,
+            message_bytes_max=p.MESSAGE_BYTES_MAX,
+        )
+        self.fd = cast(int, self._socket.get(zmq.FD))
+
+    @abstractmethod
+    def handle(self, identity: bytes, message: Message) -> None:
+        """Handle one message. Raises: ValueError, TypeError, KeyError, OverflowError or OSError if it is malformed."""
+
+    def receive(self) -> None:
+        """Handle the waiting messages, at most MESSAGES_PER_TURN."""
+        for _ in range(MESSAGES_PER_TURN):
+            message = receive_multipart(self._socket)
+            if message is None:
+                self.unread = False
+                return
+            identity = message.pop(0)  # at least one more frame always follows
+            try:
+                if message[0]:
+                    self.handle(identity, message)
+                else:  # the probe of a new connection
+                    self.send(identity, self._who)
+            except (ValueError, TypeError, KeyError, OverflowError, OSError):
+                self.dropped_garbage += 1
+
+    def send(self, identity: bytes, message: Message) -> bool:
+        """Send a message. Return False if the peer has gone or does not read."""
+        self._sent = True
+        try:
+            send_multipart(self._socket, [identity, *message], SHARED_BYTES)
+        except zmq.ZMQError as error:
+            if error.errno not in (zmq.EHOSTUNREACH, zmq.EAGAIN):
+                raise
+            return False
+        return True
+
+    def is_connected(self, identity: bytes, probe: Message) -> bool:
+        """Return whether a peer is connected, even if it does not read, by trying to send it `probe`."""
+        try:
+            send_multipart(self._socket, [identity, *probe])
+        except zmq.ZMQError as error:
+            return error.errno != zmq.EHOSTUNREACH
+        self._sent = True
+        return True
+
+    def check_unread(self) -> None:
+        """Set `unread` if a send has hidden a waiting message from the descriptor. Call this before sleeping."""
+        if self._sent and not self.unread:
+            self.unread = is_readable(self._socket)
+        self._sent = False
+
+    def ask_who(self, identity: bytes) -> None:
+        """Ask an unknown peer to introduce itself."""
+        if identity not in self._refused:  # it would introduce itself and be refused again, without end
+            self.send(identity, self._who)
+
+    def maybe_refuse(self, identity: bytes, peer: p.Hello | p.Report) -> bool:
+        """Send REFUSED and return True if a peer may not join."""
+        text = self._refusal(peer)
+        if text is None:
+            return False
+        self._refused[identity] = None
+        if len(self._refused) > REFUSED_MAX:
+            del self._refused[next(iter(self._refused))]
+        # A peer of protocol 3 understands only the text.
+        self.send(identity, [p.pack(p.REFUSED, p.Refused(text, p.PROTOCOL) if peer.protocol > 3 else [text])])
+        return True
+
+    def _refusal(self, peer: p.Hello | p.Report) -> str | None:
+        if peer.cluster_id != self.spec.cluster_id:
+            return f"cluster {self.spec.name!r} was removed and created again, and has another id: connect again"
+        if peer.protocol < p.PROTOCOL:
+            return "this process runs an older version of zcluster than the cluster: upgrade it and start it again"
+        if peer.protocol > p.PROTOCOL:
+            restart = f"{command(self.spec.path)} restart"
+            return f"the cluster runs an older version of zcluster; upgrade it node by node: {restart}"
+        if peer.python != p.PYTHON:
+            return (
+                f"this is Python {peer.python}, the cluster runs Python {p.PYTHON}, and functions do not travel "
+                f"between them: use Python {p.PYTHON} here, or start a cluster with Python {peer.python}"
+            )
+        return None
+
+    def close(self) -> None:
+        self._socket.close()

@@ -1,0 +1,200 @@
+"""The dispatcher's records: a task with its state, and the clients and workers that hold tasks. Pure.
+
+    NEW --> WAITING --> QUEUED <--> ASSIGNED --> FINISHED      the client gets a result
+     |      (a gate)      ^          |    |
+     |                    '- BACKOFF'     '--> ABANDONED --> DROPPED
+     '--> AWAITING_REPORTS   (after a router restart)
+
+The diagram shows the main paths; `TRANSITIONS` is complete. `Task.move` is the only code that changes a state, and
+`invariants` checks that each task is in the container that its state names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from enum import IntEnum, auto
+from typing import Final
+
+from zcluster.tasks.protocol import NO_RERUN, Buffers, Context, TaskId
+from zcluster.tasks.router.actions import ToClient, ToWorker
+from zcluster.types import Nanoseconds
+
+
+class State(IntEnum):
+    """The stage of a task's life. (An `IntEnum` hashes in C, which matters at three moves a task.)"""
+
+    NEW = auto()  # being submitted; no task stays here between two events
+    WAITING = auto()  # held by a gate, in `Gates`
+    QUEUED = auto()  # ready for a worker, in `Queue`
+    BACKOFF = auto()  # pausing before a retry, in `Queue`
+    AWAITING_REPORTS = auto()  # resubmitted after a restart; a worker that has not reported yet may have it
+    ASSIGNED = auto()  # in `Worker.assigned`, running or about to
+    ABANDONED = auto()  # in `Worker.assigned`, but its client has gone or has not resubmitted it yet
+    FINISHED = auto()  # the client has been sent a result or an error
+    DROPPED = auto()  # ended without a result: it was cancelled, or no client waits for it
+
+
+NEW, WAITING, QUEUED, BACKOFF, AWAITING_REPORTS, ASSIGNED, ABANDONED, FINISHED, DROPPED = State
+
+TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
+    NEW: frozenset({WAITING, QUEUED, AWAITING_REPORTS, ASSIGNED, ABANDONED, FINISHED}),
+    WAITING: frozenset({QUEUED, FINISHED, DROPPED}),
+    QUEUED: frozenset({ASSIGNED, FINISHED, DROPPED}),
+    BACKOFF: frozenset({QUEUED, FINISHED, DROPPED}),
+    AWAITING_REPORTS: frozenset({WAITING, QUEUED, ASSIGNED, FINISHED, DROPPED}),
+    ASSIGNED: frozenset({QUEUED, BACKOFF, ABANDONED, FINISHED, DROPPED}),
+    ABANDONED: frozenset({DROPPED}),
+    FINISHED: frozenset(),
+    DROPPED: frozenset(),
+}
+WITH_WORKER: Final = frozenset({ASSIGNED, ABANDONED})
+WITHOUT_CLIENT: Final = frozenset({ABANDONED, FINISHED, DROPPED})
+
+
+class Cancel(IntEnum):
+    """A pending request to cancel a task, weakest first."""
+
+    NONE = 0
+    IF_NOT_STARTED = 1  # the client wants the task back unless it has started
+    EVEN_IF_RUNNING = 2  # the client wants the task back, or its run ended
+    BY_OPERATOR = 3  # requested with `queries.CancelTask`: the client gets the status ENDED
+
+
+class Task:
+    """An unfinished task.
+
+    Attributes:
+        client: None in the states WITHOUT_CLIENT.
+        worker: set in the states WITH_WORKER.
+        context: None if the task is known only from a worker's report.
+        on_exit: called once, when the task loses its client.
+    """
+
+    __slots__ = (
+        "arguments",
+        "attempt",
+        "backoff_ns",
+        "buffers",
+        "cancel",
+        "client",
+        "context",
+        "deaths",
+        "expected_ns",
+        "flags",
+        "function",
+        "id",
+        "label",
+        "lender",
+        "on_exit",
+        "retried",
+        "start_reported",
+        "state",
+        "worker",
+    )
+
+    def __init__(
+        self,
+        task_id: TaskId,
+        client: Client | None = None,
+        function: bytes = b"",
+        context: Context | None = None,
+        arguments: bytes = b"",
+        flags: int = 0,
+        buffers: Buffers = None,
+    ) -> None:
+        self.id = task_id
+        self.state = NEW
+        self.client = client
+        self.worker: Worker | None = None
+        self.function = function
+        self.context = context
+        self.arguments = arguments
+        self.flags = flags
+        self.buffers = buffers
+        self.cancel = _NOT_CANCELLED
+        self.expected_ns = 0  # its part of `Worker.work_ns`
+        self.attempt = 1
+        self.deaths = 0  # processes that died while they ran it
+        self.retried = 0
+        self.backoff_ns = 0  # pause before its next run
+        self.label = 0  # the id that users see; see `Dispatcher.label`
+        self.start_reported = False  # the client has been told that it runs
+        self.lender = ""  # name of the worker that may have received it under a loan
+        self.on_exit: Callable[[Task], None] | None = None
+
+    def move(self, state: State, worker: Worker | None = None) -> None:
+        """Change the state. `worker` is required for the states WITH_WORKER. The caller updates the containers."""
+        assert state in TRANSITIONS[self.state], f"{self.id} cannot go from {self.state.name} to {state.name}"
+        self.state, self.worker = state, worker
+        if state in WITHOUT_CLIENT and self.client is not None:
+            del self.client.tasks[self.id.number]
+            self.client, self.arguments, self.buffers = None, b"", None
+            if self.on_exit is not None:
+                self.on_exit(self)
+
+    def retry(self) -> bool:
+        """Use up one retry and set the backoff. Return False if none is left, or the task must not run again."""
+        if self.context is None or self.flags & NO_RERUN:
+            return False
+        options = self.context.options
+        if self.retried >= options.retries:
+            return False
+        self.backoff_ns = options.backoff_after(self.retried)
+        self.retried += 1
+        self.attempt = max(self.attempt, self.retried + 1)
+        return True
+
+
+_NOT_CANCELLED: Final = Cancel.NONE  # looking up a member on its class is slow before Python 3.12
+
+
+class Client:
+    """The dispatcher's record of one client."""
+
+    __slots__ = ("dirty", "granted", "id", "known", "out", "submitted", "tasks")
+
+    def __init__(self, client_id: int) -> None:
+        self.id = client_id
+        self.tasks: dict[int, Task] = {}  # unfinished tasks by number
+        self.known: set[bytes] = set()  # keys of the definitions and contexts that it relies on
+        self.granted = 0
+        self.submitted = 0
+        self.dirty = False  # `out` is sent at the end of this turn
+        self.out = ToClient(client_id, 0)
+
+
+class Worker:
+    """The dispatcher's record of one incarnation of a worker process."""
+
+    __slots__ = (
+        "assigned",
+        "borrower",
+        "dirty",
+        "done",
+        "heard",
+        "inherited",
+        "key",
+        "known",
+        "leaving",
+        "name",
+        "out",
+        "recalling",
+        "silent",
+        "work_ns",
+    )
+
+    def __init__(self, key: int, name: str, now: Nanoseconds) -> None:
+        self.key = key
+        self.name = name
+        self.assigned: dict[TaskId, Task] = {}  # in the order in which it runs them
+        self.known: set[bytes] = set()  # keys of the definitions and contexts that this router has sent it
+        self.inherited: set[bytes] = set()  # keys that it reported; they are sent again when a task needs them
+        self.work_ns = 0  # expected duration of `assigned`
+        self.heard = now
+        self.done = 0
+        self.silent = False  # stopped, unresponsive or leaving: it gets no new tasks
+        self.leaving = False
+        self.recalling = False  # a recall of stuck tasks is unanswered
+        self.borrower = 0  # id of the client that it is lent to
+        self.dirty = False  # `out` is sent at the end of this turn
+        self.out = ToWorker(key)
