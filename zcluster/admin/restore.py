@@ -37,7 +37,7 @@ from zcluster.admin.directory import ASIDE, MADE, Aside, create, staging_directo
 from zcluster.admin.operations import Progress as Steps
 from zcluster.config import ClusterSpec, NodeSpec, Settings, make_settings, save_spec, with_fitting_quorum
 from zcluster.errors import Conflict, DamagedBackup, Error, StorageError
-from zcluster.machines.host import summarize
+from zcluster.machines.snapshot import summarize
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup

@@ -10,18 +10,16 @@ from typing import Any, Final
 
 import pytest
 
-from zcluster.client.kv.aio import AsyncKV
-from zcluster.client.kv.blocking import KV
+from zcluster.client.kv.cluster import ClusterBackend
+from zcluster.client.kv.cluster_aio import AsyncClusterBackend
 from zcluster.system import fence
-from zcluster.tasks.client.aio import AsyncTasks
-from zcluster.tasks.client.pool import TaskPool
+from zcluster.tasks.client import cluster as task_cluster
 
 _GATES: Final = (
-    (KV, "_connected", "_spec"),
-    (AsyncKV, "_connected", "_spec"),
-    (TaskPool, "_open", "spec"),
-    (TaskPool, "submit_call", "spec"),
-    (AsyncTasks, "_open", "spec"),
+    (ClusterBackend, "_connected", "spec"),
+    (AsyncClusterBackend, "_connected", "spec"),
+    (task_cluster.ClusterBackend, "open", "spec"),
+    (task_cluster.ClusterBackend, "submit", "spec"),
 )
 """(class, method, attribute that names its cluster). Every client call passes through one of these methods. They are
 patched here, so that the check costs nothing outside tests.

@@ -13,8 +13,8 @@ from zcluster.chaos.traffic import Traffic, longest_gap_ns
 from zcluster.checker.history import Operation, parse_history
 from zcluster.checker.verdict import check_history
 from zcluster.client.kv.transaction import TransactionResult
-from zcluster.client.requests import Versioned
 from zcluster.errors import NoQuorum, Timeout, Unknown
+from zcluster.machines.kv.operations import Versioned
 
 
 class MemoryStore:
