@@ -12,7 +12,7 @@ def home_of(cluster: zcluster.LocalCluster, node: str) -> int:
     record = read_record(cluster.directory / "run", worker.name, worker.pid)
     if record is None:
         return 0
-    pid = record.home()
+    pid = record.runner()
     record.close()
     return pid
 

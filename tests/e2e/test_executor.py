@@ -131,7 +131,7 @@ def test_nothing_can_be_submitted_when_the_program_has_ended(files: Path, cluste
 @pytest.mark.parametrize(("end", "reason"), [("", "the program ended"), ("client.close()", "the client was closed")])
 def test_dropped_tasks_of_a_client_are_reported(end: str, reason: str, files: Path, cluster: LocalCluster) -> None:
     body = f"""
-        client = zcluster.connect(pool._pool.spec.directory)
+        client = zcluster.connect(pool._pool.backend.address)
         client.submit(abs, 1).result()
         futures = [client.submit(time.sleep, 600) for _ in range(4)]
         futures[3].cancel(running=True)
@@ -162,7 +162,7 @@ def test_a_forked_child_neither_waits_for_nor_ends_its_parents_tasks(files: Path
 def test_a_forgotten_executor_finishes_its_tasks_and_goes(files: Path, private_home: Path) -> None:
     executor = Executor(1)
     executor.submit(touch_later, str(files / "saved"))
-    directory = executor._pool.spec.path
+    directory = Path(executor._pool.backend.address)
     del executor
     gc.collect()
     wait_for(files / "saved")
@@ -209,7 +209,7 @@ def test_an_executor_that_a_task_mentions_is_the_same_workers(files: Path, clust
         files,
         """
         pool = pool.options(name="outer")
-        client = zcluster.connect(pool._pool.spec.directory)
+        client = zcluster.connect(pool._pool.backend.address)
         def double(number): return 2 * number
         def by_executor(number): return pool.submit(double, number).result()
         def by_client(number): return client.submit(double, number).result()
@@ -363,7 +363,7 @@ def test_packages_are_imported_before_the_first_task(files: Path, cluster: Local
         sys.path.append(os.path.abspath("site-packages"))
         sys.dont_write_bytecode = True
         import noted
-        pool = zcluster.Executor(pool._pool.spec.directory, max_tasks_per_child=100)  # a program of its own
+        pool = zcluster.Executor(pool._pool.backend.address, max_tasks_per_child=100)  # a program of its own
         while len([name for name in os.listdir("site-packages") if "noted.py." in name]) < 2: time.sleep(0.01)
         """,
         cluster,
