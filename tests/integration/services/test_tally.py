@@ -63,6 +63,20 @@ def test_toy_feature_survives_what_the_store_survives(
         assert client.kv.call(TOTAL, "n", timeout=60) == total
 
         cluster.wait_healthy(60)
+        assert cluster.verify()["equal"]
+        cluster.backup(backup)
+
+    with pytest.raises(FormatTooNew, match="service 'tally'"):
+        zcluster.LocalCluster(nodes=1, workers=0, restore=backup)
+
+    monkeypatch.setattr(features, "MODULES", [tally.__name__])  # a restore builds its machine in this process
+    restored = zcluster.LocalCluster(nodes=3, workers=0, engine=engine, restore=backup)
+    with restored as cluster, cluster.connect() as client:
+        assert [client.kv.call(ADD, "n", 1), client.kv.call(TOTAL, "rung")] == [total + 1, 1]
+        assert client.kv.get("key") == b"value"
+
+        # This log begins behind the backup, so a wiped node can catch up only from a checkpoint.
+        cluster.stop("n1")
         cluster.wipe("n1")
         assert any(event["event"] == "checkpoint_received" for event in cluster.events())
         verdict = cluster.verify()
@@ -70,12 +84,4 @@ def test_toy_feature_survives_what_the_store_survives(
         cluster.transfer("n1")
         client.kv.call(SET_ALARM, "rung", 1)  # the duty of n1 must see the service that came in the checkpoint
         wait_for_total(client, "rung", 2)
-        cluster.backup(backup)
-
-    with pytest.raises(FormatTooNew, match="service 'tally'"):
-        zcluster.LocalCluster(nodes=1, workers=0, restore=backup)
-
-    monkeypatch.setattr(features, "MODULES", [tally.__name__])  # a restore builds its machine in this process
-    with zcluster.LocalCluster(nodes=1, workers=0, restore=backup) as cluster, cluster.connect() as client:
-        assert [client.kv.call(ADD, "n", 1), client.kv.call(TOTAL, "rung")] == [total + 1, 2]
-        assert client.kv.get("key") == b"value"
+        assert client.kv.call(TOTAL, "n") == total + 1
