@@ -107,27 +107,6 @@ OP_INDEX: Final = 90  # [90]                        -> [applied index, revision]
 OP_MARK: Final = 91  # [91]                         -> applied index; changes nothing; every replica digests its state
 #                                                      there. In a frame of its own with id 0, as OP_REGISTER
 
-SINCE: Final = {
-    OP_INCREMENT: 2,
-    OP_GET_META: 3,
-    OP_TRANSACT: 3,
-    OP_GRANT: 3,
-    OP_REVOKE: 3,
-    OP_PUT_LEASE: 3,
-    OP_PUT_TTL: 3,
-    OP_SCAN: 4,
-    OP_COUNT: 4,
-    OP_DELETE_PREFIX: 4,
-    OP_TTL: 4,
-    OP_RENEW: 4,
-    OP_INCREMENT_TTL: 4,
-}
-"""Operations that came later: the cluster version that they need. Before it is in force they are unknown, and answered
-with E_BAD_REQUEST."""
-
-LEADER_OPS: Final = {OP_EXPIRE: 3, OP_TICK: 4, OP_IDLE: 4, OP_RESUME: 4, OP_QUOTA: 4}
-"""Operations that leaders write, in frames with id 0 (`leader_frame`): the cluster version that they need."""
-
 # -- error codes ------------------------------------------------------------------------------------------------------
 E_BAD_REQUEST: Final = 1
 E_TOO_LARGE: Final = 2
@@ -223,7 +202,7 @@ MARK_FRAME: Final = _encode((1, 0, 0, [[OP_MARK]]))
 
 
 def leader_frame(ops: list[Any]) -> bytes:
-    """A frame of LEADER_OPS; it needs no session."""
+    """Encode a frame of a leader's own operations (`Operation.by_leader`), which needs no session."""
     return _encode((1, 0, 0, ops))
 
 

@@ -23,7 +23,8 @@ import msgspec
 from zcluster.checksum import crc32
 from zcluster.machines import snapshot
 from zcluster.machines.api import Figures
-from zcluster.machines.kv.store import DEFAULT_LIMITS, KvStore, StateLimits
+from zcluster.machines.kv.state import DEFAULT_LIMITS, StateLimits
+from zcluster.machines.kv.store import KvStore
 from zcluster.machines.service import CheckedFrame, NotNow, Service
 from zcluster.machines.sessions import Session, Sessions, refusal
 from zcluster.machines.snapshot import FirstService, MachineSnapshot, read_snapshot

@@ -177,7 +177,12 @@ def run_operation(op: Any, handlers: Handlers, counts: defaultdict[int, int]) ->
         counts[UNKNOWN] += 1
         return [E_BAD_REQUEST, "an operation is a list that starts with its code"]
     handler = handlers.get(op[0])
-    counts[op[0] if handler is not None else UNKNOWN] += 1
     if handler is None:
+        counts[UNKNOWN] += 1
         return [E_BAD_REQUEST, f"operation {op[0]} is unknown, or not allowed here"]
-    return handler(op)
+    counts[op[0]] += 1
+    try:
+        return handler(op)
+    except Unfinished:
+        counts[op[0]] -= 1  # the call that completes the operation counts it
+        raise

@@ -57,7 +57,10 @@ class FirstService(Service):
     Its first section is `HEADER` with [revision, further counters ...], and its last one is `END` with its key count.
     """
 
-    revision: int
+    @property
+    @abstractmethod
+    def revision(self) -> int:
+        """The number of changes so far, which the header, OP_HASH and OP_INDEX report."""
 
     @abstractmethod
     def figures(self) -> Figures:

@@ -14,7 +14,8 @@ from typing import Any, Final, Generic, NamedTuple
 from zcluster.config import Settings
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.kv.store import KvStore, limits_of
+from zcluster.machines.kv.state import limits_of
+from zcluster.machines.kv.store import KvStore
 from zcluster.node.duty import LeaderDuty, S
 from zcluster.node.kv.duties import store_duties
 from zcluster.node.kv.quota import QuotaOf

@@ -33,6 +33,24 @@ from zcluster.types import Index, ReplicaId
 HASH_EVERY: Final = 16
 PUT_OFF_EVERY: Final = 8
 
+SINCE: Final = {
+    wire.OP_INCREMENT: 2,
+    wire.OP_GET_META: 3,
+    wire.OP_TRANSACT: 3,
+    wire.OP_GRANT: 3,
+    wire.OP_REVOKE: 3,
+    wire.OP_PUT_LEASE: 3,
+    wire.OP_PUT_TTL: 3,
+    wire.OP_SCAN: 4,
+    wire.OP_COUNT: 4,
+    wire.OP_DELETE_PREFIX: 4,
+    wire.OP_TTL: 4,
+    wire.OP_RENEW: 4,
+    wire.OP_INCREMENT_TTL: 4,
+}
+"""The cluster version that introduces each later operation. Written out here, so that the model checks the table."""
+LEADER_OPS: Final = (wire.OP_EXPIRE, wire.OP_TICK, wire.OP_IDLE, wire.OP_RESUME, wire.OP_QUOTA)
+
 Seen = bytes | list[Any] | None
 """What a read gave: a value, or [revision, value] (wire.OP_GET_META)."""
 
@@ -256,7 +274,7 @@ class FrameModel(ABC):
             frame = wire.decode_frame(data)
             if result[0] in _MAP:
                 continue
-            if frame.id == 0 and frame.ops[0][0] in wire.LEADER_OPS:  # needs no session, and may be repeated
+            if frame.id == 0 and frame.ops[0][0] in LEADER_OPS:  # needs no session, and may be repeated
                 self.run(index, frame.ops, wire.decode(result))
                 continue
             if frame.id == 0:
@@ -388,7 +406,7 @@ class KeyValueModel(FrameModel):
 
     @property
     def _can_renew(self) -> bool:
-        return self.version >= wire.SINCE[wire.OP_RENEW]
+        return self.version >= SINCE[wire.OP_RENEW]
 
     def copy(self) -> KeyValueModel:
         """One that goes on by itself."""
@@ -412,9 +430,9 @@ class KeyValueModel(FrameModel):
     def understand(self, version: int, index: Index) -> None:
         for begun in range(self.version + 1, version + 1):
             self.since[begun] = index
-            if begun == wire.SINCE[wire.OP_GET_META]:
+            if begun == SINCE[wire.OP_GET_META]:
                 self.oldest = self.revision
-            if begun == wire.SINCE[wire.OP_RENEW]:
+            if begun == SINCE[wire.OP_RENEW]:
                 self._ttl_starts = self.previous_after = self.revision
         super().understand(version, index)
 
@@ -448,7 +466,7 @@ class KeyValueModel(FrameModel):
             return [refused.code, answer[1] if type(answer) is list and len(answer) == 2 else "..."]
 
     def _execute(self, index: Index, op: list[Any]) -> Any:
-        if wire.SINCE.get(op[0], 1) > self.version:
+        if SINCE.get(op[0], 1) > self.version:
             raise Refused(wire.E_BAD_REQUEST)
         return _EXECUTE[op[0]](self, index, op)
 

@@ -16,7 +16,7 @@ from zcluster.config import FORMAT, ClusterSpec, NodeSpec, Settings, parse_durab
 from zcluster.consensus.api import CoreSettings
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.kv.store import limits_of
+from zcluster.machines.kv.state import limits_of
 from zcluster.node.backup import SeedState, seed_nodes
 from zcluster.sim.applied import FrameModel
 from zcluster.sim.checkers import Checkers

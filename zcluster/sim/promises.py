@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple
 from zcluster import wire
 from zcluster.client.requests import ScanLost
 from zcluster.errors import Busy, NoQuorum, NotSupported, Timeout, Unknown
-from zcluster.sim.applied import READS, REFUSALS, AppliedLog, KeyValueModel, is_told_as, written
+from zcluster.sim.applied import READS, REFUSALS, SINCE, AppliedLog, KeyValueModel, is_told_as, written
 from zcluster.sim.checkers import Checkers
 from zcluster.sim.world import Violation, World
 from zcluster.types import MS, Index, Nanoseconds
@@ -374,7 +374,7 @@ class Promises:
     def _place_ignorance(self, life: ClusterLife, call: Call, low: Index) -> Index:
         """Whoever answered did not know the operation yet; a node that has just joined knows of nothing. Raises:
         Violation, if it had to."""
-        begun = life.model.since.get(wire.SINCE.get(call.ops[0][0], 1))
+        begun = life.model.since.get(SINCE.get(call.ops[0][0], 1))
         if call.consistency != wire.EVENTUAL and begun is not None and begun <= low:
             raise Violation("cluster version", f"{call.ops} is not known, which it was from {begun} on")
         return low

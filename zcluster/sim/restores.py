@@ -35,7 +35,7 @@ from zcluster import wire
 from zcluster.config import ENGINES, ClusterSpec, NodeSpec, Settings, with_fitting_quorum
 from zcluster.errors import StorageError
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.kv.store import limits_of
+from zcluster.machines.kv.state import limits_of
 from zcluster.node.backup import BARRIER, Rebuilt, SeedState, from_backup, manifest_of, open_covering, rebuild
 from zcluster.node.first_revision import EPOCH_MS, first_revision
 from zcluster.sim.applied import Applied, KeyValueModel

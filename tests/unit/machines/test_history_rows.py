@@ -8,7 +8,8 @@ import pytest
 
 from zcluster import wire
 from zcluster.machines.kv.history import History
-from zcluster.machines.kv.store import KvStore, StateLimits
+from zcluster.machines.kv.state import StateLimits
+from zcluster.machines.kv.store import KvStore
 
 
 def records(history):

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zcluster.machines.kv import key_index
-from zcluster.machines.kv import store as kv_module
-from zcluster.machines.kv.store import KvStore, NotNow
+from zcluster.machines.kv import key_index, keymap, listings, state
+from zcluster.machines.kv.store import KvStore
+from zcluster.machines.service import NotNow
 from zcluster.wire import (
     E_BAD_REQUEST,
     E_FULL,
@@ -202,7 +202,7 @@ def test_reply_bytes_of_a_frame_are_bounded() -> None:
 
 
 # -- captures ---------------------------------------------------------------------------------------------------------
-def pairs_of(view: kv_module.View) -> dict[str, bytes]:
+def pairs_of(view: keymap.View) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
     for chunk in view.pairs():
         found.update(zip(chunk[::2], chunk[1::2], strict=True))  # type: ignore[arg-type]
@@ -251,7 +251,7 @@ def model_apply(model: dict[str, bytes], op: list[Any]) -> Any:
 @given(STEPS)
 def test_behaves_like_dict_whatever_is_captured_meanwhile(steps: list[Any]) -> None:
     store, model = make_store(), {}
-    view: kv_module.View | None = None
+    view: keymap.View | None = None
     frozen: dict[str, bytes] = {}
     for step in steps:
         if step == "capture":
@@ -263,9 +263,9 @@ def test_behaves_like_dict_whatever_is_captured_meanwhile(steps: list[Any]) -> N
                 view.close()
                 view = None
         elif step == "maintain":
-            kv_module.MERGE_SLICE, slice_ = 1, kv_module.MERGE_SLICE  # type: ignore[misc]
+            keymap.MERGE_SLICE, slice_ = 1, keymap.MERGE_SLICE  # type: ignore[misc]
             store.maintain()
-            kv_module.MERGE_SLICE = slice_  # type: ignore[misc]
+            keymap.MERGE_SLICE = slice_  # type: ignore[misc]
         else:
             (result,) = store.apply([step])
             expected = model_apply(model, step)
@@ -279,7 +279,7 @@ def test_behaves_like_dict_whatever_is_captured_meanwhile(steps: list[Any]) -> N
     while store.maintain():
         pass
     assert dict(store.items()) == model
-    assert store._base.keys() == model.keys(), "all is merged back"
+    assert store._map.base.keys() == model.keys(), "all is merged back"
 
 
 def test_overlay_is_merged_back_in_bounded_slices() -> None:
@@ -290,17 +290,17 @@ def test_overlay_is_merged_back_in_bounded_slices() -> None:
     store.apply([[OP_DELETE, f"old{i}"] for i in range(5_000)])
     while store.maintain():
         pass
-    assert len(store._base) == 5_000, "the view is open"
+    assert len(store._map.base) == 5_000, "the view is open"
     view.close()
     assert store.is_merging
-    slices, before = 0, set(store._base)
-    while store._overlay or store._tombstones:
+    slices, before = 0, set(store._map.base)
+    while store._map.overlay or store._map.tombstones:
         store.maintain()
-        assert len(before ^ store._base.keys()) <= 2 * kv_module.MERGE_SLICE
-        slices, before = slices + 1, set(store._base)
+        assert len(before ^ store._map.base.keys()) <= 2 * keymap.MERGE_SLICE
+        slices, before = slices + 1, set(store._map.base)
     assert slices >= 7
     assert not store.is_merging
-    assert store._base.keys() == {f"k{i}" for i in range(10_000)}
+    assert store._map.base.keys() == {f"k{i}" for i in range(10_000)}
 
 
 def test_capture_does_not_look_at_keys() -> None:
@@ -308,7 +308,7 @@ def test_capture_does_not_look_at_keys() -> None:
     store = make_store()
     store.apply([[OP_PUT, f"k{i}", b"v"] for i in range(1000)])
     view = store.freeze()
-    assert view._base is store._base
+    assert view._base is store._map.base
     view.close()
 
 
@@ -316,8 +316,8 @@ def test_map_is_invisible_to_garbage_collector() -> None:
     store = make_store()
     store.apply([[OP_PUT, f"k{i}", b"v"] for i in range(1000)])
     gc.collect()
-    assert not any(map(gc.is_tracked, [*store._base, *store._base.values()]))
-    assert gc.is_tracked(store._base) == gc.is_tracked({})  # since Python 3.14 every dict is
+    assert not any(map(gc.is_tracked, [*store._map.base, *store._map.base.values()]))
+    assert gc.is_tracked(store._map.base) == gc.is_tracked({})  # since Python 3.14 every dict is
 
 
 # -- listings of large maps ------------------------------------------------------------------------------------------
@@ -327,7 +327,7 @@ def patiently(store: KvStore, *op: Any) -> Any:
         try:
             return store.query([list(op)])[0]
         except NotNow:
-            assert store.maintain() or store._listed == 0
+            assert store.maintain() or store._listings._listed == 0
 
 
 def test_listing_waits_for_index_and_then_is_complete() -> None:
@@ -354,7 +354,7 @@ def test_one_turn_lists_bounded_number_of_keys() -> None:
     with pytest.raises(NotNow):
         while True:
             listed += len(store.query([[OP_LIST, "", None, 10_000]])[0][0]) // 2
-    assert 0 < listed <= 2 * kv_module.PAGE_KEYS
+    assert 0 < listed <= 2 * state.PAGE_KEYS
     store.maintain()
     assert store.query([[OP_LIST, "", None, 1]]) == [[["00000", b"v"], True]]
 
@@ -411,7 +411,7 @@ def test_few_keys_are_left_to_pass_after_most_were_deleted() -> None:
         pass
     store.maintain()
     assert len(patiently(store, OP_LIST, "", None, 10_000)[0]) == 40
-    assert store._listed < 2_000
+    assert store._listings._listed < 2_000
 
 
 @settings(max_examples=200)
@@ -421,8 +421,8 @@ def test_index_agrees_with_sorting(steps: list[Any], lag: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(key_index, "BUCKET_KEYS_MAX", 2)
         patch.setattr(key_index, "TIDY_COST", 1)
-        for name in ("INDEX_SLICE", "INDEX_LAG_MAX", "MERGE_SLICE"):
-            patch.setattr(kv_module, name, lag)
+        for module, name in ((listings, "INDEX_SLICE"), (listings, "INDEX_LAG_MAX"), (keymap, "MERGE_SLICE")):
+            patch.setattr(module, name, lag)
         store, view = make_store(), None
         model: dict[str, bytes] = {}
         for step in steps:

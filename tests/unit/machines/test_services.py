@@ -10,7 +10,7 @@ from tests.integration.services.tally import ADD, RING, TOTAL, Tally
 from zcluster import wire
 from zcluster.errors import FormatTooNew
 from zcluster.machines.host import ClusterMachine
-from zcluster.machines.kv.store import StateLimits
+from zcluster.machines.kv.state import StateLimits
 from zcluster.machines.service import Service, Unfinished
 
 SESSION = 1 << 32 | 7

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from zcluster import wire
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.history import History
-from zcluster.machines.kv.store import StateLimits
+from zcluster.machines.kv.state import StateLimits
 
 LIMITS = StateLimits(leases_max=3, lease_keys_max=2, transaction_ops_max=5, history_changes=10_000)
 SESSION = 1 << 32 | 7

@@ -110,7 +110,7 @@ def test_digest_does_not_depend_on_order_in_which_keys_lie() -> None:
     frozen.close()
     while other.maintain():
         pass
-    assert list(one.kv._base) != list(other.kv._base)
+    assert list(one.kv._map.base) != list(other.kv._map.base)
     assert one.state_hash() == other.state_hash()
     assert digest_of(one) == digest_of(other)
 
@@ -118,7 +118,7 @@ def test_digest_does_not_depend_on_order_in_which_keys_lie() -> None:
 @pytest.mark.parametrize("change", ["value", "key", "absent", "swapped", "revision", "session", "time"])
 def test_digest_tells_states_apart(change: str) -> None:
     machine, sound = filled(sessions=3), filled(sessions=3)
-    base = machine.kv._base
+    base = machine.kv._map.base
     if change == "value":
         base["k7"] = b"y" * 100
     elif change == "key":
@@ -127,7 +127,7 @@ def test_digest_tells_states_apart(change: str) -> None:
         del base["k7"]
     elif change == "swapped":
         base["k1"], base["k2"] = b"revision" + b"one", b"revision" + b"two"
-        sound.kv._base["k1"], sound.kv._base["k2"] = b"revision" + b"two", b"revision" + b"one"
+        sound.kv._map.base["k1"], sound.kv._map.base["k2"] = b"revision" + b"two", b"revision" + b"one"
     elif change == "revision":
         machine.kv.revision += 1
     elif change == "session":
@@ -351,7 +351,7 @@ def test_view_ends_however_reader_leaves(ending: str) -> None:
     machine = filled(pairs=3000)
     chunks: Any = machine.capture().chunks()
     machine.apply(3, 1, [frame(4000, put("new"), session=session_id(1))])
-    assert machine.kv._overlay
+    assert machine.kv._map.overlay
     if ending == "exhausted":
         list(chunks)
     elif ending == "closed":
@@ -361,7 +361,7 @@ def test_view_ends_however_reader_leaves(ending: str) -> None:
         chunks.close()
     del chunks
     machine.maintain()
-    assert not machine.kv._overlay
+    assert not machine.kv._map.overlay
     machine.capture()
 
 
@@ -496,7 +496,7 @@ def test_operations_do_together_what_they_do_one_by_one(frames: list[list[Any]])
     view = together.capture()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("zcluster.machines.host.BULK_BYTES_MIN", 0)
-        patch.setattr("zcluster.machines.kv.store.MERGE_SLICE", 1)
+        patch.setattr("zcluster.machines.kv.keymap.MERGE_SLICE", 1)
         for number, ops in enumerate(frames, 2):
             (body,) = together.apply(number, 0, [frame(number, *ops)])
             assert wire.decode(body) == [single.kv.apply([list(op)])[0] for op in ops]

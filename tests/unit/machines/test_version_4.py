@@ -11,7 +11,8 @@ from zcluster import wire
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv import scans
 from zcluster.machines.kv.quota import KEY_BYTES
-from zcluster.machines.kv.store import KvStore, Puts, StateLimits
+from zcluster.machines.kv.state import StateLimits
+from zcluster.machines.kv.store import KvStore, Puts
 from zcluster.machines.service import Unfinished
 
 LIMITS = StateLimits(leases_max=3, prefix_keys_max=8, page_keys=3, delete_slice=4)

@@ -12,7 +12,8 @@ from tests.unit.node.shared_state import SECOND, A, B, Leader
 from zcluster import wire
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.history import History
-from zcluster.machines.kv.store import Puts, StateLimits
+from zcluster.machines.kv.state import StateLimits
+from zcluster.machines.kv.store import Puts
 from zcluster.node.kv import feeds, trail, watches
 from zcluster.node.kv.watches import Watches, WatchRequest
 

@@ -10,6 +10,17 @@ from typing import Any, Final, NamedTuple
 from zcluster import wire
 from zcluster.operations import Operation, declare
 
+COUNTER_DIGITS_MAX: Final = 20
+
+
+def is_counter(value: bytes) -> bool:
+    """Return whether `value` is a plain decimal integer, which `increment` can continue from.
+
+    >>> is_counter(b"-12"), is_counter(b"1_000"), is_counter(b"")
+    (True, False, False)
+    """
+    return len(value) <= COUNTER_DIGITS_MAX and value.removeprefix(b"-").isdigit()
+
 
 class Versioned(NamedTuple):
     """A key's value and the store revision that wrote it. A missing key has the value None and the revision 0."""

@@ -12,7 +12,8 @@ from zcluster import wire
 from zcluster.errors import InvalidInput
 from zcluster.machines.kv.history import PREVIOUS_SINCE
 from zcluster.machines.kv.leases import LeaseId
-from zcluster.machines.kv.store import QUOTA_SINCE, KvStore
+from zcluster.machines.kv.state import QUOTA_SINCE
+from zcluster.machines.kv.store import KvStore
 from zcluster.node.duty import LeaderDuty, OwnProposal, ReplicaView, Stage, Work, failure
 from zcluster.node.kv.leases import LeaseClock
 from zcluster.node.kv.quota import QuotaCheck, QuotaOf, no_quota

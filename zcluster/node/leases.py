@@ -1,5 +1,0 @@
-"""Forwards to `zcluster.node.kv.leases`."""
-
-from zcluster.node.kv.leases import LeaseClock
-
-__all__ = ["LeaseClock"]

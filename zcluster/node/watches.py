@@ -1,1 +1,0 @@
-"""Forwards to `zcluster.node.kv.watches`."""
