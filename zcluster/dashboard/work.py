@@ -1,5 +1,6 @@
-"""Tasks to look at: a small job that goes round and round, so that a page has something to show before anybody has
-written a program. They sleep, and so take nothing from others; some fail, and are run again.
+"""A demonstration job that repeats, so that the dashboard has tasks to show before the user has written a program.
+
+Its tasks only sleep, so they use no processor time. Some fail and are retried.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ from zcluster.api import Client, connect
 from zcluster.errors import Error
 
 FAILS: Final = 0.15
-A_WORKER: Final = 4
-"""Tasks on the way for each worker."""
+TASKS_PER_WORKER: Final = 4
+"""Tasks in flight for each worker."""
 AGAIN_S: Final = 0.5
 
 
 def fetch(seconds: float) -> float:
-    """Takes its time."""
+    """Sleep."""
     time.sleep(seconds)
     return seconds
 
 
 def convert(seconds: float) -> float:
-    """Takes its time, and may fail. Raises: ValueError."""
+    """Sleep, and sometimes fail. Raises: ValueError."""
     time.sleep(seconds)
     if random.SystemRandom().random() < FAILS:
         raise ValueError("this happens now and then")
@@ -36,7 +37,7 @@ def convert(seconds: float) -> float:
 
 
 def summarize(seconds: float) -> float:
-    """Takes its time."""
+    """Sleep."""
     time.sleep(seconds)
     return seconds
 
@@ -45,7 +46,7 @@ JOB: Final = tuple((function, s) for s in (0.05, 0.4, 0.15) for function in (fet
 
 
 class Work:
-    """Begins with `start`, ends with `stop`; both may be called again and again."""
+    """Runs the job in the background between `start` and `stop`. Both may be called repeatedly."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -73,7 +74,7 @@ class Work:
             try:
                 with connect(self._directory) as client:
                     self._submit(client)
-            except Error:  # it is down, say; it may come back
+            except Error:  # the cluster may be down, and may come back
                 self._stopping.wait(AGAIN_S)
 
     def _submit(self, client: Client) -> None:
@@ -81,11 +82,11 @@ class Work:
         spec = client.spec
         pending: set[Future[float]] = set()
         while not self._stopping.is_set():
-            while len(pending) < A_WORKER * max(1, len(spec.nodes) * spec.settings.workers):
+            while len(pending) < TASKS_PER_WORKER * max(1, len(spec.nodes) * spec.settings.workers):
                 function, seconds = next(job)
                 pending.add(careful.submit(function, seconds))
             done, pending = wait(pending, AGAIN_S, FIRST_COMPLETED)
             if any(not isinstance(future.exception(), ValueError | None) for future in done):
-                self._stopping.wait(AGAIN_S)  # nodes that run an older zcluster do not know these functions, say
+                self._stopping.wait(AGAIN_S)  # nodes that run an older zcluster may not know these functions
         for future in pending:
             future.cancel()

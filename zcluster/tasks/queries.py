@@ -11,7 +11,7 @@ this module translates in both directions, so that tools and routers of differen
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from struct import Struct
 from typing import Annotated, Any, Final
 
@@ -59,30 +59,28 @@ class GetTimeline(msgspec.Struct, frozen=True, tag=True):
 
 
 Query = ListTasks | CancelTask | GetAccounts | GetTimeline
-Send = Callable[[int, bytes], tuple[int, bytes] | None]
-"""Sends a request (kind, body) to the router. Returns the reply (kind, body), or None if none came in time."""
+Send = Callable[[list[str], int, bytes], Mapping[str, tuple[int, bytes]]]
+"""`system.ask.ask` with its cluster and timeout bound: takes (process names, kind, body), returns replies by name."""
 
 _decode: Final = msgspec.msgpack.Decoder(list[Query]).decode
 
 
-def ask(send: Send, *queries: Query) -> dict[str, Any] | None:
+def ask_router(send: Send, *queries: Query) -> dict[str, Any] | None:
     """Return the router's status with the answers to `queries`, or None if the router does not answer.
 
     A router that is older than a query leaves out its fields.
     """
-    status = _result(send(wire.STATUS, b""))
+    status = _request(send, wire.STATUS, b"")
     if status is None:
         return None
     if PROTOCOL_FIELD in status:
-        return _result(send(QUERY, msgspec.msgpack.encode(queries)))
-    return _result(send(wire.STATUS, _encode_protocol_4(queries)))
+        return _request(send, QUERY, msgspec.msgpack.encode(queries))
+    return _request(send, wire.STATUS, _encode_protocol_4(queries))
 
 
-def _result(reply: tuple[int, bytes] | None) -> dict[str, Any] | None:
-    if reply is None:
-        return None
-    kind, body = reply
-    answer: dict[str, Any] | None = wire.decode(body) if kind == wire.RESULT else None
+def _request(send: Send, kind: int, body: bytes) -> dict[str, Any] | None:
+    reply_kind, reply = send(["router"], kind, body).get("router", (0, b""))
+    answer: dict[str, Any] | None = wire.decode(reply) if reply_kind == wire.RESULT else None
     return answer
 
 

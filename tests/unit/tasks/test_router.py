@@ -155,11 +155,11 @@ def test_queries_reach_routers_of_this_protocol_and_of_the_last(
 ) -> None:
     requests = []
 
-    def send(kind: int, body: bytes) -> tuple[int, bytes]:
+    def send(names: list[str], kind: int, body: bytes) -> dict[str, tuple[int, bytes]]:
         requests.append((kind, body))
-        return wire.RESULT, wire.encode(status)
+        return {"router": (wire.RESULT, wire.encode(status))}
 
-    assert queries.ask(send, *asked) == status
+    assert queries.ask_router(send, *asked) == status
     kind, body = requests[-1]
     assert queries.decode(kind, body) == asked
     assert kind == queries.QUERY if status else (kind, body) == (wire.STATUS, bytes.fromhex(released_body))
