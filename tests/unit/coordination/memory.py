@@ -1,60 +1,114 @@
-"""A store in memory that keeps what `kv` promises: revisions, leases, transactions, watches. For many threads."""
+"""An in-memory backend of the store, with revisions, leases, transactions and watches. Thread-safe.
+
+The tests use the real facades on top of it. Leases end only when a test says so.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
 import threading
-import time
-from collections.abc import Awaitable, Callable, Iterator
-from types import SimpleNamespace
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from itertools import chain
+from typing import Any
 
-from zcluster.errors import Compacted, LeaseExpired, Timeout
+from zcluster import wire
+from zcluster.client.kv import aio, blocking
+from zcluster.client.kv.backend import AsyncBackend, Backend, BaseBackend
+from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
+from zcluster.client.kv.operations import Versioned
+from zcluster.client.kv.watch import Change, Reader, Watch
+from zcluster.client.requests import Op, Ops
+from zcluster.config import Settings
+from zcluster.errors import Compacted, LeaseExpired, NotSupported
+from zcluster.types import NEVER
 
 GIVE_UP_S = 30.0
 
 
-class Versioned(NamedTuple):
-    value: bytes | None
-    revision: int
-
-
-class Changed(NamedTuple):
-    key: str
-    value: bytes | None
-    revision: int
-
-
-class Done(NamedTuple):
-    succeeded: bool
-    results: list[Any]
-
-    def __bool__(self) -> bool:
-        return self.succeeded
-
-
 class Store:
-    """What the clients share. `requests` counts calls and listed keys, `wakes` the changes that watches were told,
-    apart from those of a holder's guard."""
+    """The data that all clients share.
+
+    Attributes:
+        requests: Counts the operations on keys, and the keys listed.
+        wakes: Counts the changes that blocking watches have returned, except to the guard of held locks.
+    """
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
         self.data: dict[str, Versioned] = {}
         self.leases: dict[int, set[str]] = {}
         self.lease_of: dict[str, int] = {}
-        self.history: list[Changed] = []
+        self.history: list[Change] = []
         self.forgotten = 0
         self.requests = 0
         self.wakes = 0
-        self.ids = itertools.count(1)
+        self.waiting: dict[Reader, Callable[[Any], object]] = {}  # with the function that delivers an answer
+
+    def apply(self, op: Op) -> Any:
+        """Run a wire operation. Needs `changed`."""
+        match op:
+            case [wire.OP_GRANT, lease, ttl_ms]:
+                self.leases[lease] = set()
+                return ttl_ms
+            case [wire.OP_REVOKE, lease]:
+                return self.end(lease)
+            case [wire.OP_INDEX]:
+                return [0, len(self.history)]
+            case [wire.OP_TRANSACT, blob]:
+                comparisons, then, otherwise = wire.decode(blob)
+                succeeded = all(operand in self.apply((wire.OP_GET_META, key)) for key, operand in comparisons)
+                return [succeeded, [self.apply(part) for part in (then if succeeded else otherwise)]]
+            case [wire.OP_LIST, prefix, after, limit]:
+                keys = self._keys(prefix, after, limit + 1)
+                return [self._pairs(keys[:limit]), len(keys) > limit]
+            case [wire.OP_SCAN, prefix, after, limit, _, _, with_values]:
+                keys = self._keys(prefix, after, limit)
+                return [self._pairs(keys) if with_values else len(keys), None, len(self.history), 0]
+            case [wire.OP_COUNT, prefix]:
+                return len(self._pairs(self._keys(prefix))) // 2
+            case [wire.OP_DELETE_PREFIX, prefix]:
+                return sum(self.apply((wire.OP_DELETE, key)) for key in self._keys(prefix))
+        return self._apply_to_key(*op)
+
+    def _apply_to_key(self, code: int, key: str, *arguments: Any) -> Any:
+        self.requests += 1
+        value, revision = self.data.get(key, Versioned(None, 0))
+        if code in (wire.OP_PUT, wire.OP_PUT_LEASE):
+            return self.set(key, *arguments)
+        if code == wire.OP_GET:
+            return value
+        if code == wire.OP_GET_META:
+            return [revision, value]
+        assert code == wire.OP_DELETE, f"the in-memory store has no operation {code}"
+        if value is not None:
+            self.set(key, None)
+        return value is not None
+
+    def _keys(self, prefix: str, after: str | None = None, limit: int | None = None) -> list[str]:
+        return sorted(key for key in self.data if key.startswith(prefix) and key > (after or ""))[:limit]
+
+    def _pairs(self, keys: list[str]) -> list[Any]:
+        self.requests += 1 + len(keys)
+        return list(chain.from_iterable((key, self.data[key].value) for key in keys))
+
+    def serve_watches(self, *readers: Reader) -> None:
+        """Give each waiting reader (by default all of them) its next change, if there is one. Needs `changed`."""
+        for reader in readers or tuple(self.waiting):
+            if reader.revision < self.forgotten:
+                self.waiting.pop(reader)(Compacted(self.forgotten))
+                continue
+            for key, value, revision in self.history[reader.revision :]:
+                reader.revision = revision
+                if key.startswith(reader.prefix):
+                    self.waiting.pop(reader)([revision, key, value])
+                    break
 
     def set(self, key: str, value: bytes | None, lease: int | None = None) -> int:
         if lease is not None and lease not in self.leases:
             raise LeaseExpired("no such lease")
         self.leases.get(self.lease_of.pop(key, 0), set()).discard(key)
         revision = len(self.history) + 1
-        self.history.append(Changed(key, value, revision))
+        self.history.append(Change(key, value, revision))
         if value is None:
             self.data.pop(key, None)
         else:
@@ -62,6 +116,7 @@ class Store:
             if lease is not None:
                 self.leases[lease].add(key)
                 self.lease_of[key] = lease
+        self.serve_watches()
         self.changed.notify_all()
         return revision
 
@@ -77,199 +132,157 @@ class Store:
             assert self.changed.wait_for(happened, GIVE_UP_S)
 
     def forget(self) -> None:
-        """What has happened so far can no longer be watched."""
+        """Compact the history: the changes so far can no longer be watched."""
         with self.changed:
             self.forgotten = len(self.history)
+            self.serve_watches()
             self.changed.notify_all()
 
 
-class Lease:
-    def __init__(self, store: Store, ttl: float) -> None:
-        self.store = store
-        self.id = next(store.ids)
-        self.ttl = ttl
-        self.alive = True
-        self.valid_until = float("inf")
-        self.callbacks: list[Callable[[], object]] = []
+class _Expirable(HeldLease):
+    store: Store
 
-    def grant(self) -> Lease:
-        self.store.leases[self.id] = set()
-        return self
-
-    def revoke(self, *, timeout: float = 10) -> bool:
-        self.alive = False
-        return self.store.end(self.id)
-
-    def on_lost(self, callback: Callable[[], object]) -> None:
-        self.callbacks.append(callback)
+    def confirm(self, asked_at: int) -> None:
+        self.valid_until = NEVER
 
     def expire(self) -> None:
-        """As if its holder had not run for too long."""
+        """End the lease as if its holder had been paused for too long."""
         self.store.end(self.id)
-        self.alive = False
-        for callback in self.callbacks:
-            callback()
+        self.ended = True
+        self._call_back()
 
 
-class Watch:
-    def __init__(self, store: Store, prefix: str, since: int) -> None:
-        self.store, self.prefix, self.since, self.closed = store, prefix, since, False
+class MemoryLease(_Expirable, Lease):
+    pass
 
-    def __enter__(self) -> Watch:
-        return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+class AsyncMemoryLease(_Expirable, AsyncLease):
+    pass
 
-    def close(self) -> None:
+
+class MemoryFeed:
+    def __init__(self, store: Store, call_soon: Callable[..., object]) -> None:
+        self._store = store
+        self._call_soon = call_soon
+
+    def request(self, reader: Reader) -> None:
+        with self._store.changed:
+            self._store.waiting[reader] = lambda answer: self._call_soon(reader.receive, answer)
+            self._store.serve_watches(reader)
+
+    def end(self, reader: Reader) -> None:
+        with self._store.changed:
+            self._store.waiting.pop(reader, None)
+
+    def explain(self, reader: Reader, error: NotSupported) -> NotSupported:
+        return error
+
+
+class CountedWatch(Watch):
+    store: Store
+
+    def __next__(self) -> Change:
+        return self._count(super().__next__())
+
+    def next(self, timeout: float | None = None) -> Change:
+        return self._count(super().next(timeout))
+
+    def _count(self, change: Change) -> Change:
         with self.store.changed:
-            self.closed = True
-            self.store.changed.notify_all()
-
-    def _next(self) -> Changed | None:
-        if self.since < self.store.forgotten:
-            raise Compacted(self.store.forgotten)
-        for change in self.store.history[self.since :]:
-            self.since = change.revision
-            if change.key.startswith(self.prefix):
-                return change
-        return None
-
-    def next(self, timeout: float) -> Changed:
-        end = time.monotonic() + timeout
-        with self.store.changed:
-            while (change := self._next()) is None:
-                if not self.store.changed.wait(end - time.monotonic()):
-                    raise Timeout("no change")
             self.store.wakes += threading.current_thread().name != "zcluster-locks"
-            return change
-
-    def __iter__(self) -> Iterator[Changed]:
-        while True:
-            with self.store.changed:
-                while not self.closed and (change := self._next()) is None:
-                    assert self.store.changed.wait(GIVE_UP_S), f"nothing happens to {self.prefix}"
-                if self.closed:
-                    return
-                self.store.wakes += 1
-                self.store.changed.notify_all()
-            yield change
+            self.store.changed.notify_all()
+        return change
 
 
-class Operations:
-    """A pipeline, or one branch of a transaction."""
+class _InMemory(BaseBackend):
+    """One client's view of a store. `held` has all the leases that it has created."""
 
-    def __init__(self, kv: KV) -> None:
-        self.kv = kv
-        self.calls: list[Callable[[], Any]] = []
-
-    def __getattr__(self, name: str) -> Callable[..., None]:
-        method = getattr(self.kv, name)
-        return lambda *arguments, **options: self.calls.append(lambda: method(*arguments, **options))
-
-    def __len__(self) -> int:
-        return len(self.calls)
-
-    def lease(self, ttl: float) -> Lease:
-        lease = Lease(self.kv.store, ttl)
-        self.kv.held.append(lease)
-        self.calls.append(lease.grant)
-        return lease
-
-    def revoke(self, lease: Lease) -> None:
-        self.calls.append(lambda: Lease.revoke(getattr(lease, "inner", lease)))
-
-    def execute(self, _: float = 10) -> list[Any]:
-        with self.kv.store.changed:
-            calls, self.calls = self.calls, []
-            return [call() for call in calls]
-
-    def __enter__(self) -> Operations:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.execute()
-
-
-class Transaction(Operations):
-    def __init__(self, kv: KV) -> None:
-        super().__init__(kv)
-        self.otherwise = Operations(kv)
-        self.holds: list[Callable[[], bool]] = []
-
-    def compare(self, key: str, value: bytes | None) -> None:
-        self.holds.append(lambda: self.kv.get(key) == value)
-
-    def compare_revision(self, key: str, revision: int) -> None:
-        self.holds.append(lambda: self.kv.get(key, meta=True).revision == revision)
-
-    def commit(self, _: float = 10) -> Done:
-        with self.kv.store.changed:
-            succeeded = all(holds() for holds in self.holds)
-            return Done(succeeded, (self if succeeded else self.otherwise).execute())
-
-
-class KV:
-    """One client's."""
-
-    backend = SimpleNamespace(queued_waiters_max=None)
+    settings = Settings(transaction_ops_max=wire.OPS_MAX)
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self.held: list[Lease] = []
+        self.held: list[_Expirable] = []
+
+    def _apply(self, op: Op) -> Any:
+        with self.store.changed:
+            return self.store.apply(op)
+
+    def _apply_all(self, ops: Ops) -> list[Any]:
+        results: list[Any] = []
+        with self.store.changed:
+            for op in ops:
+                try:
+                    results.append(self.store.apply(op))
+                except LeaseExpired as error:
+                    results.append(error)
+        return results
+
+    def _hold(self, lease: Any) -> Any:
+        lease.store = self.store
+        self.held.append(lease)
+        return lease
+
+    def keep_alive(self, lease: HeldLease) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+
+class MemoryBackend(_InMemory, Backend):
+    def __init__(self, store: Store) -> None:
+        super().__init__(store)
         self.watches: list[Watch] = []
 
-    def lease(self, ttl: float, **_: object) -> Lease:
-        with self.store.changed:
-            self.held.append(Lease(self.store, ttl))
-            return self.held[-1].grant()
+    def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
+        return self._apply(op)
 
-    def put(self, key: str, value: bytes, *, lease: Lease | None = None, **_: object) -> int:
-        with self.store.changed:
-            self.store.requests += 1
-            return self.store.set(key, value, None if lease is None else lease.id)
+    def read(self, op: Op, consistency: object, timeout: float) -> Any:
+        return self._apply(op)
 
-    def get(self, key: str, *, meta: bool = False, **_: object) -> Any:
-        with self.store.changed:
-            self.store.requests += 1
-            found = self.store.data.get(key, Versioned(None, 0))
-            return found if meta else found.value
+    def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
+        return self._apply_all(ops)
 
-    def delete(self, key: str) -> bool:
-        with self.store.changed:
-            self.store.requests += 1
-            existed = key in self.store.data
-            if existed:
-                self.store.set(key, None)
-            return existed
+    def new_lease(self, ttl: float) -> Lease:
+        return self._hold(MemoryLease(self, ttl))
 
-    def list(
-        self, prefix: str = "", after: str | None = None, limit: int | None = None, **_: object
-    ) -> dict[str, bytes]:
-        with self.store.changed:
-            keys = sorted(key for key in self.store.data if key.startswith(prefix) and key > (after or ""))[:limit]
-            self.store.requests += 1 + len(keys)
-            return {key: self.store.data[key].value or b"" for key in keys}
+    def new_feed(self) -> MemoryFeed:
+        return MemoryFeed(self.store, lambda receive, answer: receive(answer))
 
-    def count(self, prefix: str = "") -> int:
-        return len(self.list(prefix))
+    def watch(self, prefix: str, since: int, previous: bool) -> Watch:
+        watch = CountedWatch(self.new_feed(), prefix, since)
+        watch.store = self.store
+        self.watches.append(watch)
+        return watch
 
-    def delete_prefix(self, prefix: str) -> int:
-        with self.store.changed:
-            return sum(self.delete(key) for key in self.list(prefix))
 
-    def revision(self, **_: object) -> int:
-        return len(self.store.history)
+class AsyncMemoryBackend(_InMemory, AsyncBackend):
+    """Each call takes effect at once, and returns in the loop's next turn."""
 
-    def watch(self, prefix: str = "", since: int | None = None) -> Watch:
-        self.watches.append(Watch(self.store, prefix, self.revision() if since is None else since))
-        return self.watches[-1]
+    async def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
+        return await asyncio.sleep(0, self._apply(op))
 
-    def pipeline(self) -> Operations:
-        return Operations(self)
+    async def read(self, op: Op, consistency: object, timeout: float) -> Any:
+        return await asyncio.sleep(0, self._apply(op))
 
-    def transaction(self) -> Transaction:
-        return Transaction(self)
+    async def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
+        return await asyncio.sleep(0, self._apply_all(ops))
+
+    def new_lease(self, ttl: float, timeout: float = 10) -> AsyncLease:
+        return self._hold(AsyncMemoryLease(self, ttl, timeout))
+
+    def new_feed(self) -> MemoryFeed:
+        return MemoryFeed(self.store, asyncio.get_running_loop().call_soon_threadsafe)
+
+
+class KV(blocking.KV):
+    """The real facade on a store in memory."""
+
+    backend: MemoryBackend
+
+    def __init__(self, store: Store) -> None:
+        self._attach(MemoryBackend(store))
+        self.store = store
 
 
 class Client:
@@ -277,53 +290,6 @@ class Client:
         self.kv = KV(store)
 
 
-class Awaited:
-    """Something whose methods are awaited, but for those that only prepare a call."""
-
-    def __init__(self, inner: Any) -> None:
-        self.inner = inner
-
-    def __getattr__(self, name: str) -> Any:
-        attribute = getattr(self.inner, name)
-        if name == "backend":
-            return attribute
-        if name in ("pipeline", "transaction"):
-            return lambda: Awaited(attribute())
-        if isinstance(self.inner, Operations):
-            if name == "lease":
-                return lambda ttl: Awaited(attribute(ttl))
-            return self._awaited(attribute) if name in ("commit", "execute") else attribute
-        return self._awaited(attribute) if name == "revoke" or isinstance(self.inner, KV) else attribute
-
-    def __len__(self) -> int:
-        return len(self.inner)
-
-    def _awaited(self, call: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
-        async def wait(*arguments: Any, **options: Any) -> Any:
-            result = call(*arguments, **options)
-            await asyncio.sleep(0)
-            return result
-
-        return wait
-
-    def watch(self, prefix: str, since: int) -> AwaitedWatch:
-        return AwaitedWatch(self.inner.watch(prefix, since))
-
-
-class AwaitedWatch:
-    def __init__(self, inner: Watch) -> None:
-        self.inner = inner
-
-    async def __aenter__(self) -> AwaitedWatch:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.inner.close()
-
-    async def next(self, timeout: float) -> Changed:
-        return await asyncio.to_thread(self.inner.next, timeout)
-
-
 class AsyncClient:
     def __init__(self, store: Store) -> None:
-        self.kv = Awaited(KV(store))
+        self.kv = aio.AsyncKV.from_backend(AsyncMemoryBackend(store))

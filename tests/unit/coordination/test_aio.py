@@ -44,7 +44,7 @@ def test_lost_lock_is_told() -> None:
         client = AsyncClient(store)
         with pytest.raises(LeaseExpired):
             async with AsyncLock(client, "l") as token:
-                client.kv.inner.held[-1].expire()
+                client.kv.backend.held[-1].expire()
         with pytest.raises(LeaseExpired):
             await AsyncLock(client, "l").transaction_for(token)
 

@@ -14,7 +14,8 @@ from typing import Any, TypeVar
 
 import pytest
 
-from tests.unit.coordination.memory import GIVE_UP_S, KV, AsyncClient, Client, Operations, Store
+from tests.unit.coordination.memory import GIVE_UP_S, KV, AsyncClient, Client, Store
+from zcluster.client.kv.pipeline import Pipeline
 from zcluster.coordination import AsyncLock, AsyncReadWriteLock, Dict, Election, Lock, ReadWriteLock, Semaphore
 from zcluster.coordination.services import Registration, Services
 from zcluster.errors import Conflict, InvalidInput, LeaseExpired, LimitReached, NoQuorum, Timeout, Unknown, WrongType
@@ -92,7 +93,7 @@ def test_lost_lock_is_told_and_its_transaction_refused(store: Store) -> None:
     guarded = lock.transaction()
     guarded.put("k", b"1")
     assert guarded.commit()
-    slow.kv.held[-1].expire()
+    slow.kv.backend.held[-1].expire()
     assert lost.is_set() and not lock.held
     with Lock(quick, "l") as next_token:
         assert next_token > token
@@ -114,7 +115,7 @@ def test_who_lost_it_may_queue_again(store: Store) -> None:
     client = Client(store)
     lock = Lock(client, "l")
     token = lock.acquire()
-    client.kv.held[-1].expire()
+    client.kv.backend.held[-1].expire()
     assert lock.acquire() > token
     lock.release()
     assert store.data == store.leases == {}
@@ -123,11 +124,11 @@ def test_who_lost_it_may_queue_again(store: Store) -> None:
 def test_cluster_that_does_not_answer_is_a_timeout(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """`Unknown` would ask for a look at keys that the caller knows nothing of."""
 
-    def execute(_: Operations, seconds: float) -> int:
+    def execute(_: Pipeline, seconds: float) -> int:
         assert 0 < seconds <= 1
         raise Unknown("it may have been applied")
 
-    monkeypatch.setattr(Operations, "execute", execute)
+    monkeypatch.setattr(Pipeline, "execute", execute)
     with pytest.raises(Timeout, match="did not answer"):
         Lock(Client(store), "l").acquire(timeout=0.5)
     assert store.leases == {}
@@ -136,9 +137,9 @@ def test_cluster_that_does_not_answer_is_a_timeout(store: Store, monkeypatch: py
 def test_block_tells_of_the_loss_unless_it_failed_itself(store: Store) -> None:
     client = Client(store)
     with pytest.raises(LeaseExpired), Lock(client, "l"):
-        client.kv.held[-1].expire()
+        client.kv.backend.held[-1].expire()
     with pytest.raises(ZeroDivisionError), Lock(client, "l"):
-        client.kv.held[-1].expire()
+        client.kv.backend.held[-1].expire()
         1 / 0  # noqa: B018
 
 
@@ -146,10 +147,10 @@ def test_waiter_that_hung_queues_again(store: Store, threads: ThreadPoolExecutor
     lock, client = Lock(Client(store), "l"), Client(store)
     lock.acquire()
     waiting = start_waiting(store, threads, Lock(client, "l").acquire, 2)
-    client.kv.held[-1].expire()
+    client.kv.backend.held[-1].expire()
     with store.changed:
         assert store.changed.wait_for(lambda: len(store.data) == 2, GIVE_UP_S)
-    assert len(client.kv.held) == 2
+    assert len(client.kv.backend.held) == 2
     assert not waiting.done()
     lock.release()
     waiting.result(GIVE_UP_S)
@@ -209,7 +210,7 @@ def test_semaphore_place_is_free_when_its_holder_is_gone(store: Store, threads: 
     semaphore.acquire()
     assert len(semaphore.holders()) == 1
     waiting = start_waiting(store, threads, Semaphore(Client(store), "s", 1).acquire, 2)
-    client.kv.held[-1].expire()
+    client.kv.backend.held[-1].expire()
     waiting.result(GIVE_UP_S)
     guarded = semaphore.transaction()
     assert not guarded.commit()
@@ -253,7 +254,7 @@ def test_changed_key_is_reported_to_its_holder_alone(store: Store, replacement: 
         lock.on_lost(lost.set)
         for semaphore in kept:
             semaphore.acquire()
-        while not client.kv.watches:
+        while not client.kv.backend.watches:
             time.sleep(0.01)
         with store.changed:
             store.set(key, replacement)
@@ -282,8 +283,8 @@ def test_release_without_an_answer_raises_only_after_the_ttl(store: Store, monke
     in_time, late = Lock(client, "a"), Lock(client, "b")
     in_time.acquire()
     late.acquire()
-    monkeypatch.setattr(Operations, "execute", execute)
-    client.kv.held[-1].alive = False
+    monkeypatch.setattr(Pipeline, "execute", execute)
+    client.kv.backend.held[-1].ended = True
     in_time.release()
     with pytest.raises(LeaseExpired):
         late.release()
@@ -321,14 +322,14 @@ def test_copy_of_a_held_lock_holds_nothing(store: Store) -> None:
 def test_waiter_without_a_timeout_survives_an_outage(
     store: Store, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    calls, execute = itertools.count(), Operations.execute
+    calls, execute = itertools.count(), Pipeline.execute
 
-    def flaky(pipeline: Operations, seconds: float) -> list[Any]:
+    def flaky(pipeline: Pipeline, seconds: float) -> list[Any]:
         if next(calls) < 2:
             raise error("no answer")
         return execute(pipeline, seconds)
 
-    monkeypatch.setattr(Operations, "execute", flaky)
+    monkeypatch.setattr(Pipeline, "execute", flaky)
     with Lock(Client(store), "l"):
         assert len(store.data) == 1
 

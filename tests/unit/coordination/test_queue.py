@@ -51,7 +51,7 @@ def holders_over_time(seed: int, make_queue: Callable[[random.Random], Queue]) -
         assert ready, f"seed {seed}: all wait, and none holds"
         caller = draw.choice(callers if (dies := draw.random() < 0.01) else ready)
         if dies or (caller.holds and draw.random() < 0.2):
-            caller.kv.held[0].revoke()
+            caller.kv.backend.held[0].revoke()
             callers.remove(caller)
         else:
             caller.advance()

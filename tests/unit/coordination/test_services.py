@@ -30,9 +30,9 @@ def test_entry_comes_back_after_its_lease_was_lost() -> None:
     with Registration(client, "web", "x", ttl=10, name="a"), ThreadPoolExecutor() as threads:
         seen = Services(Client(store), "web").watch()
         assert next(seen) == {"a": "x"}
-        client.kv.held[-1].expire()
+        client.kv.backend.held[-1].expire()
         states = [{"a": "x"}]
-        while len(client.kv.held) == 1 or states[-1] == {}:
+        while len(client.kv.backend.held) == 1 or states[-1] == {}:
             states.append(threads.submit(next, seen).result(GIVE_UP_S))
         with store.changed:
             assert store.changed.wait_for(lambda: len(store.data) == 1, GIVE_UP_S)
