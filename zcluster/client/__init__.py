@@ -1,16 +1,17 @@
-"""How programs reach a cluster: the retry logic, and two drivers that carry it out. In reading order:
+"""The client side of a cluster: retries and exactly-once writes, and the sockets that carry them. In reading order:
 
-    kv          KV: blocking calls, safe for many threads; how a session is connected to the nodes of its cluster
-    requests    PURE: operations, checked before anything is sent; what waits, and what is in flight
-    session     PURE: retries, leader hints, deadlines, exactly-once; what an answer means
-    channel     sockets shared by the threads of a client: whoever waits does the work
-    aio         AsyncKV: the same with `async`, in the running event loop
-    pipeline    several operations as one frame
-    transaction comparisons, and operations that depend on them, as one step
-    standing    PURE: what is asked for leases and watches for as long as they last
-    lease       keys that live as long as the program that holds them
-    watch       changes of keys, one after the other
-    lookup      where the nodes of a cluster are, by its description
+    kv/                 the key-value store: its facades and backends, pipelines, transactions, leases and watches
+    connection          a session joined to sockets, with blocking calls for threads
+    loop_connection     the same for an event loop
+    session             retries, leader hints, deadlines and exactly-once (pure)
+    standing            requests that wait at the leader or repeat by the clock (pure)
+    requests            queues, batches and attempts in flight (pure)
+    channel             sockets shared by the threads of a client; `green` adapts it to gevent
+    lookup              the nodes' addresses, from the cluster's description
+    log                 the client's logger
 
-Not here: tasks (zcluster.tasks), finding a cluster (zcluster.api), anything a node does.
+Only `kv/` knows the store's calls; the other modules serve any replicated service and never import it. `aio`, `lease`,
+`pipeline`, `transaction` and `watch` are aliases for released import paths.
+
+Tasks are in `zcluster.tasks`, and finding a cluster is in `zcluster.api`.
 """

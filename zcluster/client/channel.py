@@ -1,34 +1,34 @@
-"""One set of DEALER sockets, shared by the threads of a client: whoever waits does the work.
+"""One set of DEALER sockets, shared by the threads of a client. A waiting thread does the I/O itself.
 
-A hand-over between threads costs as much as half a round trip, so a caller that waits polls the sockets itself. While
-nobody waits, one daemon thread does, so that futures, callbacks and time-outs make progress. Protocols (the kv
-session, the task pool) live elsewhere; they see whole messages, deadlines, and a lock.
+A handover between threads costs as much as half a round trip, so a waiting caller polls the sockets. While no caller
+waits, a daemon thread polls them, so that futures, callbacks and timeouts make progress. The protocols (the store's
+session, the task pool) live elsewhere; they see whole messages, deadlines and a lock.
 
-    caller threads          wait(): one of them drives, the others sleep until they are done or take over
+    caller threads          wait(): one of them drives; the others sleep until they are done or take over
           |  lock
     [ protocol state ] <- on_message(key, parts, now) / on_deadline(now) / on_writable(key)
           |
-    [ SocketSet ]  and a bell (an eventfd)                 all descriptors in the epoll set `_inner`
+    [ SocketSet ]  and a bell (an eventfd)                 all descriptors are in the epoll set `_inner`
           |
-    background thread       sleeps on `_outer`, which holds only `_inner`; a driver *mutes* that one entry on entering
-                            and restores it on leaving: two system calls, no thread is woken, nothing is handed over
+    background thread       sleeps on `_outer`, which holds only `_inner`. A driver mutes that entry when it starts
+                            and restores it when it leaves: two system calls, and no thread is woken
 
 Invariants:
-  * Sockets are touched only with `lock` held. Callbacks run with it held, functions given to `after` without.
-  * Nobody goes to sleep while the set has unread sockets.
-  * Only proof that the process is the one that made the channel lets a method touch anything: a forked child gets
-    `Closed` (or False) and makes a channel of its own.
-  * Ctrl-C is held back while a message is half handled, and raised where it can do no harm.
-  * Under gevent the threads are greenlets (`green`). Names of `threading` are looked up at each use, since a program
-    may be patched after this module was imported.
+  * Sockets are used only with `lock` held. Callbacks run with the lock, and functions passed to `after` without it.
+  * No thread goes to sleep while the set has unread sockets.
+  * Every method first checks that it runs in the process that created the channel. A forked child gets `Closed` (or
+    False) and creates its own channel.
+  * Ctrl-C is deferred while a message is half handled, and raised where it does no harm.
+  * Under gevent the threads are greenlets (see `green`). Names in `threading` are looked up at each use, because a
+    program may be patched after this module was imported.
 
-In this file: the process's ZeroMQ context, `SocketSet` (which event loops use by itself, see `aio`), `Shield` against
-Ctrl-C, `Waiters`, `Channel`.
+This file has the process's ZeroMQ context, `SocketSet` (which `loop_connection` uses alone), `Shield` against Ctrl-C,
+`Waiters` and `Channel`.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal.signal` costs ten times as much
+import _signal  # type: ignore[import-not-context]  # `signal.signal` costs ten times as much
 import atexit
 import errno
 import os
@@ -64,43 +64,43 @@ from zcluster.transport.waiting import AdaptiveSpin
 from zcluster.types import NEVER, Nanoseconds
 
 SOCKETS_MAX: Final = 16_384
-"""A client takes one for each node, and one for tasks. The library keeps a table of so many places."""
-OFTEN: Final = 8
-"""A server is offered datagrams after so many messages: whoever sends a few needs no further descriptor."""
+"""The size of ZeroMQ's socket table. A client needs one socket for each node, and one for tasks."""
+DATAGRAMS_AFTER: Final = 8
+"""Offer a server datagrams after this many messages, so that a client that sends few needs no extra descriptor."""
 DESCRIPTORS_MAX: Final = 512
-"""A program with more open files keeps them for itself: half of the usual limit."""
+"""A program with this many open files, half of the usual limit, spends none on datagrams."""
 MESSAGES_PER_TURN: Final = 512
-"""Received from one socket before others get a chance; the rest follows at once."""
-GLANCE_NS: Final = 50 * 10**6
-"""So often the background thread looks whether somebody still drives."""
+"""The most messages read from one socket before the others get a turn."""
+DRIVER_CHECK_NS: Final = 50 * 10**6
+"""The interval at which the background thread checks whether a caller is still driving."""
 _SLEEP_S_MAX: Final = 3600.0
 _SLEEP_NS_MAX: Final = 3600 * 10**9
 
 
 # -- the process's ZeroMQ context -------------------------------------------------------------------------------------
 _contexts: dict[int, zmq.Context[zmq.Socket[bytes]]] = {}
-"""By process: one, shared by all its connections, and none inherited by a fork. A parent's is kept, untouched."""
+"""One context for each process id. A forked child keeps its parent's context but never uses it."""
 _closers: list[Callable[[], None]] = []
 
 
 def process_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """Raises: LimitReached."""
+    """Return this process's ZeroMQ context. Raises: LimitReached."""
     pid = os.getpid()
-    found = _contexts.get(pid)
-    if found is not None:
-        return found
-    # Two threads may come here at once: one context is kept. (A lock might have been held across a fork.)
-    mine = open_context(SOCKETS_MAX)
-    kept = _contexts.setdefault(pid, mine)
-    if kept is not mine:
-        mine.term()
+    context = _contexts.get(pid)
+    if context is not None:
+        return context
+    # If two threads get here at once, one context is kept. A lock would not do: it could be held across a fork.
+    created = open_context(SOCKETS_MAX)
+    kept = _contexts.setdefault(pid, created)
+    if kept is not created:
+        created.term()
     return kept
 
 
 def connect_dealer(
     endpoint: str, security: Security | None, *, probe: bool, message_bytes_max: int = MESSAGE_BYTES_MAX
 ) -> zmq.Socket[bytes]:
-    """A socket of this process's context. Raises: LimitReached."""
+    """Return a connected DEALER socket of this process's context. Raises: LimitReached."""
     try:
         return make_socket(
             process_context(),
@@ -120,14 +120,14 @@ def connect_dealer(
 
 
 def close_at_exit(close: Callable[[], None]) -> Callable[[], None]:
-    """`close` closes all sockets of its kind that belong to this process. Usable as a decorator."""
+    """Register a function that closes sockets of this process at exit. Usable as a decorator."""
     _closers.append(close)
     return close
 
 
 # -- sockets ----------------------------------------------------------------------------------------------------------
 class Poller(Protocol):
-    """What watches descriptors: a `select.epoll`, or an event loop in its place."""
+    """A `select.epoll`, or an event loop that stands in for one."""
 
     def register(self, fd: int, eventmask: int, /) -> None: ...
 
@@ -135,22 +135,22 @@ class Poller(Protocol):
 
 
 class SocketSet:
-    """DEALER sockets by key, and datagram sockets for messages of strangers, watched together, so that nobody sleeps
-    while there is something to receive. Used by one process, one thread at a time.
+    """DEALER sockets and datagram receivers by key, polled together. For one thread at a time, in one process.
 
         connect, listen --+
-        send -------------+--> unread --receive: nothing is left--> quiet: its descriptor will tell
+        send -------------+--> unread --a receive finds nothing more--> quiet: its descriptor will signal
         the poller -------+
 
-    A ZeroMQ descriptor is edge-triggered (see `transport.sockets`), and a send may consume its edge. So a socket is
-    `unread` from the moment that something may have come until a receive has found nothing more; who wants to sleep on
-    the poller looks at the unread ones first. Likewise a key that could not be sent to is told once when it can be.
+    A ZeroMQ descriptor is edge-triggered (see `transport.sockets`), and a send may consume the edge. So a socket counts
+    as
+    `unread` from the moment a message may have arrived until a receive finds nothing, and the caller must read the
+    unread sockets before it sleeps. Likewise, a key whose send failed is reported once when it is writable again.
 
-    A server that is asked often, and takes datagrams, is sent them where they suffice (`transport.datagrams`): the
-    short way there and back. The connection stays, for all else, and for when that way ends.
+    A server that is used often and accepts datagrams gets small messages that way, and answers the same way
+    (`transport.datagrams`). The ZeroMQ connection stays, for all other messages and as the fallback.
 
     Attributes:
-        unread: keys to look at before anybody sleeps, whatever their descriptors say.
+        unread: The keys to read before sleeping, regardless of their descriptors.
     """
 
     def __init__(
@@ -164,43 +164,43 @@ class SocketSet:
         self._keys: dict[int, int] = {}  # descriptor -> key
         self._blocked: set[int] = set()
         self._endpoints: dict[int, str] = {}
-        self._sent: dict[int, int] = {}  # over the connection, since there was a link
+        self._sent: dict[int, int] = {}  # ZeroMQ messages since the last datagram link
         self._links: dict[int, DatagramLink] = {}
-        self._stirred: set[int] = set()  # of the unread keys, those whose connection may have something
-        self._told: set[int] = set()  # those whose link has something
+        self._sockets_ready: set[int] = set()  # unread keys whose ZeroMQ socket may have messages
+        self._datagrams_ready: set[int] = set()  # unread keys whose datagram link has messages
 
     def connect(self, key: int, endpoint: str) -> None:
-        """A connection that is there already is closed first. Raises: LimitReached, zmq.ZMQError."""
+        """Connect a key, closing its previous connection. Raises: LimitReached, zmq.ZMQError."""
         self.remove(key)
         socket = self._sockets[key] = connect_dealer(endpoint, **self._options)
         self._endpoints[key], self._sent[key] = endpoint, 0
         self._register(key, cast(int, socket.get(zmq.FD)))
 
     def use(self, security: Security | None) -> None:
-        """Keys for the connections that are made from now on."""
+        """Set the security keys for future connections."""
         self._options["security"] = security
 
     def listen(self, key: int, endpoint: str) -> None:
-        """Raises: OSError."""
+        """Receive datagrams at `endpoint` under this key. Raises: OSError."""
         receiver = self._receivers[key] = DatagramReceiver(endpoint)
         self._register(key, receiver.fileno())
 
     def _register(self, key: int, descriptor: int) -> None:
         self._poller.register(descriptor, select.EPOLLIN)
         self._keys[descriptor] = key
-        self._stir(key)  # whatever happened before the registration is looked at once
+        self._mark_unread(key)  # messages may have arrived before the registration
 
-    def _stir(self, key: int) -> None:
+    def _mark_unread(self, key: int) -> None:
         self.unread.add(key)
-        self._stirred.add(key)
+        self._sockets_ready.add(key)
 
     def remove(self, key: int) -> None:
-        """Nothing happens if there is none."""
+        """Close a key's socket, if it has one."""
         self._end_link(key)
         socket, receiver = self._sockets.pop(key, None), self._receivers.pop(key, None)
         self._blocked.discard(key)
         self.unread.discard(key)
-        self._stirred.discard(key)
+        self._sockets_ready.discard(key)
         if socket is not None:
             self._unregister(cast(int, socket.get(zmq.FD)))
             socket.close(0)
@@ -213,11 +213,11 @@ class SocketSet:
             self._poller.unregister(descriptor)
 
     def get(self, key: int) -> zmq.Socket[bytes] | DatagramReceiver | None:
-        """For telling whether it is still the same one."""
+        """Return a key's socket, so that a caller can detect its replacement."""
         return self._sockets.get(key) or self._receivers.get(key)
 
     def send(self, key: int, parts: Sequence[Part]) -> bool:
-        """Hand one message over, never blocking. False: not connected, or its queue is full."""
+        """Send one message without blocking. Return False if the key is not connected or its queue is full."""
         socket = self._sockets.get(key)
         if socket is None:
             return False
@@ -234,11 +234,11 @@ class SocketSet:
         if sent:
             self._count_sent(key)
         if is_readable(socket) or (not sent and is_writable(socket)):
-            self._stir(key)  # the attempt may have consumed the edge that announced it
+            self._mark_unread(key)  # the attempt may have consumed the edge that announced it
         return sent
 
     def _send_datagram(self, key: int, parts: Sequence[Part]) -> bool:
-        """Where that was agreed on, and the message is small enough."""
+        """Send a message as a datagram if the server accepts them and it fits. Return whether it was sent."""
         link = self._links.get(key)
         if link is None or not link.accepted:
             return False
@@ -248,17 +248,17 @@ class SocketSet:
         return bool(sent)
 
     def _count_sent(self, key: int) -> None:
-        """Offer datagrams after OFTEN messages over the connection; if that was in vain, again after twice as many."""
+        """Count a ZeroMQ message, and offer datagrams at the threshold. A failed offer doubles the threshold."""
         self._sent[key] = count = self._sent[key] + 1
         link = self._links.get(key)
-        if count >= OFTEN and count & (count - 1) == 0 and (link is None or not link.accepted):
+        if count >= DATAGRAMS_AFTER and count & (count - 1) == 0 and (link is None or not link.accepted):
             self._end_link(key)
             self._offer_datagrams(key)
 
     def _offer_datagrams(self, key: int) -> None:
         try:
             link = DatagramLink(self._endpoints[key])
-        except OSError:  # an older node takes none, nor does one that is reached by tcp
+        except OSError:  # older nodes, and nodes reached by tcp, take no datagrams
             return
         if link.fileno() >= DESCRIPTORS_MAX:
             link.close()
@@ -272,51 +272,51 @@ class SocketSet:
             self._end_link(key)
 
     def _end_link(self, key: int) -> None:
-        """Nothing happens if there is none."""
+        """Close a key's datagram link, if it has one."""
         link = self._links.pop(key, None)
         if link is not None:
             if link.accepted:
                 self._sent[key] = 0
-            self._told.discard(key)
+            self._datagrams_ready.discard(key)
             self._unregister(link.fileno())
             link.close()
 
     def announced(self, descriptor: int) -> None:
-        """The poller has told of it; other descriptors than those of the sockets are ignored."""
+        """Note that the poller has signalled a descriptor. Descriptors of other owners are ignored."""
         key = self._keys.get(descriptor)
         if key is None:
             return
         link = self._links.get(key)
         if link is not None and link.fileno() == descriptor:
             self.unread.add(key)
-            self._told.add(key)
+            self._datagrams_ready.add(key)
         else:
-            self._stir(key)
+            self._mark_unread(key)
 
     def take_unread(self) -> set[int]:
-        """The keys to `receive` from now; afterwards they are quiet, as far as that does not say otherwise."""
+        """Return the keys to `receive` from, and mark them as quiet."""
         unread, self.unread = self.unread, set()
         return unread
 
     def receive(self, key: int) -> list[list[bytes]]:
-        """What has come from `key`, at most MESSAGES_PER_TURN messages; then it is unread still."""
+        """Return a key's pending messages. After MESSAGES_PER_TURN of them, the key stays unread."""
         messages: list[list[bytes]] = []
-        if key in self._told:
+        if key in self._datagrams_ready:
             messages = self._receive_answers(key)
-            if key not in self._stirred:
+            if key not in self._sockets_ready:
                 return messages
-        self._stirred.discard(key)
+        self._sockets_ready.discard(key)
         socket = self._sockets.get(key)
         while (parts := self._receive_datagram(key) if socket is None else receive_multipart(socket)) is not None:
             messages.append(parts)
             if len(messages) >= MESSAGES_PER_TURN:
-                self._stir(key)
+                self._mark_unread(key)
                 break
         return messages
 
     def _receive_answers(self, key: int) -> list[list[bytes]]:
-        """What has come over a link, which tells again if that was not all."""
-        self._told.discard(key)
+        """Return the pending messages of a datagram link. Its descriptor signals again if more are left."""
+        self._datagrams_ready.discard(key)
         link = self._links[key]
         messages = link.receive_answers(MESSAGES_PER_TURN)
         if not link.accepted:
@@ -331,7 +331,7 @@ class SocketSet:
         return None if datagram is None else [datagram]
 
     def is_freed(self, key: int) -> bool:
-        """Whether a send to `key` had failed and it can be sent to again. True once."""
+        """Return True, once, when a key whose send failed is writable again."""
         if key not in self._blocked or not is_writable(self._sockets[key]):
             return False
         self._blocked.discard(key)
@@ -344,13 +344,14 @@ class SocketSet:
 
 # -- Ctrl-C -----------------------------------------------------------------------------------------------------------
 class Shield:
-    """Holds back Ctrl-C on the main thread, except inside `open()`.
+    """Defers Ctrl-C on the main thread, except inside `open()`.
 
-    Python runs signal handlers between any two bytecodes of the main thread: also between receiving a message and
-    noting it down, or between putting an operation into a queue and its caller beside it. There a `KeyboardInterrupt`
-    would leave the client of a program that goes on (a prompt, a notebook) with other people's answers.
+    Python runs signal handlers between any two bytecodes of the main thread: for example between receiving a message
+    and
+    recording it, or between queueing an operation and queueing its token. A `KeyboardInterrupt` there would make the
+    client of a program that continues (a prompt, a notebook) give results to the wrong callers.
 
-    Only SIGINT with a Python handler is held back; that handler is called in the end, whatever it does. Shields nest.
+    Only SIGINT with a Python handler is deferred, and that handler is always called in the end. Shields nest.
     """
 
     __slots__ = ("_outer", "_pending", "_previous", "_shut")
@@ -390,7 +391,7 @@ class Shield:
 
 
 class _Opening:
-    """A stretch in which Ctrl-C may strike at once."""
+    """A section in which Ctrl-C is raised at once."""
 
     __slots__ = ("_shield",)
 
@@ -411,7 +412,7 @@ class _Opening:
 
 # -- waiting threads --------------------------------------------------------------------------------------------------
 class Waiter:
-    """One waiter. `promoted`: it was woken in order to drive."""
+    """One waiting thread. `promoted` means that it was woken to drive."""
 
     __slots__ = ("_token", "done", "promoted", "thread")
 
@@ -426,19 +427,19 @@ class Waiter:
         self._token.release()
 
     def sleep(self, give_up: Nanoseconds) -> None:
-        """Until `wake`, or until the moment `give_up` (monotonic)."""
+        """Sleep until `wake` is called, or until the monotonic time `give_up`."""
         timeout_s = -1.0 if give_up >= NEVER else max(0.0, (give_up - time.monotonic_ns()) / 1e9)
         self._token.acquire(timeout=timeout_s)
 
 
 class Waiters:
-    """Those who wait beside the thread that drives a channel, in the order in which they came.
+    """The threads that wait while another one drives the channel, in order of arrival.
 
-        join -> [ first come, first called on ] -> release_done: their `done()` holds
-                                                -> promote_next: the driver has left, the next one takes over
-                                                -> release_all: the channel is closed
+        join -> [ queue ] -> release_done: their `done()` is true
+                          -> promote_next: the driver has left, and the next waiter takes over
+                          -> release_all: the channel is closed
 
-    Needs the channel's lock, all but `Waiter.sleep`. `done` of one waiter may be asked by any thread.
+    Everything except `Waiter.sleep` needs the channel's lock. Any thread may call a waiter's `done`.
     """
 
     __slots__ = ("_waiting",)
@@ -455,7 +456,7 @@ class Waiters:
         return waiter
 
     def leave(self, waiter: Waiter) -> None:
-        """Nothing happens if it was released."""
+        """Remove a waiter, unless it was released already."""
         if waiter in self._waiting:
             self._waiting.remove(waiter)
 
@@ -469,7 +470,7 @@ class Waiters:
         self._waiting = waiting
 
     def promote_next(self) -> Waiter | None:
-        """Wake the first one that is not done, to drive; and, before it, those that are."""
+        """Wake the first unfinished waiter to drive, and release the finished ones ahead of it."""
         while self._waiting:
             waiter = self._waiting.popleft()
             waiter.promoted = not waiter.done()
@@ -486,18 +487,18 @@ class Waiters:
 
 # -- the channel ------------------------------------------------------------------------------------------------------
 class Channel:
-    """DEALER sockets by key, driven by whichever thread waits. See the head of this module.
+    """DEALER sockets by key, driven by whichever thread waits. See the module's docstring.
 
-    Nothing is called back before the channel is first used (any method but `connect` and `remove`): `kick` will do.
+    No callback runs before the first use of the channel: any method except `connect` and `remove`, such as `kick`.
 
     Args:
-        endpoints: key -> ZeroMQ address.
-        on_message: called with (key, parts, now); `now` was sampled after the last message of the batch arrived.
-        on_deadline: called with (now) once `next_deadline()` has passed.
-        next_deadline: moment in monotonic nanoseconds, or NEVER; call `kick()` after making it earlier.
-        on_writable: called with (key) when a key on which `send` returned False can be sent to again.
-        probe: send one empty message on every new connection, so that a restarted ROUTER hears of us at once.
-        quick: may the answer be here so soon that a waiter should look for it before it sleeps? See `AdaptiveSpin`.
+        endpoints: Key -> ZeroMQ address.
+        on_message: Called with (key, parts, now). `now` is read after the last message of the batch has arrived.
+        on_deadline: Called with (now) once `next_deadline()` has passed.
+        next_deadline: Returns monotonic nanoseconds, or NEVER. Call `kick()` after moving it forward.
+        on_writable: Called with (key) when a key whose `send` returned False is writable again.
+        probe: Send an empty message on every new connection, so that a restarted ROUTER learns of this client at once.
+        quick: Returns whether an answer is expected so soon that a waiter should spin first; see `AdaptiveSpin`.
     """
 
     def __init__(
@@ -527,7 +528,7 @@ class Channel:
         self._after: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._waiters = Waiters()
         self._driver = 0  # thread id of the waiter that drives
-        self._turning = 0  # thread id of whoever is inside a turn
+        self._turning = 0  # thread id of the thread that is inside a turn
         self._until: Nanoseconds = 0  # when the sleeping driver (or background thread) wakes by itself
         self._background_until: Nanoseconds = 0
         self._background: threading.Thread | None = None
@@ -555,12 +556,11 @@ class Channel:
             self._ring()
 
     def use(self, security: Security | None) -> None:
-        """Keys for the connections that are made from now on. Needs the lock."""
+        """Set the security keys for future connections. Needs the lock."""
         self._sockets.use(security)
 
     def listen(self, key: int, endpoint: str) -> None:
-        """Receive datagrams as `key`: messages of strangers come in as those of connections do. Raises: Closed,
-        OSError."""
+        """Receive datagrams under `key`, through `on_message` like all other messages. Raises: Closed, OSError."""
         self._check()
         with self.lock:
             self._sockets.listen(key, endpoint)
@@ -573,11 +573,11 @@ class Channel:
                 self._sockets.remove(key)
 
     def send(self, key: int, parts: Sequence[Part]) -> bool:
-        """Hand one message to `key`, never blocking. Needs the lock.
+        """Send one message to `key` without blocking. Needs the lock.
 
-        Returns:
-            False when nothing was sent: not connected, the queue is full, the channel is closed or belongs to a
-            parent process. Otherwise the message is on its way, which says nothing about its arrival.
+        Returns: False if nothing was sent, because the key is not connected, its queue is full, or the channel is
+        closed or
+        belongs to a parent process. True does not promise that the message arrives.
         """
         if self.closed or self._forks != liveness.forks:
             return False
@@ -595,11 +595,11 @@ class Channel:
     # -- waiting -------------------------------------------------------------------------------------------------------
 
     def wait(self, done: Callable[[], bool], timeout_s: float | None = None) -> bool:
-        """Drive the channel until `done()`, or see to it that another waiter does. Call it without the lock.
+        """Drive the channel until `done()`, or sleep while another waiter drives. Call this without the lock.
 
-        `done` is cheap, and changes only in callbacks or with the lock held; it may be called by other threads.
+        `done` must be cheap, and change only in callbacks or with the lock held. Other threads may call it.
 
-        Returns: what `done()` says in the end; False after `timeout_s` seconds (None: no limit).
+        Returns: The final value of `done()`, which is False after `timeout_s` seconds (None: no limit).
         Raises: Closed.
         """
         if done():
@@ -670,7 +670,7 @@ class Channel:
                 self._until = 0  # a deadline, or more to do
 
     def _pass_on(self) -> None:
-        """The driver goes: the next waiter takes over, else the background thread. Needs the lock."""
+        """Hand the driving over to the next waiter, or else to the background thread. Needs the lock."""
         successor = self._waiters.promote_next()
         self._driver = successor.thread if successor is not None else 0
         if successor is not None or self.closed:
@@ -684,7 +684,7 @@ class Channel:
     # -- turns ---------------------------------------------------------------------------------------------------------
 
     def _turn(self, ready: Sequence[tuple[int, int]]) -> None:
-        """Receive what is there, hand it on, meet deadlines. Needs the lock. `ready`: what the poll said."""
+        """Receive and dispatch messages, and handle deadlines. `ready` is the poll's result. Needs the lock."""
         outer_turn, self._turning = self._turning, threading.get_ident()
         self._until = 0
         try:
@@ -718,9 +718,9 @@ class Channel:
             self._on_writable(key)
 
     def after(self, function: Callable[..., object], *args: Any) -> None:
-        """Run `function` soon, without the lock, on whichever thread drives (users' callbacks). Needs the lock.
+        """Run `function` soon on the driving thread, without the lock, as users' callbacks need. Needs the lock.
 
-        It must not raise: exceptions are dropped, since there is nobody to tell.
+        The function must not raise. There is no caller to report to, so its exceptions are dropped.
         """
         self._after.append((function, args))
         if self._turning != threading.get_ident():
@@ -750,8 +750,8 @@ class Channel:
                     self._watched = False
                     self._release()
                     return
-                if self._driver:  # it meets the deadlines; so soon, those of its next calls need not wake us
-                    until = time.monotonic_ns() + GLANCE_NS
+                if self._driver:  # it handles the deadlines; a short sleep saves its next calls a wake-up
+                    until = time.monotonic_ns() + DRIVER_CHECK_NS
                 else:
                     self._turn(ready)
                     until = 0 if self._sockets.unread or self._after else self._next_deadline()
@@ -767,9 +767,10 @@ class Channel:
                         ready = self._inner.poll(0)
 
     def kick(self, recheck: bool = False) -> None:
-        """The next deadline may be earlier now: whoever sleeps looks again. Any thread, with or without the lock.
+        """Wake the sleeping thread if the next deadline has moved forward. Any thread may call this, with or without
+        the lock.
 
-        recheck: also let the waiters ask their `done` again, which something other than a callback has changed.
+        With `recheck`, the waiters also evaluate `done` again, for when it was changed outside a callback.
         """
         if self._forks != liveness.forks:
             return
@@ -792,9 +793,9 @@ class Channel:
             os.eventfd_write(self._bell, 1)
 
     def _start(self) -> None:
-        """Start the background thread: when the channel is first used, since its owner is not complete before.
+        """Start the background thread. This waits for the first use, because the owner is incomplete before.
 
-        Raises: LimitReached. The channel is closed then: nobody would meet its deadlines.
+        Raises: LimitReached, after closing the channel, since no thread would handle its deadlines.
         """
         self._background = threading.Thread(target=self._run, name="zcluster-channel", daemon=True)
         self._watched = True
@@ -808,7 +809,7 @@ class Channel:
     # -- the end -------------------------------------------------------------------------------------------------------
 
     def _check(self) -> None:
-        """May this process use the channel? Raises: Closed."""
+        """Check that the channel is open and belongs to this process. Raises: Closed."""
         if self._forks != liveness.forks:
             raise Closed("this connection belongs to the parent process; a forked child opens its own")
         if self.closed:
@@ -837,7 +838,7 @@ class Channel:
             thread.join(1.0)
 
     def _release(self) -> None:
-        """Closed, and nobody sleeps on our descriptors any more: give them back. Needs the lock."""
+        """Free the descriptors once the channel is closed and no thread sleeps on them. Needs the lock."""
         if self.closed and not self._driver and not self._watched and self._bell >= 0:
             self._outer.close()
             self._inner.close()
@@ -860,7 +861,7 @@ def _close_all() -> None:
 
 @atexit.register
 def _end() -> None:
-    """Before the interpreter dismantles itself, so that neither threads nor sockets hang its end."""
+    """Close everything before the interpreter shuts down, so that no thread or socket can block its exit."""
     for close in _closers:
         close()
     context = _contexts.pop(os.getpid(), None)

@@ -22,7 +22,7 @@ from zcluster.client.channel import Channel, Shield
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import Lookup
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
-from zcluster.client.session import ClientSession, News
+from zcluster.client.session import ClientSession, LogMessage
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, LimitReached, Unknown
 from zcluster.transport.sockets import Part, Security
@@ -34,7 +34,7 @@ _monotonic_ns = time.monotonic_ns
 
 
 class Sockets(Protocol):
-    """What a connection sends over: a Channel, or in an event loop a SocketSet."""
+    """The sockets of a connection: a Channel, or a SocketSet in an event loop."""
 
     def connect(self, key: int, endpoint: str) -> None: ...
 
@@ -48,9 +48,9 @@ class Sockets(Protocol):
 
 
 class Connection(ABC):
-    """A ClientSession over sockets: carries out what the session wants, and keeps to the nodes that the cluster has.
+    """A ClientSession on sockets. It sends the session's output and stays connected to the cluster's current nodes.
 
-    How somebody waits for a result is left to `ThreadConnection` and, in event loops, `aio.LoopConnection`.
+    Subclasses decide how callers wait for results.
     """
 
     _sockets: Sockets
@@ -60,7 +60,7 @@ class Connection(ABC):
         self.session = self._lookup.new_session(frames_in_flight)
 
     def _open(self, sockets: Sockets) -> None:
-        """Connect to all nodes; where that fails, to none."""
+        """Connect to all nodes. If one connection fails, close the others."""
         self._sockets = sockets
         try:
             for replica, endpoint in self._lookup.endpoints.items():
@@ -70,7 +70,7 @@ class Connection(ABC):
             raise
 
     def _received(self, replica: ReplicaId, parts: list[bytes], now: Nanoseconds) -> None:
-        """One message of a node; a connection's first one is empty, and ignored as everything else that has no head."""
+        """Pass a node's message to the session. Messages without a head, such as the first empty one, are ignored."""
         if len(parts) == 2 and len(parts[0]) == wire.HEAD_BYTES:
             kind, number = wire.HEAD.unpack(parts[0])
             self.session.received(replica, kind, number, parts[1], now)
@@ -92,67 +92,69 @@ class Connection(ABC):
             self._deliver_notices()
         if session.nodes.missing:
             self._meet_nodes(now)
-        if session.news:
-            self._log_news()
+        if session.log_messages:
+            self._write_log()
 
-    def _log_news(self) -> None:
-        while self.session.news:
-            level, text, replica, arguments = self.session.news.popleft()
+    def _write_log(self) -> None:
+        while self.session.log_messages:
+            level, text, replica, arguments = self.session.log_messages.popleft()
             if LOGGER.isEnabledFor(level):
                 name = (self._lookup.name_of(replica),) if replica else ()
                 self.call_soon(LOGGER.log, level, text, *name, *arguments)
 
     @abstractmethod
     def call_soon(self, function: Callable[..., object], *arguments: Any) -> None:
-        """Call it soon, without any lock."""
+        """Call `function` soon, with no lock held."""
 
     @abstractmethod
     def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
-        """Call `action` with the session and the time, and send what it wants. Raises: Closed."""
+        """Call `action` with the session and the time, and then flush. Raises: Closed."""
 
     @abstractmethod
     def _deliver_results(self) -> None:
-        """Give `session.results` to those who wait."""
+        """Deliver `session.results` to the waiting callers."""
 
     def _deliver_notices(self) -> None:
-        """Readers of watches, and who holds a lease that was lost."""
+        """Deliver the notices of standing requests, such as a watch's changes or the loss of a lease."""
         notices, self.session.standing.notices = self.session.standing.notices, []
         for receiver, value in notices:
             receiver.receive(value)
 
     def _meet_nodes(self, now: Nanoseconds) -> None:
-        """Nodes come and go: connect to those that the cluster has now, and to no others."""
+        """Connect to the nodes that have joined the cluster, and disconnect from those that have left."""
         if self._lookup.follow():
             self._start_over(now)
             return
-        gone, found = self._lookup.look(self.session.nodes, now)
+        gone, joined = self._lookup.refresh(self.session.nodes, now)
         for replica in gone:
             self._sockets.remove(replica)
-            self.session.news.append(News(INFO, "%s is no node any more", replica))
-        self._connect(found, now)
+            self.session.log_messages.append(LogMessage(INFO, "%s has left the cluster", replica))
+        self._connect(joined, now)
 
     def _connect(self, endpoints: dict[ReplicaId, str], now: Nanoseconds) -> None:
         for replica, endpoint in endpoints.items():
             try:
                 self._sockets.connect(replica, endpoint)
-            except LimitReached:  # it stays missing, and is looked for again
+            except LimitReached:  # the node stays missing, so a later refresh retries
                 return
-            self.session.news.append(News(INFO, "%s is a node now", replica))
+            self.session.log_messages.append(LogMessage(INFO, "%s has joined the cluster", replica))
             self.session.add_replica(replica, now)
 
     def _start_over(self, now: Nanoseconds) -> None:
-        """Another cluster is in the place of ours."""
-        self.session.news.append(News(WARNING, "the cluster was removed, and another one made in its place"))
+        """Switch to the cluster that has replaced this one."""
+        self.session.log_messages.append(
+            LogMessage(WARNING, "the cluster was removed, and another one made in its place")
+        )
         for replica in self.session.nodes.known:
             self._sockets.remove(replica)
         self._sockets.use(self._lookup.security)
-        self.session.begin_anew(self._lookup.spec.cluster_id)
+        self.session.switch_cluster(self._lookup.spec.cluster_id)
         self._connect(self._lookup.endpoints, now)
         self._flush(now)
 
 
 class Slot:
-    """Where one caller's result is put."""
+    """Holds one caller's result."""
 
     __slots__ = ("done", "value")
 
@@ -165,12 +167,12 @@ class Slot:
 
 
 class ThreadConnection(Connection):
-    """For the threads of one process, over a Channel, which decides who of them drives the sockets."""
+    """The connection for the threads of one process. Its Channel decides which thread drives the sockets."""
 
     def __init__(self, spec: ClusterSpec, frames_in_flight: int) -> None:
         super().__init__(spec, frames_in_flight)
         self.channel = Channel(
-            {},  # connected below: callbacks come as soon as there is one, and they need the channel
+            {},  # connected below, because callbacks start with the first connection and need `self.channel`
             self._lookup.security,
             self._on_message,
             self._on_deadline,
@@ -248,7 +250,7 @@ class ThreadConnection(Connection):
 
     def _on_writable(self, replica: int) -> None:
         now = _monotonic_ns()
-        self.session.news.append(News(INFO, "%s is connected", replica))
+        self.session.log_messages.append(LogMessage(INFO, "%s is connected", replica))
         self.session.connected(replica, now)
         self._flush(now)
 

@@ -1,11 +1,10 @@
-"""What a client tells of itself, for a program that wants to hear it: `logging.getLogger("zcluster")`.
+"""The client's logger, `logging.getLogger("zcluster")`. It is silent unless the program configures logging.
 
-    DEBUG     a request is sent again: its node was busy, or did not answer
-    INFO      who leads; nodes that are silent, come, go, are connected; a router that asks for lost tasks
-    WARNING   what is probably not meant: much data that travels with a function, a cluster that was replaced
+    DEBUG     a request is resent because its node was busy or did not answer
+    INFO      leader changes; nodes that fall silent, join, leave or connect; a router that asks for lost tasks
+    WARNING   probable mistakes: a function that carries a lot of data, a cluster that was replaced
 
-Silent by itself. Only what happens seldom is told, and it is written without the connection's lock, so a handler may
-use the cluster.
+Only rare events are logged. Records are written without the connection's lock, so a handler may use the cluster.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
-"""Where the nodes of a cluster are: its description says so, and is read again when a client misses one.
+"""Find the nodes of a cluster in its description, and reread the description when a node is missing.
 
-    description --> new_session: a session that knows its nodes
-    description, as it is by now --> look: nodes to connect to, nodes that are gone
-
-The cluster itself does not tell its clients addresses: the description lies in a directory that both can read.
+The cluster does not send addresses to its clients: the description is in a directory that both can read.
 """
 
 from __future__ import annotations
@@ -20,16 +17,18 @@ from zcluster.transport.limits import prepare_client
 from zcluster.transport.sockets import Security
 from zcluster.types import Nanoseconds, ReplicaId
 
-AGAIN_NS: Final = 100_000_000
-"""At most this often the description is read again."""
+REREAD_NS: Final = 100_000_000
+"""The minimum time between two reads of the description."""
 
 
 class Lookup:
-    """What is known of one cluster. Raises: LimitReached, if there is no room for connections to its nodes; Corrupt.
+    """A client's view of one cluster's description.
+
+    The constructor raises Corrupt, or LimitReached if there are too few descriptors for connections to the nodes.
 
     Attributes:
-        spec: its description when the client was made, or when it was replaced by another cluster.
-        endpoints, security: how its nodes were reached then.
+        spec: The description as of the client's creation, or of the cluster's replacement by another one.
+        endpoints, security: The nodes' addresses and keys at that time.
     """
 
     def __init__(self, spec: ClusterSpec, now: Nanoseconds) -> None:
@@ -37,9 +36,9 @@ class Lookup:
         self.spec = spec
         self.endpoints: dict[ReplicaId, str] = _endpoints(spec)
         self.security = Security.load(spec)
-        self._looked_at = now
+        self._read_at = now
         self._file = (0, 0)
-        self._reason = (0, "")  # when it was found
+        self._reason = (0, "")  # with the time at which it was determined
 
     def new_session(self, frames_in_flight: int) -> ClientSession:
         return ClientSession(
@@ -52,59 +51,59 @@ class Lookup:
         )
 
     def name_of(self, replica: ReplicaId) -> str:
-        """Of one that has come since, too."""
+        """Return the name of a replica's node, even if it joined after the client was created."""
         name = self.spec.node_name(replica)
         with suppress(Error, OSError):
             name = name or load_spec(self.spec.directory).node_name(replica)
         return name or f"replica {replica}"
 
     def _why_silent(self) -> str:
-        """Many callers may ask at once."""
+        """Return `why_silent`, cached briefly because many callers may time out at once."""
         now = time.monotonic_ns()
-        if now - self._reason[0] > AGAIN_NS:
+        if now - self._reason[0] > REREAD_NS:
             self._reason = (now, why_silent(self.spec))
         return self._reason[1]
 
     def follow(self) -> bool:
-        """Whether another cluster was made where ours was; then we know that one from now on.
+        """Return whether a new cluster has replaced this one, and if so switch to it.
 
-        Costs little while the description is the file that it was.
+        This is cheap while the description file is unchanged.
         """
         try:
-            found = os.stat(self.spec.path / "cluster.json")
-            file = (found.st_ino, found.st_mtime_ns)
+            stat = os.stat(self.spec.path / "cluster.json")
+            file = (stat.st_ino, stat.st_mtime_ns)
             if file == self._file:
                 return False
             successor = find_successor(self.spec)
             if successor is not None:
                 self.security = Security.load(successor)
                 self.spec, self.endpoints = successor, _endpoints(successor)
-        except (Error, OSError, KeyError):  # removed, or half made
+        except (Error, OSError, KeyError):  # removed, or only partly created
             return False
         self._file = file
         return successor is not None
 
-    def look(self, nodes: Nodes, now: Nanoseconds) -> tuple[list[ReplicaId], dict[ReplicaId, str]]:
-        """Forget the `nodes` that are none any more.
+    def refresh(self, nodes: Nodes, now: Nanoseconds) -> tuple[list[ReplicaId], dict[ReplicaId, str]]:
+        """Reread the description, and remove the nodes that have left from `nodes`.
 
-        Returns: who was forgotten; and the endpoints of those that are new, to be connected and then added. Nobody,
-        where it was looked a moment ago, or there is no description to be read.
+        Returns: The removed replicas, and the endpoints of new ones, which the caller connects and then adds. Both are
+        empty if the description was read a moment ago or is unreadable.
         """
-        if now - self._looked_at <= AGAIN_NS:
+        if now - self._read_at <= REREAD_NS:
             return [], {}
-        self._looked_at = now
-        found = find_nodes(self.spec)
-        if not found:
+        self._read_at = now
+        current = find_nodes(self.spec)
+        if not current:
             return [], {}
-        gone = nodes.keep(found)
-        return gone, {replica: endpoint for replica, endpoint in found.items() if replica not in nodes.known}
+        gone = nodes.keep(current)
+        return gone, {replica: endpoint for replica, endpoint in current.items() if replica not in nodes.known}
 
 
 def find_nodes(spec: ClusterSpec) -> dict[ReplicaId, str]:
-    """Endpoints of the replicas that there are by now; empty where that cannot be known."""
+    """Return the endpoints of the cluster's current replicas, or nothing if they cannot be determined."""
     try:
         fresh = load_spec(spec.directory)
-        if fresh.cluster_id != spec.cluster_id:  # made anew in the same place
+        if fresh.cluster_id != spec.cluster_id:  # a new cluster in the same directory
             return {}
         return _endpoints(fresh)
     except (Error, OSError, KeyError):
@@ -112,7 +111,7 @@ def find_nodes(spec: ClusterSpec) -> dict[ReplicaId, str]:
 
 
 def find_successor(spec: ClusterSpec) -> ClusterSpec | None:
-    """The cluster that was made where this one was; None: it is still the same one, or there is none."""
+    """Return the cluster that was created in this one's place, or None if there is none."""
     try:
         fresh = load_spec(spec.directory)
     except (Error, OSError):
@@ -121,7 +120,7 @@ def find_successor(spec: ClusterSpec) -> ClusterSpec | None:
 
 
 def why_silent(spec: ClusterSpec) -> str:
-    """A sentence on why nobody answers, and what to do, as far as the cluster's files tell; else ""."""
+    """Explain from the cluster's files why no node answers, with the remedy. Return "" if they do not show it."""
     try:
         nodes = load_spec(spec.directory).nodes
     except NotRunning as error:
@@ -134,7 +133,7 @@ def why_silent(spec: ClusterSpec) -> str:
 
 
 def random_number() -> int:
-    """From 1 to 2**63 - 1."""
+    """Return a random number from 1 to 2**63 - 1."""
     return (int.from_bytes(os.urandom(8), "little") >> 1) or 1
 
 

@@ -19,7 +19,7 @@ from typing import Any, Final
 from zcluster.client.channel import SocketSet, close_at_exit
 from zcluster.client.connection import Connection
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
-from zcluster.client.session import ClientSession, News
+from zcluster.client.session import ClientSession, LogMessage
 from zcluster.config import ClusterSpec
 from zcluster.transport import liveness
 from zcluster.types import NEVER, Nanoseconds, ReplicaId
@@ -32,7 +32,7 @@ _monotonic_ns = time.monotonic_ns
 
 
 class LoopConnection(Connection):
-    """For the tasks of one event loop. Used in that loop's thread only."""
+    """The connection of one event loop. Use it only in that loop's thread."""
 
     def __init__(self, spec: ClusterSpec, loop: asyncio.AbstractEventLoop, frames_in_flight: int) -> None:
         super().__init__(spec, frames_in_flight)
@@ -40,9 +40,9 @@ class LoopConnection(Connection):
         self.forks = liveness.forks
         self.closed = False
         self._flush_due = False
-        self._queued = 0  # in this turn, and not flushed
+        self._queued = 0  # operations of this turn that are not flushed yet
         self._receive_due = False
-        self._timeout: float = 10  # of the last call: most have the same, which is checked once
+        self._timeout: float = 10  # the last call's; most calls repeat it, which saves the check
         self._timeout_ns = timeout_ns(self._timeout)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at: Nanoseconds = NEVER
@@ -122,12 +122,12 @@ class LoopConnection(Connection):
         self._receive()
 
     def _receive(self) -> None:
-        """Take what has arrived, of each socket at most MESSAGES_PER_TURN before others get their turn."""
+        """Handle the messages that have arrived, at most MESSAGES_PER_TURN from each socket."""
         self._receive_due = False
         if self.closed:
             return
         sockets, session = self.sockets, self.session
-        news = False
+        changed = False
         for key in sockets.take_unread():
             messages = sockets.receive(key)
             now = _monotonic_ns()
@@ -135,16 +135,16 @@ class LoopConnection(Connection):
                 self._received(key, message, now)
             freed = sockets.is_freed(key)
             if freed:
-                session.news.append(News(INFO, "%s is connected", ReplicaId(key)))
+                session.log_messages.append(LogMessage(INFO, "%s is connected", ReplicaId(key)))
                 session.connected(key, now)
-            news = news or freed or bool(messages)
-        if news:
+            changed = changed or freed or bool(messages)
+        if changed:
             self._flush(_monotonic_ns())
         elif sockets.unread:
             self._receive_soon()
 
     def _receive_soon(self) -> None:
-        """Of sockets that are unread whatever their descriptors say."""
+        """Schedule a read of the sockets that have messages which their descriptors will not announce."""
         if not self._receive_due:
             self._receive_due = True
             self.loop.call_soon(self._receive)
@@ -181,8 +181,10 @@ class LoopConnection(Connection):
 
     # -- the end ------------------------------------------------------------------------------------------------------
     def close(self) -> None:
-        """Close the sockets; those who wait get Closed or Unknown. In the loop's thread, or after the loop is closed;
-        in a forked child nothing of the parent's is touched."""
+        """Close the sockets. Pending calls fail with Closed or Unknown.
+
+        Call this in the loop's thread, or after the loop is closed. A forked child leaves its parent's sockets alone.
+        """
         if self.closed:
             return
         self.closed = True
@@ -200,7 +202,7 @@ class LoopConnection(Connection):
         _finish(self._guard)
 
     def close_from_anywhere(self) -> None:
-        """Close, in the loop's own thread if it still runs."""
+        """Close the connection, in the loop's own thread if the loop is still running."""
         if self.closed:
             return
         try:
@@ -217,17 +219,17 @@ class LoopConnection(Connection):
 
 
 async def _close_with_loop(connection: weakref.ref[LoopConnection]) -> AsyncGenerator[None, None]:
-    """Never produces anything: its only purpose is that loops close their asynchronous generators when they end."""
+    """Close a connection when its loop ends, which is when loops close their asynchronous generators."""
     try:
         yield
     finally:
-        found = connection()
-        if found is not None:
-            found.close()
+        alive = connection()
+        if alive is not None:
+            alive.close()
 
 
 def _start(generator: AsyncGenerator[None, None]) -> None:
-    """Run to its `yield`, which takes no event loop's help but makes it known to the running one."""
+    """Advance a generator to its `yield`. That needs no await, but registers it with the running loop."""
     try:
         generator.__anext__().send(None)
     except StopIteration:
@@ -235,7 +237,7 @@ def _start(generator: AsyncGenerator[None, None]) -> None:
 
 
 def _finish(generator: AsyncGenerator[None, None]) -> None:
-    """Run to its end; nothing happens if it is just running."""
+    """Close a generator, unless it is running at this moment."""
     try:
         generator.aclose().send(None)
     except (StopIteration, RuntimeError):
@@ -244,7 +246,7 @@ def _finish(generator: AsyncGenerator[None, None]) -> None:
 
 _connections: weakref.WeakSet[LoopConnection] = weakref.WeakSet()
 _inherited: list[LoopConnection] = []
-"""Connections of a parent process, kept as they are."""
+"""Connections inherited from a parent process, kept so that they are never finalized here."""
 
 
 @close_at_exit

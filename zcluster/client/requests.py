@@ -1,17 +1,16 @@
-"""A client's requests, from what a caller writes to the attempts without an answer. PURE: no clock, no sockets.
+"""A client's requests, from queued operations to unanswered attempts. Pure: no clock, no sockets.
 
-    put("k", b"v") --OperationBuilder--> operation --add--> RequestQueue --take--> Batch: what one frame carries
-                                                               ^                     |
-                                                               +------ put_back -----+  it was certainly not applied
-                                                                                     | start
-                                                                                     v
-                             attempts, by request number <--Attempts.begin-- InFlightRequest
+    operation --add--> RequestQueue --take--> Batch: the content of one frame
+                           ^                    |
+                           +----- put_back -----+  the batch was certainly not applied
+                                                | start
+                                                v
+    attempts, by request number <--begin-- InFlightRequest
 
-Everything that can be refused without asking the cluster is refused here, with the cluster's own limits. A `Batch` is
-either single operations of many callers, each with a result of its own, or the operations of one caller (a
-*pipeline*), which has one result: the list.
+A `Batch` holds either single operations of many callers, each with its own result, or one caller's *pipeline*, whose
+one result is a list. The checks of timeouts and consistencies, which every service needs, are here too.
 
-Does not live here: when something is sent, to whom, and what an answer means (`session`).
+`session` decides when a request is sent, to which node, and what an answer means.
 """
 
 from __future__ import annotations
@@ -31,27 +30,27 @@ Op = list[Any] | tuple[Any, ...]
 Ops = list[Op]
 
 OP_BYTES: Final = 16
-"""What an operation takes in a frame besides its key and values, about."""
+"""The approximate size of an encoded operation without its key and values."""
 TIMEOUT_S_MAX: Final = 1e9
 
 QUEUE_OPS_MAX: Final = 500_000
 QUEUE_BYTES_MAX: Final = 512 << 20
 GONE: Final = object()
-"""Takes the place of a token whose caller was already told."""
+"""Replaces the token of a caller that already has its outcome."""
 
 ATTEMPTS_MAX: Final = 16
-"""Unanswered attempts remembered of one request; the oldest is forgotten, and counts as unanswered for ever."""
+"""The number of unanswered attempts kept for one request. Older ones count as unanswered forever."""
 SILENCE_NS: Final = 250 * MS
 SILENCE_NS_MAX: Final = 2_000 * MS
 PAUSE_NS: Final = 10 * MS
 PAUSE_NS_MAX: Final = 320 * MS
 PINNED_TRIES: Final = 4
-"""A read for one particular replica goes to any other after so many attempts."""
+"""A read for one particular replica may go to any other after this many attempts."""
 
 
 # -- consistency and time ---------------------------------------------------------------------------------------------
 class Bounded:
-    """A consistency: what is read was true at most `ms` milliseconds ago. Made by `bounded`."""
+    """The consistency of reads whose result is at most `ms` milliseconds old. Create it with `bounded`."""
 
     __slots__ = ("ms",)
 
@@ -63,7 +62,7 @@ class Bounded:
 
 
 class AtReplica(NamedTuple):
-    """In place of a consistency: whatever this replica has. For the later pages of a listing."""
+    """Used in place of a consistency to read this replica's state, as the later pages of a listing do."""
 
     replica: ReplicaId
 
@@ -73,13 +72,13 @@ class ScanLost(Error):
 
 
 Strong = Literal["linearizable", "lease"]
-"""Consistencies whose reads see all that was acknowledged before they began."""
+"""The consistencies whose reads see every write that was acknowledged before they began."""
 Consistency = Strong | Literal["eventual"] | Bounded
 _CODES: Final = {"linearizable": wire.LINEARIZABLE, "lease": wire.LEASE, "eventual": wire.EVENTUAL}
 
 
 def bounded(ms: int = 50) -> Bounded:
-    """Consistency for reads that may be old, but at most `ms` milliseconds (1 to a day). Any node may answer.
+    """Return a consistency that lets any node answer with data at most `ms` milliseconds old (1 ms to a day).
 
     >>> bounded(ms=20)
     bounded(ms=20)
@@ -90,7 +89,7 @@ def bounded(ms: int = 50) -> Bounded:
 
 
 def consistency_code(consistency: Consistency | AtReplica) -> tuple[int, int]:
-    """(code, bound in ms) for the wire. An eventual read has no bound, and may name a replica in its place.
+    """Return the wire form (code, bound in ms). An eventual read may name a replica in place of a bound.
 
     Raises: InvalidInput.
     """
@@ -107,7 +106,7 @@ def consistency_code(consistency: Consistency | AtReplica) -> tuple[int, int]:
 
 
 def timeout_ns(timeout: float) -> Nanoseconds:
-    """Seconds to nanoseconds. Raises: InvalidInput."""
+    """Check a timeout in seconds, and convert it to nanoseconds. Raises: InvalidInput."""
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout > 0:
         raise InvalidInput(f"timeout: seconds, a number above 0, not {timeout!r}")
     return math.ceil(min(timeout, TIMEOUT_S_MAX) * 1e9)
@@ -115,7 +114,7 @@ def timeout_ns(timeout: float) -> Nanoseconds:
 
 # -- operations -------------------------------------------------------------------------------------------------------
 def text(value: Any, what: str) -> str:
-    """`value` as plain str that UTF-8 can hold. Raises: WrongType, InvalidInput."""
+    """Return `value` as a plain str that UTF-8 can encode. `what` names it in errors. Raises: WrongType, InvalidInput."""
     if not isinstance(value, str):
         raise WrongType(f"{what} must be str, not {type(value).__name__}")
     plain = str.__str__(value)
@@ -136,9 +135,9 @@ def first_version(code: int) -> int:
     return TABLE[code].version if code in TABLE else 1
 
 
-# -- what goes into a frame, and is on its way ------------------------------------------------------------------------
+# -- batches and requests in flight ----------------------------------------------------------------------------------
 class Batch:
-    """What one frame carries. The lists are parallel, except that a pipeline has many ops and one token."""
+    """The content of one frame. The lists are parallel, except that a pipeline has many operations and one token."""
 
     __slots__ = ("deadlines", "first_deadline", "ops", "pipeline", "sizes", "tokens")
 
@@ -153,7 +152,7 @@ class Batch:
         self.first_deadline = min(deadlines)
 
     def expire(self, now: Nanoseconds) -> list[Any]:
-        """Tokens whose deadline has passed; they are GONE afterwards."""
+        """Return the tokens whose deadline has passed, and replace them by GONE."""
         expired: list[Any] = []
         rest = NEVER
         for i, deadline in enumerate(self.deadlines):
@@ -168,7 +167,7 @@ class Batch:
         return expired
 
     def only(self, places: list[int]) -> Batch:
-        """A batch of some of its single operations."""
+        """Return a batch of the single operations at these positions."""
         assert not self.pipeline
         return Batch(
             [self.ops[i] for i in places],
@@ -179,21 +178,21 @@ class Batch:
         )
 
     def waiting(self) -> list[Any]:
-        """Tokens that still want a result."""
+        """Return the tokens that still need a result."""
         return [token for token in self.tokens if token is not GONE]
 
 
 class InFlightRequest:
-    """A request under way. `body` never changes: every attempt sends the same bytes.
+    """A request that awaits its answer. Every attempt of a read or write sends the same `body`.
 
     Attributes:
-        batch: what it carries; None: it registers a session.
-        queue: where its batch was taken from; None: from nowhere.
-        attempts: request number -> replica it went to, for attempts without an answer.
-        forgotten: an attempt was dropped from `attempts`; it may have been applied.
-        pinned: the only replica that can answer it, as long as that seems to be there; else NO_REPLICA.
-        retry_at: when the next attempt is due.
-        tried: (leader, term) it was last sent under.
+        batch: Its operations. None for a session's registration and for standing requests.
+        queue: The queue that the batch came from, if any.
+        attempts: Request number -> replica, for each unanswered attempt.
+        forgotten: An attempt was dropped from `attempts`, and may have been applied.
+        pinned: The only replica that can answer, as long as it seems reachable; otherwise NO_REPLICA.
+        retry_at: The time of the next attempt.
+        tried: The (leader, term) of the latest attempt.
     """
 
     __slots__ = (
@@ -228,15 +227,15 @@ class InFlightRequest:
         self.forgotten = False
         self.retry_at: Nanoseconds = 0
         self.tried: tuple[ReplicaId, int] = (0, 0)
-        self._tries = 0  # sent so often without an answer; makes the pauses longer
-        self._refusals = 0  # answered "not now" so often; likewise
+        self._tries = 0  # attempts without an answer; lengthens the backoff
+        self._refusals = 0  # "not now" answers; likewise
 
     @property
     def maybe_applied(self) -> bool:
-        """Whether an attempt may have been applied, or still may be. Not so if each was answered with a refusal."""
+        """Whether an attempt may have been applied or may still be. False if every attempt was refused."""
         return bool(self.attempts) or self.forgotten
 
-    # -- when the next attempt is due, later each time ----------------------------------------------------------------
+    # -- backoff ------------------------------------- ----------------------------------------------------------------
     def sent(self, now: Nanoseconds) -> None:
         self.retry_at = now + min(SILENCE_NS << min(self._tries, 8), SILENCE_NS_MAX)
         self._tries += 1
@@ -244,7 +243,7 @@ class InFlightRequest:
             self.pinned = NO_REPLICA
 
     def refused(self, now: Nanoseconds) -> None:
-        """Not now, said a node: what the silence was before does not count any more."""
+        """Back off after a node's "not now". The backoff for silence starts over."""
         self.retry_at = now + min(PAUSE_NS << min(self._refusals, 8), PAUSE_NS_MAX)
         self._refusals += 1
         if self._refusals >= PINNED_TRIES:
@@ -255,14 +254,14 @@ class InFlightRequest:
         self.retry_at = now + PAUSE_NS_MAX
 
     def reset_backoff(self) -> None:
-        """Somebody else is asked now, who has kept nobody waiting."""
+        """Start the backoffs over, because the request goes to a new leader."""
         self._tries = self._refusals = 0
 
 
 class Attempts:
-    """All attempts without an answer, by their request numbers, which rise and are never used again.
+    """All unanswered attempts, by request number. Numbers increase and are never reused.
 
-    An answer names its request number. A request that was dropped is found by none of its numbers any more.
+    An answer carries its request number. Once a request is dropped, none of its numbers matches.
     """
 
     __slots__ = ("_number", "_requests")
@@ -275,7 +274,7 @@ class Attempts:
         return len(self._requests)
 
     def begin(self, request: InFlightRequest, replica: ReplicaId) -> int:
-        """Another attempt of `request` goes to `replica`. Returns: its number."""
+        """Register an attempt to `replica`, and return its number."""
         self._number += 1
         if len(request.attempts) >= ATTEMPTS_MAX:
             oldest = next(iter(request.attempts))
@@ -286,12 +285,12 @@ class Attempts:
         return self._number
 
     def find(self, number: int, replica: ReplicaId) -> InFlightRequest | None:
-        """What `replica` was asked for under this number, if it has not answered."""
+        """Return the request that was sent to `replica` under this number, if it is unanswered."""
         request = self._requests.get(number)
         return request if request is not None and request.attempts.get(number) == replica else None
 
     def end(self, number: int) -> None:
-        """It was answered, or did not leave."""
+        """Forget an attempt that was answered or could not be sent."""
         del self._requests.pop(number).attempts[number]
 
     def drop(self, request: InFlightRequest) -> None:
@@ -302,10 +301,9 @@ class Attempts:
         self._requests.clear()
 
 
-# -- what waits -------------------------------------------------------------------------------------------------------
+# -- queues -----------------------------------------------------------------------------------------------------------
 class FrameLimits(NamedTuple):
-    """Fewer frames in flight make bigger frames. A single operation or pipeline above the bounds of a frame still goes,
-    alone."""
+    """Fewer frames in flight make larger frames. An operation or pipeline above the limits is sent alone."""
 
     frames_in_flight: int
     frame_ops: int
@@ -313,17 +311,19 @@ class FrameLimits(NamedTuple):
 
 
 class RequestQueue:
-    """What goes the same way: all writes, or reads of one consistency. Operations that wait, in order of arrival, and
-    at most a few requests in flight. Pipelines wait in a line of their own and take turns with single operations.
+    """The queue of all writes, or of the reads of one consistency.
 
-    `add` and `add_pipeline` raise Busy when QUEUE_OPS_MAX or QUEUE_BYTES_MAX wait; what is put back always fits.
+    It holds waiting operations in order of arrival, and a few requests in flight. Pipelines wait separately and
+    alternate
+    with single operations. `add` and `add_pipeline` raise Busy at QUEUE_OPS_MAX or QUEUE_BYTES_MAX; `put_back` never
+    does.
 
     Attributes:
         kind: WRITE or READ.
-        group: of reads: (consistency, bound in ms); of writes: None.
-        to_leader: whether only a leader can answer.
-        count, size_bytes: of what waits.
-        first_deadline: of what waits, or earlier.
+        group: (consistency, bound in ms) for reads, None for writes.
+        to_leader: Only a leader can answer.
+        count, size_bytes: The totals of the waiting operations.
+        first_deadline: No waiting operation expires before this time.
     """
 
     __slots__ = (
@@ -385,11 +385,11 @@ class RequestQueue:
     # -- into flight --------------------------------------------------------------------------------------------------
     @property
     def may_start(self) -> bool:
-        """Whether something waits that may be on its way now."""
+        """Whether operations are waiting and there is room for another frame in flight."""
         return self.count > 0 and len(self.in_flight) < self._limits.frames_in_flight
 
     def take(self) -> Batch:
-        """What the next frame carries: a pipeline, or as many single operations as the limits allow, at least one."""
+        """Remove the next frame's content: a pipeline, or as many single operations as fit, at least one."""
         assert self.count
         ops_max, bytes_max = self._limits.frame_ops, self._limits.frame_bytes
         if not self._pipelines and self.count <= ops_max and self.size_bytes <= bytes_max:
@@ -406,7 +406,7 @@ class RequestQueue:
             batch = self._take_singles(ops_max, bytes_max)
         self.count -= len(batch.tokens)
         self.size_bytes -= sum(batch.sizes)
-        return batch  # `first_deadline` stays: early is harmless, and `expire` sets it right
+        return batch  # `first_deadline` stays: too early is harmless, and `expire` corrects it
 
     def _take_singles(self, ops_max: int, bytes_max: int) -> Batch:
         count = len(self._tokens)
@@ -423,7 +423,7 @@ class RequestQueue:
         return batch
 
     def start(self, body: bytes, batch: Batch) -> InFlightRequest:
-        """`body`, which carries `batch`, is in flight from now on, although not sent yet."""
+        """Count `body`, the encoded `batch`, as in flight. The caller sends it."""
         request = InFlightRequest(self.kind, body, batch, self, self.to_leader)
         if not self.to_leader and self.group is not None and self.group[0] == wire.EVENTUAL:
             request.pinned = self.group[1]
@@ -431,7 +431,7 @@ class RequestQueue:
         return request
 
     def put_back(self, batch: Batch) -> None:
-        """Take a batch that was certainly not applied; it goes first. Those who gave up are left out."""
+        """Put a batch that was certainly not applied at the front, without its expired operations."""
         kept = [i for i, token in enumerate(batch.tokens) if token is not GONE]
         if not kept:
             return
@@ -446,7 +446,7 @@ class RequestQueue:
 
     # -- out of time --------------------------------------------------------------------------------------------------
     def expire(self, now: Nanoseconds) -> list[Any]:
-        """Take out what waits past its deadline; the tokens, singles first."""
+        """Remove the waiting operations whose deadline has passed. Return their tokens, single ones first."""
         if self.first_deadline > now:
             return []
         expired = [token for token, deadline in zip(self._tokens, self._deadlines, strict=True) if deadline <= now]
@@ -462,7 +462,7 @@ class RequestQueue:
         return expired
 
     def clear(self) -> list[Any]:
-        """Take out everything that waits; the tokens."""
+        """Remove all waiting operations, and return their tokens."""
         return self.expire(NEVER + 1)
 
     def _recount(self) -> None:
@@ -474,12 +474,12 @@ class RequestQueue:
 
 
 class RequestQueues:
-    """Of one client.
+    """All queues of one client.
 
     Attributes:
-        writes: the queue of all writes.
-        reads: (consistency, bound in ms) -> queue; with a bound only while somebody reads with it.
-        registration: the request for a session, if one is in flight.
+        writes: The queue of all writes.
+        reads: (consistency, bound in ms) -> queue. A queue with a bound exists only while it is in use.
+        registration: The request for a session, if one is in flight.
     """
 
     __slots__ = ("_limits", "reads", "registration", "writes")
@@ -491,11 +491,11 @@ class RequestQueues:
         self.registration: InFlightRequest | None = None
 
     def for_reads(self, group: tuple[int, int]) -> RequestQueue:
-        """The queue of that consistency and bound, which there is from now on."""
+        """Return the queue of this consistency and bound, creating it if needed."""
         return self.reads.setdefault(group, RequestQueue(group, self._limits))
 
     def in_flight(self) -> list[InFlightRequest]:
-        """All requests in flight: writes first."""
+        """Return all requests in flight, writes first."""
         requests = list(self.writes.in_flight)
         if self.registration is not None:
             requests.append(self.registration)
@@ -504,11 +504,11 @@ class RequestQueues:
         return requests
 
     def need_leader(self) -> bool:
-        """Whether something is in flight that only a leader can answer."""
+        """Return whether a request in flight can be answered only by a leader."""
         return any(request.to_leader for request in self.in_flight())
 
     def next_deadline(self) -> Nanoseconds:
-        """When somebody gives up, or something is to be sent again; NEVER: nothing waits."""
+        """Return the time of the next timeout or resend, or NEVER."""
         first = self.writes.first_deadline
         for queue in self.reads.values():
             first = min(first, queue.first_deadline)
@@ -519,7 +519,7 @@ class RequestQueues:
         return first
 
     def remove(self, request: InFlightRequest) -> None:
-        """It is not in flight any more."""
+        """Forget a request in flight."""
         if request.queue is None:
             self.registration = None
         else:
@@ -527,12 +527,12 @@ class RequestQueues:
             self.tidy(request.queue)
 
     def tidy(self, queue: RequestQueue) -> None:
-        """Forget a bound that nobody reads with any more: there is no end of different ones."""
+        """Drop the idle queue of a bound, since callers can use any number of different bounds."""
         if queue.group is not None and queue.group[1] and not queue.count and not queue.in_flight:
             self.reads.pop(queue.group, None)
 
     def clear(self) -> list[Any]:
-        """Forget everything. Returns: the tokens of what was not in flight yet."""
+        """Forget everything, and return the tokens of the operations that were not in flight yet."""
         tokens = [token for queue in (self.writes, *self.reads.values()) for token in queue.clear()]
         self.writes.in_flight.clear()
         self.reads.clear()

@@ -1,32 +1,33 @@
-"""The client's retry logic. PURE: no clock, no sockets; a driver hands in what happened and carries out what is left
-in `sends` and `results`. The same code serves threads, event loops and the simulator.
+"""The client's retry logic. Pure: a driver reports events and then takes the output from `sends` and `results`.
+
+The same code serves threads, event loops and the simulator.
 
     driver                                  ClientSession
-    write / read / write_all / read_all  ->   queue
-    flush(now)                           ->   queue -> frames (all that waits, never waiting for more) -> sends
-    received(replica, kind, ...)         ->   results; news of the leader; redirects
-    deadline(now)                        ->   resends, probes, time-outs
-    unsent / connected / unreachable     ->   what the sockets know
+    write / read / write_all / read_all  ->   queues
+    start(standing request)              ->   sends
+    flush(now)                           ->   queues -> frames (everything that waits, without delay) -> sends
+    received(replica, kind, ...)         ->   results, leader changes, redirects
+    deadline(now)                        ->   resends, probes, timeouts
+    unsent / connected / unreachable     ->   the state of the sockets
 
-After every input (or batch of inputs) the driver calls `flush`, then takes `sends` and `results`.
+After every input or batch of inputs, the driver calls `flush` and takes `sends` and `results`.
 
-A write's frame is (session, id, floor, ops): immutable, every attempt the same bytes, so that the exactly-once table
-of the cluster recognizes it. Its operations are never put into another frame while an attempt of it may still be
-applied. It is given up when nobody waits for it any more: the floor of the next frame passes its id, and whatever is
-left of it is refused from then on.
+A write frame is (session, id, floor, ops). Every attempt sends the same bytes, so that the cluster's exactly-once table
+recognizes it. Its operations never enter another frame while an attempt may still be applied. The frame is abandoned
+when all its callers have timed out: the next frame's floor passes its id, and the cluster refuses late attempts.
 
-    attempt answered      meaning                                         what follows
-    RESULT                applied, once                                   results
-    NOT_LEADER, BUSY      this attempt was certainly not applied          redirect at once, or pause and try again
-    nothing               may have been applied, may still be             same bytes again, to whoever leads then
-    unknown session       this attempt was not applied                    if no other attempt may have been: again
-                                                                          under a new session; else Unknown
+    answer                meaning                                     next step
+    RESULT                applied, once                               results
+    NOT_LEADER, BUSY      this attempt was certainly not applied      redirect at once, or back off and retry
+    none                  may have been applied, or may still be      resend the same bytes to the current leader
+    unknown session       this attempt was not applied                retry under a new session, or report Unknown if
+                                                                      another attempt may have been applied
 
-A leader in a new term gets everything unanswered at once. While answers are missing, small HELLOs ask all nodes who
-leads; frames go only to the believed leader, with growing pauses.
+A leader of a new term gets all unanswered requests at once. While answers are missing, small HELLOs ask all nodes for
+the leader; frames go only to the presumed leader, with a growing backoff.
 
-In this file: `SessionIds` numbers write frames, `Nodes` is what is believed about who leads, `ClientSession` decides.
-What waits and what is in flight: `requests`; keep-alives of leases and long polls of watches: `standing`.
+`SessionIds` numbers write frames, `Nodes` tracks the leader, and `ClientSession` decides. The queues are in `requests`,
+and requests without a timeout in `standing`.
 """
 
 from __future__ import annotations
@@ -73,14 +74,14 @@ from zcluster.wire import WINDOW
 FRAMES_IN_FLIGHT: Final = 4
 NO_SESSION: Final = 0
 NO_REQUEST: Final = (1 << 64) - 2
-"""The number of a message that wants no answer; the refusal of an older node then matches no request."""
+"""The number of a message that expects no answer. An older node's refusal of it matches no request."""
 ASK_NS: Final = 25 * MS
 ASK_NS_MAX: Final = 400 * MS
-NEWS_MAX: Final = 100
+LOG_MESSAGES_MAX: Final = 100
 
 CLOSED: Final = "this client is closed; make a new one with zcluster.connect()"
 TIMEOUT: Final = "no answer in time; nothing was changed"
-NO_QUORUM: Final = "nobody took the write in time; it was certainly not applied"
+NO_QUORUM: Final = "no leader accepted the write in time; it was certainly not applied"
 UNKNOWN: Final = (
     "the write was sent but not answered in time: it may have been applied, or may still be. Read the key to find out"
 )
@@ -106,8 +107,8 @@ def _hello(cluster_id: str) -> bytes:
     return _encode((wire.PROTOCOL, cluster_id))
 
 
-class News(NamedTuple):
-    """For `logging`: `text` is about `replica`, whose name comes first, if there is one, then `arguments`."""
+class LogMessage(NamedTuple):
+    """A record for `logging`. Its arguments are the name of `replica`, if there is one, and then `arguments`."""
 
     level: int
     text: str
@@ -116,74 +117,75 @@ class News(NamedTuple):
 
 
 class SessionIds:
-    """The client's half of exactly-once: each write frame is numbered so that the cluster applies it once.
+    """The client's half of exactly-once: it numbers write frames so that the cluster applies each one once.
 
-        no session --registration--> registered(session) --frame--> (session, id, floor, operations), never changed
+        no session --registration--> registered(session) --frame--> (session, id, floor, operations), immutable
             ^                                                  |
-            +------ forgotten by the cluster: begun anew <-----+
+            +------------ forgotten by the cluster <-----------+
 
-    Ids of a session rise by one and are never used again. `floor` is the lowest id that still wants an answer: what is
-    below it the cluster forgets, and refuses from then on. So a frame is given up by passing its id. The other half is
+    The ids of a session increase by one and are never reused. `floor` is the lowest id that still needs an answer. The
+    cluster forgets lower ids and refuses them afterwards, so raising the floor abandons a frame. The cluster's half is
     `machines.sessions`.
 
     Attributes:
-        session: what the cluster knows this client by; NO_SESSION before it is registered.
-        nonce: asks for it.
+        session: The client's id in the cluster, or NO_SESSION before registration.
+        nonce: Identifies the registration.
     """
 
     __slots__ = ("_new_nonce", "_next_id", "nonce", "session")
 
     def __init__(self, new_nonce: Callable[[], int]) -> None:
-        """`new_nonce`: gives a fresh random number from 1 to 2**63 - 1."""
+        """`new_nonce` returns a fresh random number from 1 to 2**63 - 1."""
         self._new_nonce = new_nonce
         self.nonce = new_nonce()
         self._next_id = 1
         self.session = NO_SESSION
 
     def registration(self) -> bytes:
-        """A frame that asks for a session; asking twice gives the same one."""
+        """Return the frame that requests a session. Sending it twice yields the same session."""
         return _encode((self.nonce, 0, 0, ((wire.OP_REGISTER,),)))
 
     def registered(self, session: int) -> None:
         self.session, self._next_id = session, 1
 
     def forgotten(self, session: int) -> None:
-        """The cluster does not know that session any more. Harmless if there is a newer one by now."""
+        """Note that the cluster has forgotten a session. Does nothing if there is a newer one."""
         if session == self.session:
             self.session = NO_SESSION
             self.nonce = self._new_nonce()
 
     def floor(self, unanswered: Iterable[int]) -> int | None:
-        """The floor of the next frame, or None: it does not fit into the window. `unanswered`: ids of this session."""
+        """Return the next frame's floor given this session's unanswered ids, or None if the window is full."""
         floor = min(unanswered, default=self._next_id)
         return floor if self._next_id - floor < WINDOW else None
 
     def frame(self, floor: int, ops: Ops) -> tuple[int, bytes]:
-        """Its id, and its bytes."""
+        """Encode the next frame, and return its id and its bytes."""
         frame_id = self._next_id
         self._next_id += 1
         return frame_id, _encode((self.session, frame_id, floor, ops))
 
 
 class Nodes:
-    """The nodes that a client knows, and who of them leads, as far as it has heard.
+    """The nodes that a client knows, and their presumed leader.
 
-        an announcement, a redirect --learn--> leader, term, with which everything unanswered is sent again
-        silence --whom_to_ask--> all nodes, with growing pauses, so that one that is merely slow is not drowned
+        announcement or redirect --learn--> leader and term; the session resends all unanswered requests
+        silence --nodes_to_ask--> all nodes, with a growing backoff that spares a node which is only slow
 
-    The newest term with a leader wins. A term in which somebody leads is on the disks of a majority and never comes
-    back; that of a mere candidate may be forgotten with a power cut, so it ends the belief in the old leader and is not
-    remembered: the old leader is believed again only if it says so itself.
+    The newest term that has a leader wins: such a term is on the disks of a majority and cannot recur. A candidate's
+    term
+    may be lost in a power cut, so it clears the presumed leader but is not remembered. The old leader is then accepted
+    again only on its own word.
 
     Args:
-        replicas: ids of the nodes that can be sent to.
-        read_target: a number that differs between clients, so that they read from different nodes.
+        replicas: The ids of the reachable nodes.
+        read_target: A number that differs between clients, so that they read from different nodes.
 
     Attributes:
-        leader, term: what is believed; NO_REPLICA: nobody knows.
-        strangers: replicas named as leader that are not known.
-        searching: nobody answers who would know who leads.
-        ask_at: when `whom_to_ask` names somebody again; 0: at once.
+        leader, term: The presumed leader, or NO_REPLICA, and its term.
+        strangers: Replicas that were named as leader but are not known.
+        searching: The client is asking for the leader and has no answer yet.
+        ask_at: The time from which `nodes_to_ask` returns nodes again; 0 means at once.
     """
 
     __slots__ = ("_pause", "_read_target", "_replicas", "ask_at", "leader", "searching", "strangers", "term")
@@ -200,22 +202,22 @@ class Nodes:
 
     @property
     def known(self) -> frozenset[ReplicaId]:
-        """Those that can be sent to, as far as the driver has said."""
+        """The replicas that the driver has reported as reachable."""
         return frozenset(self._replicas)
 
     @property
     def missing(self) -> bool:
-        """Whether the driver should look which nodes there are by now."""
+        """Whether the driver should reread the cluster's membership."""
         return bool(self.strangers) or self.searching
 
     def add(self, replica: ReplicaId) -> None:
-        """There is one more node to send to."""
+        """Add a node."""
         self.strangers.discard(replica)
         if replica not in self._replicas:
             self._replicas.append(replica)
 
     def keep(self, replicas: Collection[ReplicaId]) -> list[ReplicaId]:
-        """Forget those that are not among `replicas`: they are no nodes any more. Returns who was forgotten."""
+        """Forget the nodes that are not among `replicas`, and return them."""
         gone = [replica for replica in self._replicas if replica not in replicas]
         self._replicas = [replica for replica in self._replicas if replica in replicas]
         return gone
@@ -223,15 +225,15 @@ class Nodes:
     # -- where reads go that any node may answer ----------------------------------------------------------------------
     @property
     def read_target(self) -> ReplicaId:
-        """NO_REPLICA where no node is known."""
+        """The node for reads that any node may answer, or NO_REPLICA if none is known."""
         return self._replicas[self._read_target % len(self._replicas)] if self._replicas else NO_REPLICA
 
     def change_read_target(self) -> None:
-        """It does not answer: the next one is to."""
+        """Move on to the next node, because the current one does not answer."""
         self._read_target += 1
 
     def read_from(self, replica: ReplicaId) -> bool:
-        """Make it the read target. False: it is not known."""
+        """Make a replica the read target. Return False if it is not known."""
         if replica not in self._replicas:
             return False
         self._read_target = self._replicas.index(replica)
@@ -239,7 +241,7 @@ class Nodes:
 
     # -- who leads ----------------------------------------------------------------------------------------------------
     def learn(self, sender: ReplicaId, leader: ReplicaId, term: Term) -> bool:
-        """`sender` says who leads (or NO_REPLICA) in which term. Returns: whether something else is believed now."""
+        """Take `sender`'s report of the leader (or NO_REPLICA) and term. Return whether the presumed leader changed."""
         if leader == NO_REPLICA:
             if term <= self.term or self.leader == NO_REPLICA:
                 return False
@@ -256,8 +258,8 @@ class Nodes:
         self._pause = ASK_NS
         return True
 
-    def whom_to_ask(self, now: Nanoseconds) -> Sequence[ReplicaId]:
-        """Who leads is not known, or it does not answer. Returns: all nodes, or nobody: it was asked a moment ago."""
+    def nodes_to_ask(self, now: Nanoseconds) -> Sequence[ReplicaId]:
+        """Return the nodes to ask for the leader: all of them, or none during the backoff."""
         if now < self.ask_at:
             return ()
         self.searching = True
@@ -267,23 +269,25 @@ class Nodes:
 
 
 class ClientSession:
-    """One client of one cluster.
+    """One client's conversation with one cluster.
 
     Args:
-        replicas: ids of the nodes that can be sent to.
-        cluster_id: sent with HELLO.
-        new_nonce: gives a fresh random number from 1 to 2**63 - 1; a session is registered by it.
-        frames_in_flight: writes, and reads of one consistency, under way at a time. Fewer make bigger frames.
-        advice: the command that says what is wrong with the cluster, for errors.
-        reason: gives a sentence on why nobody answers, if that is known, else ""; likewise.
-        frame_ops, frame_bytes: bounds of a frame; a single larger operation or pipeline still goes, alone.
+        replicas: The ids of the reachable nodes.
+        cluster_id: Sent with HELLO.
+        new_nonce: Returns a fresh random number from 1 to 2**63 - 1, to register a session with.
+        frames_in_flight: The limit on unanswered frames, for writes and for the reads of each consistency. Fewer make
+            larger frames.
+        advice: The command that diagnoses the cluster, for error messages.
+        reason: Returns a sentence on why no node answers, or "" if that is not known; for error messages.
+        frame_ops, frame_bytes: The limits of a frame. A larger operation or pipeline is sent alone.
 
     Attributes:
-        sends: (replica, head, body) to be sent, in order; the driver takes them and reports failures by `unsent`.
-        results: (token, value or exception) to be handed out; the driver takes them. Each token appears once.
-        news: what people may want to know; the driver may take them.
-        standing: what leases and watches ask; the driver hands out `standing.told`.
-        nodes: whom it knows, and who of them is believed to lead. The driver finds those who are `missing`.
+        sends: (replica, head, body) triples. The driver takes them, sends them in order and reports failures to
+            `unsent`.
+        results: (token, value or exception) pairs, which the driver takes and delivers. Each token appears once.
+        log_messages: Log messages, which the driver may take.
+        standing: The standing requests. The driver takes and delivers `standing.notices`.
+        nodes: The known nodes and the presumed leader. The driver looks up nodes while some are `missing`.
     """
 
     def __init__(
@@ -300,7 +304,7 @@ class ClientSession:
     ) -> None:
         self.sends: list[tuple[ReplicaId, bytes, bytes]] = []
         self.results: list[tuple[Any, Any]] = []
-        self.news: deque[News] = deque(maxlen=NEWS_MAX)
+        self.log_messages: deque[LogMessage] = deque(maxlen=LOG_MESSAGES_MAX)
         self._ids = SessionIds(new_nonce)
         self.nodes = Nodes(replicas, read_target=self._ids.nonce)
         self._hello = _hello(cluster_id)
@@ -308,11 +312,11 @@ class ClientSession:
         self._queues = RequestQueues(FrameLimits(frames_in_flight, frame_ops, frame_bytes))
         self._writes, self._reads = self._queues.writes, self._queues.reads
         self.standing = StandingRequests(self._attempts)
-        self._hold_until: Nanoseconds = 0  # no new write frames before
+        self._hold_until: Nanoseconds = 0  # no new write frame is sent before this time
         self._next_deadline: Nanoseconds = 0
         self._advice = advice
         self._reason = reason
-        self._complaint = ""  # why a node did not do what it was asked; "" once somebody new leads
+        self._complaint = ""  # a node's latest reason for a refusal; cleared by a new leader
         self._closed = False
 
     # -- operations ---------------------------------------------------------------------------------------------------
@@ -325,7 +329,7 @@ class ClientSession:
             self._next_deadline = deadline
 
     def write_all(self, ops: Ops, token: Any, deadline: Nanoseconds, size_bytes: int) -> None:
-        """Queue operations that go as one frame, alone; their result is the list of results, errors in their places."""
+        """Queue a pipeline as a frame of its own. Its result is a list, with errors in their operations' places."""
         self.check_open()
         self._writes.add_pipeline(ops, token, deadline, size_bytes)
         self._next_deadline = min(self._next_deadline, deadline)
@@ -333,7 +337,7 @@ class ClientSession:
     def read(
         self, op: Op, token: Any, deadline: Nanoseconds, consistency: int = wire.LINEARIZABLE, bound_ms: int = 0
     ) -> None:
-        """Queue one operation that only reads. Raises: Busy, Closed."""
+        """Queue one read-only operation. Raises: Busy, Closed."""
         if self._closed:
             raise Closed(CLOSED)
         queue = self._reads.get((consistency, bound_ms)) or self._queues.for_reads((consistency, bound_ms))
@@ -342,7 +346,7 @@ class ClientSession:
             self._next_deadline = deadline
 
     def read_all(self, ops: Ops, token: Any, deadline: Nanoseconds, consistency: int = wire.LINEARIZABLE) -> None:
-        """Queue operations that only read and go as one request, alone."""
+        """Queue a read-only pipeline as a request of its own."""
         self.check_open()
         self._queues.for_reads((consistency, 0)).add_pipeline(ops, token, deadline, 16 * len(ops))
         self._next_deadline = min(self._next_deadline, deadline)
@@ -370,18 +374,20 @@ class ClientSession:
 
     # -- time ---------------------------------------------------------------------------------------------------------
     def next_deadline(self) -> Nanoseconds:
-        """When `deadline` is to be called, at the latest."""
+        """Return the time by which the driver must call `deadline`."""
         return self._next_deadline
 
     def deadline(self, now: Nanoseconds) -> None:
-        """Give up what is late, send again what was not answered, ask who leads."""
+        """Time out late operations, resend unanswered requests, and ask for the leader if needed."""
         self._expire(now)
         silent = False
         for request in self._queues.in_flight():
             if request.retry_at <= now:
                 if request.attempts:
                     silent = True
-                    self.news.append(News(DEBUG, "%s has not answered: asking again", [*request.attempts.values()][-1]))
+                    self.log_messages.append(
+                        LogMessage(DEBUG, "%s has not answered: asking again", [*request.attempts.values()][-1])
+                    )
                 if not request.to_leader and request.attempts:
                     self.nodes.change_read_target()
                 self._dispatch(request, now)
@@ -389,8 +395,8 @@ class ClientSession:
             silent |= self._send_standing(now)
         if silent or (self.nodes.leader == NO_REPLICA and self._need_leader()):
             if silent and not self.nodes.searching:
-                self.news.append(News(INFO, "no answer: asking all nodes who leads"))
-            self._ask_who_leads(now)
+                self.log_messages.append(LogMessage(INFO, "no answer: asking all nodes who leads"))
+            self._ask_for_leader(now)
         self.flush(now)
 
     def _send_standing(self, now: Nanoseconds) -> bool:
@@ -414,13 +420,13 @@ class ClientSession:
         return self._queues.need_leader() or self.standing.need_leader()
 
     def flush(self, now: Nanoseconds) -> None:
-        """Put all that waits into frames, as far as frames may be under way."""
+        """Send the queued operations, as far as the limit on frames in flight allows."""
         if self._closed:
             return
         if self.standing.dirty:
             self.clean_up_standing()
         if not self.nodes.ask_at:
-            self._ask_who_leads(now)
+            self._ask_for_leader(now)
         if self._writes.count:
             if not self._ids.session:
                 self._register(now)
@@ -447,7 +453,7 @@ class ClientSession:
         for request in self._queues.in_flight():
             batch = request.batch
             if batch is None:
-                if not self._writes.count:  # nobody needs the session now; the same one is asked for again later
+                if not self._writes.count:  # no write needs the session; a later one repeats the same registration
                     self._drop(request)
                 continue
             if batch.first_deadline > now:
@@ -457,7 +463,7 @@ class ClientSession:
             if not batch.waiting():
                 self._drop(request)
             elif request.kind == wire.WRITE and not request.maybe_applied:
-                # Some were just told "not applied", so these bytes must never be sent again.
+                # Some callers were just told "not applied", so these bytes must never be sent again.
                 self._put_back(request, batch)
 
     def _timeout_error(self, kind: int, *, maybe_applied: bool) -> Error:
@@ -493,7 +499,7 @@ class ClientSession:
             self._dispatch(queue.start(_encode((*group, batch.ops)), batch), now)
 
     def _dispatch(self, request: InFlightRequest, now: Nanoseconds) -> None:
-        """Make the next attempt, if there is anybody to send to."""
+        """Send the next attempt of a request, if there is a node to send it to."""
         nodes = self.nodes
         replica = nodes.leader if request.to_leader else nodes.read_target
         if request.pinned and request.pinned in nodes.known:
@@ -507,20 +513,20 @@ class ClientSession:
         self.sends.append((replica, _pack_head(request.kind, number), request.body))
 
     def _pause(self, request: InFlightRequest, now: Nanoseconds) -> None:
-        """Try again later, and later each time."""
+        """Schedule a retry, with a growing backoff."""
         request.refused(now)
         self._next_deadline = min(self._next_deadline, request.retry_at)
         if request.queue is None:
             self.standing.wake_by(request.retry_at)
 
     def _drop(self, request: InFlightRequest) -> None:
-        """Forget a request. An answer that still comes finds nothing."""
+        """Forget a request. A late answer is ignored."""
         self._attempts.drop(request)
         self._queues.remove(request)
 
     # -- what the sockets know ----------------------------------------------------------------------------------------
     def unsent(self, replica: ReplicaId, head: bytes, now: Nanoseconds) -> None:
-        """One of `sends` was not handed to the socket: not connected, or full. Certainly not applied."""
+        """Note that one of `sends` never reached its socket, which was full or not connected."""
         _, number = wire.HEAD.unpack(head)
         request = self._attempts.find(number, replica)
         if request is not None:
@@ -528,10 +534,10 @@ class ClientSession:
             self._pause(request, now)
             if not request.to_leader:
                 self.nodes.change_read_target()
-            self._ask_who_leads(now)
+            self._ask_for_leader(now)
 
     def connected(self, replica: ReplicaId, now: Nanoseconds) -> None:
-        """A node can be sent to, for the first time or again."""
+        """Note that a node has become reachable, for the first time or again."""
         self._send_hello(replica)
         for request in (*self._queues.in_flight(), *self.standing.in_flight()):
             if request.attempts:
@@ -540,22 +546,22 @@ class ClientSession:
                 self._dispatch(request, now)
 
     def unreachable(self, replica: ReplicaId, now: Nanoseconds) -> None:
-        """A node is gone. What it was sent may have been applied; reads that others can answer go to them."""
+        """Note that a node is gone. Its writes may have been applied; its reads move to other nodes if they can."""
         for request in self._queues.in_flight():
             if not request.to_leader and replica in request.attempts.values():
                 self.nodes.change_read_target()
                 self._dispatch(request, now)
 
     def add_replica(self, replica: ReplicaId, now: Nanoseconds) -> None:
-        """There is one more node to send to."""
+        """Add a node that has just been connected."""
         self.nodes.add(replica)
         self.connected(replica, now)
 
-    def begin_anew(self, cluster_id: str) -> None:
-        """Our cluster was removed and another one made in its place: it knows neither our session nor what was sent.
+    def switch_cluster(self, cluster_id: str) -> None:
+        """Switch to the cluster that has replaced this one, and that knows neither the session nor its frames.
 
-        Writes that may have been applied fail with Unknown; the rest is asked of the new one. No node of it is known
-        yet: see `add_replica`.
+        Writes that may have been applied fail with Unknown; all other operations go to the new cluster. The driver then
+        reports its nodes with `add_replica`.
         """
         for request in self._queues.in_flight():
             if request.kind == wire.WRITE and request.maybe_applied and request.batch is not None:
@@ -576,18 +582,18 @@ class ClientSession:
     def _send_hello(self, replica: ReplicaId) -> None:
         self.sends.append((replica, _pack_head(wire.HELLO, 0), self._hello))
 
-    def _ask_who_leads(self, now: Nanoseconds) -> None:
-        for replica in self.nodes.whom_to_ask(now):
+    def _ask_for_leader(self, now: Nanoseconds) -> None:
+        for replica in self.nodes.nodes_to_ask(now):
             self._send_hello(replica)
 
     def _learn(self, sender: ReplicaId, leader: ReplicaId, term: Term, now: Nanoseconds) -> bool:
-        """A new leader gets all that is unanswered, at once. Returns: whether there is one."""
+        """Take a report of the leader. If there is a new one, resend all unanswered requests and return True."""
         if not self.nodes.learn(sender, leader, term):
             return False
         self._complaint = ""
         if leader == NO_REPLICA:
             return False
-        self.news.append(News(INFO, "%s leads, in term %d", leader, (term,)))
+        self.log_messages.append(LogMessage(INFO, "%s leads, in term %d", leader, (term,)))
         for request in (*self._queues.in_flight(), *self.standing.in_flight()):
             if request.to_leader:
                 request.reset_backoff()
@@ -596,7 +602,7 @@ class ClientSession:
 
     # -- answers ------------------------------------------------------------------------------------------------------
     def received(self, replica: ReplicaId, kind: int, number: int, body: bytes, now: Nanoseconds) -> None:
-        """One message of a node. What makes no sense is ignored: the request is then simply asked again."""
+        """Handle one message from a node. A malformed one is ignored, so its request is resent in time."""
         if self._closed:
             return
         try:
@@ -622,7 +628,9 @@ class ClientSession:
             self._take_redirect(request, replica, content[0], content[1], now)
         elif kind == wire.BUSY:
             self._complaint = str(content[0]) if type(content) is list and content else "busy"
-            self.news.append(News(DEBUG, "%s is to be asked again later: %s", replica, (self._complaint,)))
+            self.log_messages.append(
+                LogMessage(DEBUG, "%s refused a request, which will be retried: %s", replica, (self._complaint,))
+            )
             self._pause(request, now)
         elif request.batch is None and isinstance(request, StandingRequest):
             self._take_standing_reply(request, kind, number, content, now)
@@ -638,13 +646,13 @@ class ClientSession:
     ) -> None:
         request.to_leader = True
         if self._learn(sender, leader, term, now):
-            return  # it is under way again
+            return  # the request has been resent
         believed = self.nodes.leader
         if believed != NO_REPLICA and request.tried != (believed, self.nodes.term):
             self._dispatch(request, now)
         elif believed not in request.attempts.values():
             self._pause(request, now)
-            self._ask_who_leads(now)
+            self._ask_for_leader(now)
 
     def _take_standing_reply(
         self, request: StandingRequest, kind: int, number: int, content: Any, now: Nanoseconds
@@ -683,12 +691,12 @@ class ClientSession:
             self._drop(request)
 
     def _take_refusal(self, request: InFlightRequest, code: int, text: str, now: Nanoseconds) -> None:
-        """The whole frame was refused, and this attempt certainly not applied."""
+        """Handle the refusal of a whole frame. This attempt was certainly not applied."""
         if request.kind == wire.READ or request.batch is None:
             self._fail(request, make_error(code, text))
         elif code == wire.E_UNKNOWN_SESSION:
             self._ids.forgotten(request.session)
-            self.news.append(News(INFO, "the cluster has forgotten this client, which registers anew"))
+            self.log_messages.append(LogMessage(INFO, "the cluster has forgotten this client, which registers again"))
             if request.maybe_applied:
                 self._fail(request, Unknown(LOST_SESSION))
             else:
@@ -704,19 +712,19 @@ class ClientSession:
             self._fail(request, make_error(code, text))
 
     def _put_back(self, request: InFlightRequest, batch: Batch) -> None:
-        """A write that was certainly not applied: its operations wait again, for another frame."""
+        """Requeue the operations of a write that was certainly not applied."""
         self._drop(request)
         self._writes.put_back(batch)
 
     def _fail(self, request: InFlightRequest, error: Error) -> None:
-        """Everybody who waits for this request (for a session, if it registers one) gets an error."""
+        """Fail all callers of a request. A failed registration fails all queued writes."""
         self._drop(request)
         tokens = self._writes.clear() if request.batch is None else request.batch.waiting()
         for token in tokens:
-            self._finish(token, type(error)(*error.args))  # one for each: tracebacks grow where errors are raised
+            self._finish(token, type(error)(*error.args))  # a copy each, since raising extends the traceback
 
     def close(self) -> None:
-        """End: those who wait are told. Nothing is sent or received any more."""
+        """Fail all pending operations, and stop sending and receiving."""
         if self._closed:
             return
         self._closed = True
@@ -735,14 +743,14 @@ class ClientSession:
 
 # -- what answers mean ------------------------------------------------------------------------------------------------
 def timeout_error(kind: int, *, maybe_applied: bool, advice: str, reason: str = "", complaint: str = "") -> Error:
-    """What a caller is told whose time is over.
+    """Return the error for a caller whose timeout has passed.
 
     Args:
         kind: WRITE or READ.
-        maybe_applied: some node may have applied it, or still can.
-        advice: the command that says what is wrong with the cluster.
-        reason: a sentence on why nobody answers, and what to do, if that is known.
-        complaint: why a node did not do what it was asked, as it said itself.
+        maybe_applied: A node may have applied the operation, or may still apply it.
+        advice: The command that diagnoses the cluster.
+        reason: A sentence on why no node answers, with the remedy, if that is known.
+        complaint: The reason that a node gave for refusing a request.
     """
     if kind == wire.WRITE and maybe_applied:
         return Unknown(f"{UNKNOWN}. {reason}" if reason else UNKNOWN)
@@ -752,12 +760,12 @@ def timeout_error(kind: int, *, maybe_applied: bool, advice: str, reason: str = 
 
 
 def is_error(value: Any) -> bool:
-    """Whether an operation's result is an error: [code, text]. A listing is [[key, value, ...], more]."""
+    """Return whether a result is an error, [code, text]. A listing is [[key, value, ...], more]."""
     return type(value) is list and len(value) == 2 and type(value[0]) is int and type(value[1]) is str
 
 
 def make_error(code: int, text: str) -> Error:
-    """The typed error of an error code (see zcluster.wire)."""
+    """Return the typed error for an error code of `zcluster.wire`."""
     if code == wire.E_TOO_LARGE:
         return TooLarge(text)
     if code == wire.E_FULL:
@@ -774,14 +782,14 @@ def make_error(code: int, text: str) -> Error:
 
 
 def operation_error(op: Op, code: int, text: str) -> Error:
-    """The typed error of one operation's result."""
+    """Return the typed error for one operation's result."""
     if code == wire.E_BAD_REQUEST and first_version(op[0]) > 1:
         return NotSupported("the cluster does not know this operation yet")
     return make_error(code, text)
 
 
 def is_leadership(content: Any) -> bool:
-    """Whether it is [leader replica id or 0, term]."""
+    """Return whether the content is [leader's replica id or 0, term]."""
     if type(content) is not list or len(content) != 2:
         return False
     leader, term = content
@@ -789,7 +797,7 @@ def is_leadership(content: Any) -> bool:
 
 
 def is_valid_reply(kind: int, content: Any, request: InFlightRequest) -> bool:
-    """Whether an answer has the form that its kind, and the request, ask for."""
+    """Return whether a reply has the shape that its kind and its request call for."""
     if kind == wire.RESULT:
         if request.batch is None and isinstance(request, StandingRequest):
             return request.is_valid_answer(content)
@@ -808,10 +816,10 @@ def is_valid_reply(kind: int, content: Any, request: InFlightRequest) -> bool:
 def outcome(
     batch: Batch, values: list[Any], replica: ReplicaId = NO_REPLICA
 ) -> tuple[list[tuple[Any, Any]], Batch | None]:
-    """What the `values` of a batch's operations mean to those who wait. A scan's page gains the `replica` that sent it.
+    """Match a batch's results to its callers. A scan's page gains the `replica` that sent it.
 
-    Returns: (token, value or exception) of each that is done with; and what is to be asked once more: operations that
-    were certainly not applied, because there was no room for their answers beside the others'. Later there is.
+    Returns: (token, value or exception) for each finished operation, and a batch to send again, if any. That batch has
+    the operations that were certainly not applied because the reply had no room left for their results.
     """
     tokens = batch.tokens
     if batch.pipeline:

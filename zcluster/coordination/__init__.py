@@ -1,14 +1,14 @@
-"""What programs build on leases, transactions and watches, so that they need not: docs/coordination.md.
+"""Locks, elections and shared dictionaries, built on leases, transactions and watches. See docs/coordination.md.
 
     Lock, ReadWriteLock,
-    Semaphore, Election          taken in turns, by threads
+    Semaphore, Election          for threads; granted in order of arrival
     AsyncLock and so on          the same for the tasks of event loops
-    Dict                         a dictionary that all share
-    services                     behind `client.register` and `client.services`
+    Dict                         a dictionary that all clients share
+    services                     implements `client.register` and `client.services`
 
-Everything works through a client's `kv` alone. A lock, from the store upward: `queue` (the keys, and whose turn it is),
-`line` (one client's waiters), `acquiring` (timeouts and outages), `holdings` (held locks and their guard), `claims`
-(the caller's own turn), `locks` and `aio` (the public classes).
+Everything here uses only a client's `kv`. The parts of a lock, from the store upward: `queue` (the keys and their
+order), `line` (one client's waiters), `acquiring` (timeouts and outages), `holdings` (held locks and their guard),
+`claims` (the caller's own turn), and `locks` and `aio` (the public classes).
 """
 
 from zcluster.coordination.aio import AsyncElection, AsyncLock, AsyncReadWriteLock, AsyncSemaphore

@@ -19,7 +19,7 @@ class HasKV(Protocol):
 def check_client(client: Any, user: str, *, in_loop: bool = False, twin: str = "") -> None:
     """Check that `user`, a class or a call, got the kind of client that it needs. `twin` takes the other kind.
 
-    Raises: WrongType; Closed; NotSupported, if the client's engine keeps no keys.
+    Raises: WrongType; Closed; NotSupported, if the client's adapter has no store.
     """
     wanted = "`client.aio`" if in_loop else "a client from zcluster.connect()"
     if not hasattr(client, "kv"):
@@ -41,16 +41,16 @@ def checked_timeout(timeout: Any) -> float:
             f"timeout: seconds or None, not {timeout}; to choose whether to wait, write acquire(blocking={timeout})"
         )
     if not isinstance(timeout, int | float):
-        raise WrongType(f"timeout: seconds or None, not {type(timeout).__name__}")
+        raise WrongType(f"timeout must be seconds or None, not {type(timeout).__name__}")
     if not timeout >= 0:
-        raise InvalidInput(f"timeout: seconds from 0 on, or None to wait without a limit; not {timeout!r}")
+        raise InvalidInput(f"timeout must be 0 or more seconds, or None to wait without a limit; not {timeout!r}")
     return timeout if timeout < 1e9 else math.inf
 
 
 def check_blocking(blocking: Any, timeout: Any) -> None:
     """Raises: WrongType, InvalidInput."""
     if not isinstance(blocking, int) or blocking not in (0, 1):
-        raise WrongType(f"blocking: True or False, not {blocking!r}")
+        raise WrongType(f"blocking must be True or False, not {blocking!r}")
     if not blocking and timeout is not None:
         raise InvalidInput("acquire takes blocking=False or a timeout, not both")
 

@@ -60,7 +60,7 @@ class _Claims(Generic[Guarded]):
         self._turns: dict[tuple[int, Owner], list[Holding]] = {}  # by process too: a fork copies them
 
     def __getstate__(self) -> dict[str, Any]:
-        """A copy, such as a task gets, holds nothing."""
+        """Make a copy, such as one sent to a task, hold nothing."""
         return {**self.__dict__, "_turns": {}}
 
     def _caller(self) -> Owner:
@@ -71,7 +71,7 @@ class _Claims(Generic[Guarded]):
 
     @property
     def held(self) -> bool:
-        """Whether the caller holds it. False as soon as others may, even if the cluster cannot be asked."""
+        """Whether the caller is the holder. False as soon as another could be, even if the cluster is unreachable."""
         holding = self._find(self._caller())
         return holding is not None and holding.held
 
@@ -83,14 +83,19 @@ class _Claims(Generic[Guarded]):
         return max(0.0, float(holding.claim.lease.valid_until - time.monotonic_ns()) / 1e9)
 
     def on_lost(self, callback: Callable[[], object]) -> None:
-        """Call `callback`, maybe in another thread, if it is lost before the caller releases it. Raises: Conflict."""
+        """Call `callback`, possibly in another thread, if the caller's turn is lost before it is released.
+
+        Raises: Conflict, if the caller is not the holder.
+        """
         check_callback(callback)
         self._holding(self._caller()).on_lost(callback)
 
     def transaction(self) -> Guarded:
-        """A `kv.transaction()` that changes nothing, and whose result is false, once others may have had their turn.
+        """Return a `kv.transaction()` that commits only while the caller is still the holder.
 
-        Raises: Conflict, if the caller holds nothing.
+        Once another holder may have had a turn, it changes nothing and its result is false.
+
+        Raises: Conflict, if the caller is not the holder.
         """
         claim = self._holding(self._caller()).claim
         return self._guarded(claim.key, claim.token)
@@ -106,7 +111,7 @@ class _Claims(Generic[Guarded]):
         for entry in (yield from self._queue.holders()):
             if entry.token == token:
                 return self._guarded(entry.key, token)
-        raise LeaseExpired(f"{self._queue.name} has passed on from the holder with token {token}")
+        raise LeaseExpired(f"{self._queue.name} is no longer held by the holder with token {token}")
 
     def _find(self, owner: Owner) -> Holding | None:
         """The owner's turn. One whose own object no longer exists passes to this object of the same name."""
@@ -199,12 +204,12 @@ def check_kind(client: HasKV, name: str, *, in_loop: bool) -> None:
 
 
 class Holder(_Claims["Transaction"]):
-    """For threads."""
+    """The base of the classes for threads."""
 
     def transaction_for(self, token: int) -> Transaction:
-        """`transaction` for other threads, processes and tasks that work for the holder with this token.
+        """Return a `transaction` for a thread, process or task that works for the holder with this token.
 
-        Raises: LeaseExpired, if its turn is over.
+        Raises: LeaseExpired, if that holder's turn is over.
         """
         return run(self._client.kv, self._guarded_for(token))
 

@@ -1,6 +1,6 @@
 """`Dict`: a dictionary of Python values that all clients of a cluster share.
 
-Each key of it is one of the store, `zcluster/dict/NAME/KEY` with KEY as JSON; values are pickled, by clients only.
+Each entry is the store key `zcluster/dict/NAME/KEY`, with KEY as JSON. Values are pickled, and only clients load them.
 """
 
 from __future__ import annotations
@@ -61,17 +61,18 @@ def _order(key: object) -> tuple[int, Any]:
 
 
 class Dict(MutableMapping[K, V]):
-    """Used as a `dict`; what others change is seen at once, and stays when this program ends.
+    """A `dict` that all clients share. Changes are visible at once, and outlive this program.
 
     >>> prices: Dict[str, float] = Dict(client, "prices")      # doctest: +SKIP
     >>> prices["apple"] = 1.2                                  # doctest: +SKIP
     >>> prices.update(pear=0.9, plum=2.0)                      # doctest: +SKIP
 
-    Each call is one step, `setdefault`, `pop` and `update` too: others come before or after it. But `d[k] += 1` is a
-    read and a write: hold a Lock for it, or count with `kv.increment`.
+    Each call is atomic, including `setdefault`, `pop` and `update`. But `d[k] += 1` is a read followed by a write: hold
+    a
+    Lock around it, or count with `kv.increment`.
 
-    Values are copies: to change a list in here, put the changed one back. Keys are text, numbers, None, or tuples of
-    them. Errors are those of `client.kv`; a value above the cluster's limit is TooLarge.
+    Values are copies: to change a stored list, assign the changed list. Keys are strings, numbers, None, or tuples of
+    these. Errors are those of `client.kv`; a value above the cluster's limit raises TooLarge.
     """
 
     def __init__(self, client: HasKV, name: str) -> None:
@@ -90,7 +91,7 @@ class Dict(MutableMapping[K, V]):
         return sorted(pairs, key=lambda pair: _order(pair[0]))
 
     def copy(self) -> dict[K, V]:
-        """All of it as of one moment, at any size; `dict(d)` asks for one value after the other."""
+        """Return a consistent snapshot of any size. `dict(d)` reads the values one by one instead."""
         return {key: load(data) for key, data in self._snapshot()}
 
     def __getitem__(self, key: K) -> V:
@@ -110,7 +111,7 @@ class Dict(MutableMapping[K, V]):
         return self._client.kv.get(self._key(key)) is not None
 
     def __iter__(self) -> Iterator[K]:
-        """The keys that there are when it begins: None, then numbers, text and tuples, each in their order."""
+        """Iterate over the keys that exist at the start, sorted: None, then numbers, strings and tuples."""
         for key, _ in self._snapshot():
             yield key
 
@@ -123,11 +124,11 @@ class Dict(MutableMapping[K, V]):
         return int(self._client.kv.count(self._prefix) if isinstance(count, Exception) else count)
 
     def items(self) -> ItemsView[K, V]:
-        """Of a `copy`."""
+        """Return the items of a `copy`."""
         return self.copy().items()
 
     def values(self) -> ValuesView[V]:
-        """Of a `copy`."""
+        """Return the values of a `copy`."""
         return self.copy().values()
 
     def setdefault(self, key: K, default: V = None) -> V:  # type: ignore[assignment]  # as `dict` has it
@@ -163,7 +164,7 @@ class Dict(MutableMapping[K, V]):
         raise KeyError("popitem(): the dictionary is empty")
 
     def update(self, other: Mapping[K, V] | Iterable[tuple[K, V]] = (), /, **more: V) -> None:  # type: ignore[override]
-        """All of it or nothing. Raises: TooLarge, for more changes than a transaction takes."""
+        """Apply all changes atomically. Raises: TooLarge, if there are more than fit into a transaction."""
         pairs: dict[Any, V] = dict(other.items() if isinstance(other, Mapping) else other)
         pairs.update(more)
         if not pairs:
@@ -174,7 +175,7 @@ class Dict(MutableMapping[K, V]):
         transaction.commit()
 
     def clear(self) -> None:
-        """Delete all keys in one step; in several on a cluster that is too old for `kv.delete_prefix`."""
+        """Delete all keys atomically, or in several steps if the cluster is too old for `kv.delete_prefix`."""
         with suppress(NotSupported):
             self._client.kv.delete_prefix(self._prefix)
             return

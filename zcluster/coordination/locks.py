@@ -22,19 +22,21 @@ class BaseLock(Holder):
     @overload
     def acquire(self, timeout: float | None = None, *, blocking: bool) -> int | None: ...
     def acquire(self, timeout: float | None = None, *, blocking: bool = True) -> int | None:
-        """Wait for it, at most `timeout` seconds (default: the object's own). With none, it outlasts outages.
+        """Wait for a turn, at most `timeout` seconds (default: the object's own).
 
-        Returns: the token, a number above 0. With `blocking=False`: None if it is taken.
-        Raises: Timeout; Conflict, if this thread holds it already.
+        Without any timeout, the wait also outlasts outages of the cluster.
+
+        Returns: The fencing token, a number above 0. With `blocking=False`, None if the lock is taken.
+        Raises: Timeout; Conflict, if this thread is already a holder.
         """
         return self._take(holder_name(self._who), timeout, blocking)
 
     def release(self) -> None:
-        """Raises: Conflict, if this thread does not hold it; LeaseExpired, if it was lost before."""
+        """End this thread's turn. Raises: Conflict, if it is not a holder; LeaseExpired, if the turn was lost."""
         self._give_back()
 
     def holders(self) -> list[str]:
-        """The names of the holders; see `who`."""
+        """Return the names of the holders; see `who`."""
         return [entry.value for entry in self._holders()]
 
     def __enter__(self) -> int:
@@ -43,7 +45,7 @@ class BaseLock(Holder):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Raises: LeaseExpired, unless the block has failed anyway."""
+        """Release. Raises: LeaseExpired, if the turn was lost and the block did not raise itself."""
         try:
             self.release()
         except LeaseExpired:
@@ -52,55 +54,57 @@ class BaseLock(Holder):
 
 
 class Lock(BaseLock):
-    """One holder at a time, among all threads of all programs, in order of arrival.
+    """A lock with one holder at a time among all threads of all programs, granted in order of arrival.
 
     >>> with Lock(client, "report") as token:                  # doctest: +SKIP
     ...     write_report()
 
-    A holder that dies loses it after `ttl` seconds. So does one that does not run for so long, and it may notice too
-    late: what must not be written then goes through `transaction`, or carries the token, which rises with every holder,
-    to a place that refuses lower ones than it has seen.
+    A holder that dies or is paused loses the lock after `ttl` seconds, and a paused one may notice that too late. To
+    prevent its late writes, make them through `transaction`. For other systems, pass along the token, which increases
+    with every holder, and have them reject tokens below the highest they have seen.
 
-    A turn belongs to the thread that acquired it, and lasts until that thread releases it or ends, or the client is
-    closed. Not reentrant: a thread that has it gets Conflict, not a deadlock. Threads may share a Lock; they exclude
-    each other.
+    The lock belongs to the thread that acquired it, until that thread releases it or ends, or the client is closed. It
+    is
+    not reentrant: acquiring it again raises Conflict instead of deadlocking. Threads may share a Lock object, and still
+    exclude each other.
     """
 
     def __init__(
         self, client: HasKV, name: str, ttl: float = 10, *, who: str | None = None, timeout: float | None = None
     ) -> None:
-        """
+        """Refer to the lock with this name.
+
         Args:
-            who: the holder's name in `holders` and in errors; None: the program and its process id.
-            timeout: the longest wait of `with` and `acquire`, in seconds; None: no limit.
+            who: The holder's name in `holders` and in errors. By default, the program and its process id.
+            timeout: The longest wait of `with` and `acquire`, in seconds. By default there is no limit.
         """
         super().__init__(client, Queue("lock", name), ttl, who, timeout)
 
 
 class ReadWriteLock:
-    """Many readers or one writer, in order of arrival: a waiting writer holds up later readers.
+    """A lock for many readers or one writer, granted in order of arrival: a waiting writer blocks later readers.
 
     >>> catalog = ReadWriteLock(client, "catalog")             # doctest: +SKIP
     >>> with catalog.read:                                     # doctest: +SKIP
     ...     look_up()
 
     Attributes:
-        read, write: each is used as a Lock. A thread that holds one of them gets Conflict if it asks for either.
+        read, write: Each is used like a Lock. A thread that holds one of them gets Conflict if it asks for either.
     """
 
     def __init__(
         self, client: HasKV, name: str, ttl: float = 10, *, who: str | None = None, timeout: float | None = None
     ) -> None:
-        """`who`, `timeout`: see Lock."""
+        """See Lock for the arguments."""
         check_kind(client, "ReadWriteLock", in_loop=False)
         self.read = BaseLock(client, ReadWriteQueue(name, writes=False), ttl, who, timeout)
         self.write = BaseLock(client, ReadWriteQueue(name, writes=True), ttl, who, timeout)
 
 
 class Semaphore(BaseLock):
-    """`limit` holders at a time; otherwise as Lock. All who use the same name should give the same limit.
+    """A Lock with up to `limit` holders at a time. All users of one name should pass the same limit.
 
-    A `transaction` is refused once the holder's own place is gone.
+    A holder's `transaction` fails once that holder has lost its own place.
     """
 
     def __init__(
@@ -113,12 +117,12 @@ class Semaphore(BaseLock):
         who: str | None = None,
         timeout: float | None = None,
     ) -> None:
-        """`who`, `timeout`: see Lock."""
+        """See Lock for the other arguments."""
         super().__init__(client, SemaphoreQueue(name, limit), ttl, who, timeout)
 
 
 class Election(Holder):
-    """One candidate leads at a time; if it dies or resigns, the next one does, in order of arrival.
+    """A leader election. When the leader dies or resigns, the next candidate in order of arrival takes over.
 
     >>> election = Election(client, "scheduler")               # doctest: +SKIP
     >>> election.campaign("127.0.0.1:8000")                    # doctest: +SKIP
@@ -130,26 +134,27 @@ class Election(Holder):
         super().__init__(client, Queue("election", name), ttl)
 
     def campaign(self, value: str, timeout: float | None = None) -> int:
-        """Stand, and wait until this thread leads, `timeout` seconds at most.
+        """Become a candidate, and wait at most `timeout` seconds until this thread is the leader.
 
         Args:
-            value: what others are told about the leader: a name, an address.
-        Returns: the token; see Lock. Raises: Timeout; Conflict, if this thread leads already.
+            value: The result of `leader` while this thread leads, such as a name or an address.
+        Returns: The fencing token; see Lock.
+        Raises: Timeout; Conflict, if this thread is already the leader.
         """
         token = self._take(text(value, "a candidate's value"), timeout, blocking=True)
         assert token is not None
         return token
 
     def resign(self) -> None:
-        """Let the next one lead. Raises: Conflict (this thread does not lead), LeaseExpired (it lost that before)."""
+        """Step down. Raises: Conflict, if this thread is not the leader; LeaseExpired, if it lost the role."""
         self._give_back()
 
     def leader(self) -> str | None:
-        """The leader's value; None if there is no leader."""
+        """Return the leader's value, or None if there is no leader."""
         return run(self._client.kv, leader(self._queue))
 
     def observe(self) -> Iterator[str | None]:
-        """The leader's value, and again whenever it has changed, without end. Leaders of a moment may be left out."""
+        """Yield the leader's value now and after every change, without end. Brief leaders may be skipped."""
         last: object = self
         while True:
             last = value = run(self._client.kv, next_state(self._queue.prefix, lambda: leader(self._queue), last))

@@ -274,7 +274,7 @@ class SemaphoreQueue(Queue):
 
     def __init__(self, name: str, limit: int) -> None:
         if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
-            raise InvalidInput(f"limit: a whole number from 1 on, not {limit!r}")
+            raise InvalidInput(f"limit must be a whole number of at least 1, not {limit!r}")
         super().__init__("semaphore", name)
         self.capacity = self._limit = min(limit, 1 << 30)
         self._queue_prefix = path("semaphore-queue", name)

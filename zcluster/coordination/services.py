@@ -1,4 +1,4 @@
-"""Who offers what, and where: `client.register` and `client.services`.
+"""Service discovery: `client.register` and `client.services`.
 
 zcluster/service/SERVICE/NAME    an address, bound to the lease of the process that registered it
 """
@@ -23,10 +23,11 @@ CLOSE_S: Final = 2.0
 
 
 class Registration:
-    """In the list until it is closed, its client is closed, or its process ends. Also a context manager.
+    """An entry in a service's list, until it or its client is closed or its process ends. A context manager.
 
-    After `ttl` seconds in which the process did not run, or did not reach the cluster, the entry is gone; it comes back
-    as soon as that is over.
+    The entry disappears if the process does not run or cannot reach the cluster for `ttl` seconds, and returns as soon
+    as
+    the process recovers.
     """
 
     def __init__(self, client: HasKV, service: str, address: str, ttl: float, name: str | None) -> None:
@@ -49,7 +50,7 @@ class Registration:
         lease.on_lost(self._on_lost)
 
     def _on_lost(self) -> None:
-        """Called by a thread that must not wait."""
+        """Handle the loss of the lease. The calling thread must not block."""
         if not self._closed.is_set():
             threading.Thread(target=self._enter_again, name="zcluster-register", daemon=True).start()
 
@@ -69,7 +70,7 @@ class Registration:
                 return
 
     def close(self) -> None:
-        """Leave the list, at once. Idempotent. If the cluster cannot be asked, the entry ends with its ttl."""
+        """Remove the entry at once. If the cluster is unreachable, it expires with its ttl. Idempotent."""
         if not self._closed.is_set() and self._pid == os.getpid():  # it is not a forked child's
             self._closed.set()
             with suppress(Error):
@@ -85,7 +86,7 @@ class Registration:
 
 
 class Services(dict[str, str]):
-    """Name -> address of the living ones, when it was asked for."""
+    """A mapping from name to address of the instances that were alive at the time of the query."""
 
     def __init__(self, client: HasKV, service: str) -> None:
         check_client(client, "services")
@@ -94,12 +95,12 @@ class Services(dict[str, str]):
         super().__init__(run(client.kv, self._living()))
 
     def watch(self) -> Iterator[dict[str, str]]:
-        """The living ones, and again whenever they have changed, without end."""
+        """Yield the live instances now and after every change, without end."""
         last: object = None
         while True:
-            last = found = run(self._client.kv, next_state(self._prefix, self._living, last))
-            yield found
+            last = living = run(self._client.kv, next_state(self._prefix, self._living, last))
+            yield living
 
     def _living(self) -> Steps[dict[str, str]]:
-        found = yield lambda kv, seconds: kv.list(self._prefix, timeout=seconds)
-        return {key[len(self._prefix) :]: address.decode() for key, address in found.items()}
+        entries = yield lambda kv, seconds: kv.list(self._prefix, timeout=seconds)
+        return {key[len(self._prefix) :]: address.decode() for key, address in entries.items()}

@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 from zcluster import wire
-from zcluster.client.channel import OFTEN, SocketSet
+from zcluster.client.channel import DATAGRAMS_AFTER, SocketSet
 from zcluster.transport.datagrams import DATAGRAM_BYTES_MAX
 from zcluster.transport.links import ClientRequest, ClientSocket
 
@@ -43,7 +43,7 @@ class World:
     def ask_often(self) -> None:
         """Until datagrams are agreed on."""
         sent = 0
-        while sent < OFTEN:
+        while sent < DATAGRAMS_AFTER:
             sent += self.client.send(KEY, SMALL)
             self.client.receive(KEY)
         while len(self.client._links) < 1 or not self.client._links[KEY].accepted:

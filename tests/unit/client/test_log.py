@@ -55,11 +55,11 @@ def test_new_leader_is_told_by_name_and_the_handler_may_use_the_client(three: Fa
 
 
 def test_silent_node_is_told_once_for_each_search(ready: Driver) -> None:
-    ready.session.news.clear()
+    ready.session.log_messages.clear()
     ready.put("k", timeout_ms=60_000)
     ready.flush()
     ready.advance(30_000)
-    assert [news.text for news in ready.session.news].count("no answer: asking all nodes who leads") == 1
+    assert [news.text for news in ready.session.log_messages].count("no answer: asking all nodes who leads") == 1
 
 
 def test_program_that_asks_for_nothing_hears_nothing() -> None:

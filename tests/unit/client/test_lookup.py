@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from tests.unit.client.fake_cluster import FakeCluster
-from zcluster.client.lookup import AGAIN_NS, Lookup, find_nodes, why_silent
+from zcluster.client.lookup import REREAD_NS, Lookup, find_nodes, why_silent
 from zcluster.client.session import Nodes
 from zcluster.config import save_spec
 
@@ -15,18 +15,18 @@ def test_who_is_new_and_who_is_gone(three: FakeCluster) -> None:
     save_spec(msgspec.structs.replace(full, nodes=full.nodes[1:]))
     nodes, lookup = Nodes((1, 2), read_target=0), Lookup(msgspec.structs.replace(full, nodes=full.nodes[:2]), 0)
     assert sorted(lookup.endpoints) == [1, 2]
-    assert lookup.look(nodes, AGAIN_NS) == ([], {}), "it was looked a moment ago"
-    gone, found = lookup.look(nodes, AGAIN_NS + 1)
+    assert lookup.refresh(nodes, REREAD_NS) == ([], {}), "it was looked a moment ago"
+    gone, found = lookup.refresh(nodes, REREAD_NS + 1)
     assert (gone, list(found)) == ([1], [3])
     assert nodes.known == {2}, "the new one is added once it is connected"
-    assert lookup.look(nodes, AGAIN_NS + 2) == ([], {})
+    assert lookup.refresh(nodes, REREAD_NS + 2) == ([], {})
 
 
 def test_unreadable_description_forgets_nobody(three: FakeCluster) -> None:
     nodes, lookup = Nodes((1, 2, 3), read_target=0), Lookup(three.spec, 0)
     save_spec(msgspec.structs.replace(three.spec, cluster_id="another"))
     assert find_nodes(three.spec) == {}
-    assert lookup.look(nodes, AGAIN_NS + 1) == ([], {})
+    assert lookup.refresh(nodes, REREAD_NS + 1) == ([], {})
     assert nodes.known == {1, 2, 3}
 
 

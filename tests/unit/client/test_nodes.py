@@ -52,9 +52,9 @@ def test_nodes_are_asked_with_backoff() -> None:
     nodes = make()
     now, asked = 7, []
     while now < 5_000 * MS:
-        if nodes.whom_to_ask(now):
+        if nodes.nodes_to_ask(now):
             asked.append(now)
-            assert list(nodes.whom_to_ask(now)) == []
+            assert list(nodes.nodes_to_ask(now)) == []
         now = max(now + MS, nodes.ask_at)
     pauses = [after - before for before, after in itertools.pairwise(asked)]
     assert pauses[:5] == [ASK_NS, 2 * ASK_NS, 4 * ASK_NS, 8 * ASK_NS, ASK_NS_MAX]
@@ -62,7 +62,7 @@ def test_nodes_are_asked_with_backoff() -> None:
     assert nodes.searching
     nodes.learn(1, 2, 3)
     assert not nodes.searching
-    nodes.whom_to_ask(now)
+    nodes.nodes_to_ask(now)
     assert nodes.ask_at == now + ASK_NS, "the pauses begin anew"
     nodes.learn(1, 2, 3)
     assert not nodes.searching, "it leads still"
@@ -71,7 +71,7 @@ def test_nodes_are_asked_with_backoff() -> None:
 def test_removed_nodes_get_no_requests() -> None:
     nodes = make()
     assert nodes.keep({2, 8}) == [1, 3]
-    assert list(nodes.whom_to_ask(1)) == [2]
+    assert list(nodes.nodes_to_ask(1)) == [2]
     assert nodes.read_target == 2
     assert not nodes.read_from(3)
     assert nodes.keep(()) == [2]

@@ -334,7 +334,7 @@ def test_replaced_cluster_fails_only_doubtful_writes(ready: Driver) -> None:
     ready.flush()
     assert len(ready.sends()) == 2
     ready.put("waits")
-    ready.session.begin_anew("another")
+    ready.session.switch_cluster("another")
     assert isinstance(outcome(ready, "sent"), Unknown)
     assert ready.session.nodes.known == set()
     ready.session.add_replica(9, ready.now)

@@ -231,7 +231,7 @@ def test_what_a_cluster_refuses(kv: KV, cluster: FakeCluster) -> None:
 def test_another_cluster_in_its_place(cluster: FakeCluster) -> None:
     kv = KV(cluster.spec)
     watch = kv.watch()
-    kv.backend._connected().with_session(lambda session, _: session.begin_anew("fake"))
+    kv.backend._connected().with_session(lambda session, _: session.switch_cluster("fake"))
     with pytest.raises(Compacted):
         next(watch)
     kv.close()

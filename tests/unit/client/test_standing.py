@@ -274,7 +274,7 @@ def test_another_cluster_in_its_place(led: Driver) -> None:
     reader = Kept("", 5)
     lease = held(led, 3)
     watched(led, reader)
-    led.session.begin_anew("another")
+    led.session.switch_cluster("another")
     led.session.add_replica(4, led.now)
     led.leader(4, 1, said_by=4)
     assert [receiver for receiver, _ in tell(led)] == [lease, reader]

@@ -2,8 +2,8 @@
 
     lease = client.lease(ttl=10)  -->  kept alive in the background  -->  revoked, dropped, or lost with its program
 
-A lease counts its time from when it *asked* the cluster, which counts from when it answers. So its holder stops
-believing in it before the cluster ends it, whatever is slow or stands still.
+The holder counts a lease's time from its request, and the cluster from its answer. So the holder always considers the
+lease expired before the cluster ends it, regardless of delays and pauses.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from zcluster.wire import TTL_MS_MAX, TTL_MS_MIN
 GRANT_BYTES: Final = 32
 """The approximate size of a grant or a revoke."""
 END_TIMEOUT_S = 10.0
-"""For revoking at the end of a `with` block, at most; a lease that cannot be revoked ends by itself."""
+"""The longest wait for the revoke at the end of a `with` block. If that fails, the lease expires."""
 
 
 def ttl_ms(ttl: float) -> int:
-    """Seconds to milliseconds, rounded up. Raises: InvalidInput."""
+    """Check a ttl in seconds, and convert it to milliseconds, rounding up. Raises: InvalidInput."""
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not TTL_MS_MIN <= ttl * 1000 <= TTL_MS_MAX:
         raise InvalidInput(f"ttl: seconds, from {TTL_MS_MIN / 1000:g} to {TTL_MS_MAX // 1000} (30 days), not {ttl!r}")
     return math.ceil(ttl * 1000)
@@ -41,14 +41,15 @@ def _call_now(function: Callable[[], object]) -> None:
 
 
 class HeldLease:
-    """A lease as its holder knows it. It belongs to the process that took it: a forked child does not have it.
+    """The holder's view of a lease. It belongs to the process that took it; a forked child does not hold it.
 
     Attributes:
-        id: what the cluster knows it by.
-        ttl: in seconds; so long its keys stay when its holder is gone.
-        ttl_ns: the same.
-        valid_until: the cluster will not have ended it before.
-        ended: it is over, lost or revoked.
+        id: The lease's id in the cluster.
+        ttl: The seconds for which its keys outlive the holder.
+        ttl_ns: The same in nanoseconds.
+        valid_until: The monotonic time before which the cluster will not end the lease.
+        ended: The lease was lost or revoked.
+        call_soon: Schedules the `on_lost` callbacks. A backend that reports losses under a lock replaces it.
     """
 
     def __init__(self, ttl: float) -> None:
@@ -65,11 +66,11 @@ class HeldLease:
 
     @property
     def alive(self) -> bool:
-        """Whether the cluster still has it, for certain. Once False, always False."""
+        """Whether the cluster certainly still has the lease. Once False, it stays False."""
         return not self.ended and time.monotonic_ns() < self.valid_until and self._forks == liveness.forks
 
     def on_lost(self, callback: Callable[[], object]) -> None:
-        """Call `callback` once, if the lease ends without being revoked; at once if it has."""
+        """Call `callback` once if the lease ends without being revoked, or at once if it already has."""
         self._callbacks.append(callback)
         if not self._revoked and self.valid_until and not self.alive and self._forks == liveness.forks:
             self._call_back()
@@ -84,13 +85,16 @@ class HeldLease:
 
                 getLogger("zcluster").exception("on_lost: a callback raised an exception")
 
-    # -- what asks for it ---------------------------------------------------------------------------------------------
+    # -- the grant ----------------------------------------------------------------------------------------------------
     def request(self) -> Op:
-        """The operation that grants it."""
+        """Return the operation that grants this lease."""
         return (wire.OP_GRANT, self.id, self._ttl_ms)
 
     def granted(self, asked_at: Nanoseconds) -> Self:
-        """The cluster has granted it, asked then. Keep it alive from now on. Raises: Timeout, if it is over already."""
+        """Start keeping the lease alive after its grant, which was requested at `asked_at`.
+
+        Raises: Timeout, if the lease has already expired.
+        """
         self.confirm(asked_at)
         if not self.alive:
             raise Timeout("the cluster took longer to grant the lease than its ttl; ask for a longer one")
@@ -98,20 +102,20 @@ class HeldLease:
         return self
 
     def _keep_alive(self) -> None:
-        """Give it to the session of its client, if it has one."""
+        """Hand the lease to its backend for renewal."""
 
-    # -- what the session needs ---------------------------------------------------------------------------------------
+    # -- renewal -------------- ---------------------------------------------------------------------------------------
     @property
     def renew_at(self) -> Nanoseconds:
-        """A third of its ttl after it was last asked for."""
+        """The time of the next renewal: a third of the ttl after the last confirmed request."""
         return self.valid_until - 2 * self.ttl_ns // 3
 
     def confirm(self, asked_at: Nanoseconds) -> None:
-        """The cluster had it after `asked_at`, and its ttl began anew then."""
+        """Note that the cluster restarted the ttl in answer to a request sent at `asked_at`."""
         self.valid_until = max(self.valid_until, asked_at + self.ttl_ns)
 
     def receive(self, answer: None) -> None:
-        """It was lost."""
+        """Note that the lease was lost."""
         self.ended = True
 
     def _end(self) -> None:
@@ -124,7 +128,7 @@ class HeldLease:
 def live_lease_id(lease: object) -> int:
     """Return the id of a lease that can still hold keys. Raises: WrongType, InvalidInput, LeaseExpired."""
     if not isinstance(lease, HeldLease):
-        raise WrongType(f"lease must be what client.lease() has given, not {type(lease).__name__}")
+        raise WrongType(f"lease must be a lease from client.lease(), not {type(lease).__name__}")
     if not lease.valid_until:
         raise InvalidInput("this lease was not granted yet: `await` it, or use it with `async with`")
     if not lease.alive:
@@ -141,7 +145,7 @@ class LeaseBackend(Protocol):
 
 
 class Lease(HeldLease):
-    """Made by `client.lease()`. Kept alive by the client's own thread until it is revoked or dropped.
+    """A lease from `client.lease()`. The client's background thread keeps it alive until it is revoked or dropped.
 
     >>> with client.lease(ttl=10) as lease:                    # doctest: +SKIP
     ...     client.kv.put("workers/7", b"busy", lease=lease)
@@ -152,7 +156,7 @@ class Lease(HeldLease):
         self._backend = backend  # a backend closes when it is dropped
 
     def grant(self, timeout: float) -> Lease:
-        """Ask the cluster for it, and keep it alive from then on."""
+        """Request the lease from the cluster, and start keeping it alive."""
         asked_at = time.monotonic_ns()
         self._backend.write(self.request(), GRANT_BYTES, timeout)
         return self.granted(asked_at)
@@ -161,7 +165,7 @@ class Lease(HeldLease):
         self._backend.keep_alive(self)
 
     def revoke(self, *, timeout: float = 10) -> bool:
-        """End it, and delete its keys. Returns: whether the cluster still had it."""
+        """End the lease and delete its keys. Return whether the cluster still had it."""
         self._end()
         existed: bool = self._backend.write((wire.OP_REVOKE, self.id), GRANT_BYTES, timeout)
         return existed
@@ -172,7 +176,7 @@ class Lease(HeldLease):
             self.call_soon(self._begin_callbacks)
 
     def _begin_callbacks(self) -> None:
-        """In a thread of their own: whoever takes his time holds nobody up."""
+        """Run the callbacks in a thread of their own, so that a slow one does not delay the client."""
         try:
             threading.Thread(target=self._call_back, name="zcluster-lease-lost", daemon=True).start()
         except (RuntimeError, MemoryError):  # no more threads
@@ -184,7 +188,7 @@ class Lease(HeldLease):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Revoke it. Where that cannot be done it ends by itself, after its ttl."""
+        """Revoke the lease. If that fails, it expires after its ttl."""
         if self.alive:
             try:
                 self.revoke(timeout=min(self.ttl, END_TIMEOUT_S))
@@ -193,7 +197,7 @@ class Lease(HeldLease):
 
 
 class AsyncLease(HeldLease):
-    """Made by `client.aio.lease()`; see Lease. `await` it, or use `async with`. Kept alive by the event loop."""
+    """A lease from `client.aio.lease()`, kept alive by the event loop. `await` it, or use `async with`."""
 
     def __init__(self, backend: LeaseBackend, ttl: float, timeout: float) -> None:
         super().__init__(ttl)

@@ -1,9 +1,9 @@
-"""The requests of one `kv.list` or `kv.count`, page after page. PURE: no clock, no sockets.
+"""The requests of one `kv.list` or `kv.count`, page after page. Pure: no clock, no sockets.
 
     first page (the caller's consistency) --> the answering replica pins its revision
     further pages --> that replica, that revision --> it has lost the revision: start again
 
-A cluster older than version 4 cannot pin a revision. There a listing reads pages that are each of their own moment.
+A cluster older than version 4 cannot pin a revision. There a listing reads each page at a different revision.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Listing:
         if not self._scans:
             self._take_plain(page)
             return
-        content, self._cursor, self._revision, replica = page  # the session adds who answered
+        content, self._cursor, self._revision, replica = page  # the session adds the replica that answered
         if self._with_values:
             self.pairs.update(zip(content[::2], content[1::2], strict=True))
         self.count = len(self.pairs) if self._with_values else self.count + content

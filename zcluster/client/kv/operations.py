@@ -33,7 +33,7 @@ __all__ = [
 
 
 class OperationBuilder:
-    """Checks keys and values against a cluster's settings, and makes operations of them."""
+    """Checks arguments against a cluster's limits, and builds operations from them."""
 
     def __init__(self, settings: Settings) -> None:
         self._key_bytes_max = settings.key_bytes_max
@@ -42,7 +42,7 @@ class OperationBuilder:
         self.transaction_ops_max = settings.transaction_ops_max
 
     def key(self, key: Any) -> str:
-        """`key` as plain str. Raises: WrongType, InvalidInput, TooLarge."""
+        """Return `key` as a plain str. Raises: WrongType, InvalidInput, TooLarge."""
         if type(key) is str and len(key) <= self._short_key and key.isascii():
             return key
         plain = text(key, "a key")
@@ -52,7 +52,7 @@ class OperationBuilder:
         return plain
 
     def value(self, value: Any, what: str = "a value") -> bytes:
-        """`value` as plain bytes. Raises: WrongType, TooLarge."""
+        """Return `value` as plain bytes. Raises: WrongType, TooLarge."""
         if type(value) is not bytes:
             if not isinstance(value, bytes):
                 raise WrongType(f"{what} must be bytes, not {type(value).__name__}")
@@ -62,7 +62,7 @@ class OperationBuilder:
         plain: bytes = value
         return plain
 
-    # Each returns (operation, its size on the wire in bytes, about). The most frequent ones spare themselves calls.
+    # Each method returns (operation, its approximate size in bytes). The most frequent ones inline their checks.
     def put(self, key: str, value: bytes) -> tuple[Op, int]:
         if type(key) is not str or len(key) > self._short_key or not key.isascii():
             key = self.key(key)
@@ -78,9 +78,9 @@ class OperationBuilder:
         lease: HeldLease | None,
         being_granted: Collection[HeldLease] = (),
     ) -> tuple[Op, int]:
-        """A `put` whose key goes by itself: after `ttl` seconds, or with the lease. Raises also: LeaseExpired.
+        """Build a `put` whose key expires after `ttl` seconds, or with the lease. Raises also: LeaseExpired.
 
-        being_granted: leases that the cluster will have granted by then.
+        `being_granted` has the leases that earlier operations of the same pipeline grant.
         """
         key, value = self.key(key), self.value(value)
         size_bytes = len(key) + len(value) + 2 * OP_BYTES
@@ -170,9 +170,9 @@ def decode(op: Op, result: Any) -> Any:
 
 
 def checked_revision(revision: Any) -> int:
-    """Raises: InvalidInput."""
+    """Check a revision. Raises: InvalidInput."""
     if type(revision) is not int or not 0 <= revision < 1 << 63:
-        raise InvalidInput(f"a revision is a whole number from 0 on, not {revision!r}")
+        raise InvalidInput(f"a revision is a non-negative whole number, not {revision!r}")
     return revision
 
 
@@ -184,23 +184,23 @@ def checked_watch(prefix: Any, since: Any, previous: Any) -> tuple[str, int | No
 
 
 def checked_range(prefix: Any, after: Any, limit: Any) -> tuple[str, str | None, int | None]:
-    """The arguments of a listing. Raises: WrongType, InvalidInput."""
+    """Check the arguments of a listing. Raises: WrongType, InvalidInput."""
     if limit is not None:
         if isinstance(limit, bool) or not isinstance(limit, int):
             raise WrongType(f"limit must be a whole number or None, not {type(limit).__name__}")
         if limit < 0:
-            raise InvalidInput(f"limit: a number of keys from 0 on, or None for all, not {limit}")
+            raise InvalidInput(f"limit: 0 or more keys, or None for all, not {limit}")
         limit = min(int(limit), COUNTER_MAX)
     return text(prefix, "a prefix"), None if after is None else text(after, "after"), limit
 
 
 def list_page(prefix: str, after: str | None, limit: int | None = None) -> Op:
-    """One page of a listing; the cluster cuts it at about 1 MiB."""
+    """Build the request for one page of a listing. The cluster cuts a page at about 1 MiB."""
     return (wire.OP_LIST, prefix, after, LIST_COUNT_MAX if limit is None else max(1, min(limit, LIST_COUNT_MAX)))
 
 
 def take_page(listed: dict[str, bytes], page: list[Any]) -> str | None:
-    """Add a page [[key, value, ...], more] to `listed`. Returns: the key to go on after, None at the end."""
+    """Add a page, [[key, value, ...], more], to `listed`. Return the key to continue after, or None at the end."""
     pairs, more = page
     listed.update(zip(pairs[::2], pairs[1::2], strict=True))
     return pairs[-2] if more and pairs else None

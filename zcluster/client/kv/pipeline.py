@@ -1,8 +1,8 @@
-"""Several operations as one frame: in order, at once, but not atomic.
+"""Pipelines: several operations in one frame, applied in order but not atomically.
 
-Not atomic means: each operation succeeds or fails by itself, and an error (a failed `cas` is none) does not keep the
-later ones from being applied. The frame as a whole is applied at most once, and no other client's operation comes
-between its own. A pipeline that only reads is not written to the log.
+Each operation succeeds or fails on its own, and an error does not stop the later ones. (A `cas` that does not match is
+not an error.) The frame is applied at most once, with no other client's operation in between. A pipeline that only
+reads bypasses the log.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _PENDING: Final = object()
 
 
 class PipelineResult(Generic[T]):
-    """Stands for the result of one operation until the pipeline was executed, or the transaction committed."""
+    """A placeholder for one operation's result, filled when its pipeline or transaction has run."""
 
     __slots__ = ("_limit", "_value")
     _limit: int | None  # of a listing
@@ -42,7 +42,7 @@ class PipelineResult(Generic[T]):
         return self._value is not _PENDING
 
     def result(self) -> T:
-        """The operation's result. Raises: its error; InvalidInput before there is one."""
+        """Return the operation's result. Raises: its error; InvalidInput, if it has not run yet."""
         if self._value is _PENDING:
             raise InvalidInput(
                 "not executed yet: call execute() or leave the `with` block; for a transaction, commit()"
@@ -57,14 +57,14 @@ class PipelineResult(Generic[T]):
 
 
 class Operations(ABC):
-    """The operations queued so far, of a pipeline or a branch of a transaction. Not for several threads at once."""
+    """The queued operations of a pipeline, or of a branch of a transaction. Not thread-safe."""
 
     def __init__(self, builder: OperationBuilder) -> None:
         self._builder = builder
         self._ops: Ops = []
         self._results: builtins.list[PipelineResult[Any]] = []
         self._size_bytes = 0
-        self._asked: dict[HeldLease, int] = {}  # leases that are granted here, and by which operation
+        self._asked: dict[HeldLease, int] = {}  # the leases that this pipeline grants, with their positions
 
     def __len__(self) -> int:
         return len(self._ops)
@@ -72,7 +72,7 @@ class Operations(ABC):
     def put(
         self, key: str, value: bytes, *, ttl: float | None = None, lease: HeldLease | None = None
     ) -> PipelineResult[int]:
-        """Result: the revision. `ttl`, `lease`: see KV.put."""
+        """Queue a `KV.put`. Its result is the revision."""
         if ttl is None and lease is None:
             return self._add(self._builder.put(key, value))
         return self._add(self._builder.put_expiring(key, value, ttl, lease, self._asked))
@@ -82,38 +82,43 @@ class Operations(ABC):
     @overload
     def get(self, key: str, *, meta: Literal[True]) -> PipelineResult[Versioned]: ...
     def get(self, key: str, *, meta: bool = False) -> PipelineResult[Any]:
-        """Result: the value as left by the operations before, or None; with `meta` a Versioned."""
+        """Queue a `KV.get`, which sees the earlier operations. Its result is the value, None, or a Versioned."""
         return self._add(self._builder.get_meta(key) if meta else self._builder.get(key))
 
     def delete(self, key: str) -> PipelineResult[bool]:
-        """Result: whether the key existed."""
+        """Queue a `KV.delete`. Its result is whether the key existed."""
         return self._add(self._builder.delete(key))
 
     def append(self, key: str, data: bytes) -> PipelineResult[bytes]:
-        """Result: the new value."""
+        """Queue a `KV.append`. Its result is the new value."""
         return self._add(self._builder.append(key, data))
 
     def increment(self, key: str, by: int = 1, *, ttl: float | None = None) -> PipelineResult[int]:
-        """Result: the new number. `ttl`: see KV.increment."""
+        """Queue a `KV.increment`. Its result is the new number."""
         return self._add(self._builder.increment(key, by, ttl))
 
     def renew(self, key: str, ttl: float | None = None) -> PipelineResult[bool]:
-        """Result: whether the key exists. See KV.renew."""
+        """Queue a `KV.renew`. Its result is whether the key exists."""
         return self._add(self._builder.renew(key, ttl))
 
     def count(self, prefix: str = "") -> PipelineResult[int]:
-        """Result: the number of keys with the prefix. More than 10,000 are TooLarge."""
+        """Queue a `KV.count`. Its result is the number of keys, or TooLarge above 10,000."""
         return self._add(self._builder.count(prefix))
 
     def delete_prefix(self, prefix: str) -> PipelineResult[int]:
-        """Result: the number of keys deleted. More than 10,000 are TooLarge, and none is deleted."""
+        """Queue a `KV.delete_prefix`. Its result is the number of keys deleted.
+
+        Above 10,000 keys the result is TooLarge, and no key is deleted.
+        """
         return self._add(self._builder.delete_prefix(prefix))
 
     def list(
         self, prefix: str = "", *, after: str | None = None, limit: int | None = None
     ) -> PipelineResult[dict[str, bytes]]:
-        """Result: as of KV.list. TooLarge, for this result alone, if that is more than about 1 MiB or 10,000 keys
-        (2,500 in a pipeline that only reads)."""
+        """Queue a `KV.list`. Its result is the dictionary of keys and values.
+
+        That result alone is TooLarge above about 1 MiB or 10,000 keys (2,500 in a pipeline that only reads).
+        """
         prefix, after, limit = checked_range(prefix, after, limit)
         result = self._add((list_page(prefix, after, limit), len(prefix) + len(after or "") + OP_BYTES))
         result._limit = limit
@@ -130,11 +135,11 @@ class Operations(ABC):
 
     @abstractmethod
     def _check_room(self, size_bytes: int) -> None:
-        """For one more operation. Raises: TooLarge."""
+        """Check that one more operation of this size fits. Raises: TooLarge."""
 
 
 def settle(ops: Ops, results: list[PipelineResult[Any]], values: list[Any]) -> list[Any]:
-    """Give the `values` that the cluster answered to those who wait for them. Returns them as callers see them."""
+    """Decode the backend's `values`, fill the placeholders with them, and return them."""
     for i, (op, result, value) in enumerate(zip(ops, results, values, strict=True)):
         if (decoder := TABLE[op[0]].decode) is not None and not isinstance(value, Exception):
             value = decoder(value)
@@ -145,7 +150,7 @@ def settle(ops: Ops, results: list[PipelineResult[Any]], values: list[Any]) -> l
 
 
 def settle_all(results: list[PipelineResult[Any]], error: Exception) -> None:
-    """They all have the same error."""
+    """Fill all placeholders with the same error."""
     for result in results:
         result._value = error
 
@@ -158,7 +163,7 @@ def _whole_page(page: list[Any], limit: int | None) -> dict[str, bytes] | TooLar
 
 
 class _Frame(NamedTuple):
-    """What is sent."""
+    """The operations of one execution."""
 
     ops: Ops
     results: list[PipelineResult[Any]]
@@ -167,7 +172,7 @@ class _Frame(NamedTuple):
     asked_at: Nanoseconds
 
     def settle(self, values: list[Any]) -> list[Any]:
-        """As `settle`; and what leases were granted are kept alive from now on."""
+        """Call `settle`, and start keeping the granted leases alive."""
         settle(self.ops, self.results, values)
         for lease, place in self.asked.items():
             if not isinstance(values[place], Exception):
@@ -181,27 +186,31 @@ class _Frame(NamedTuple):
 
 class _PipelineOperations(Operations, Generic[Held]):
     def __init__(self, builder: OperationBuilder, timeout: float, new_lease: Callable[[float], Held]) -> None:
-        """`new_lease`: one with this ttl that was not granted yet."""
+        """`new_lease` returns a lease with the given ttl that has not been granted yet."""
         super().__init__(builder)
         self._new_lease = new_lease
         self._timeout = timeout
 
     def lease(self, ttl: float = 30) -> Held:
-        """A lease that the next operations may use at once: `pipeline.put(key, value, lease=pipeline.lease(10))`. It is
-        alive once the pipeline was executed, and then its own result. See KV.lease."""
+        """Queue a `KV.lease`, and return the lease, which later operations of this pipeline may use.
+
+        For example: `pipeline.put(key, value, lease=pipeline.lease(10))`. The lease is alive once the pipeline has run,
+        and
+        is its own result.
+        """
         lease = self._new_lease(ttl)
         self._add((lease.request(), GRANT_BYTES))
         self._asked[lease] = len(self) - 1
         return lease
 
     def revoke(self, lease: Held) -> PipelineResult[bool]:
-        """End a lease and delete its keys. It is not kept alive from this call on. Result: as of Lease.revoke."""
+        """Queue a `Lease.revoke`, and stop keeping the lease alive at once. Its result is whether it existed."""
         result = self._add(((wire.OP_REVOKE, lease.id), GRANT_BYTES))
         lease._end()
         return result
 
     def cas(self, key: str, expected: bytes | None, new: bytes | None) -> PipelineResult[bool]:
-        """Result: whether `expected` (None: absent) was there and `new` (None: delete) took its place."""
+        """Queue a `KV.cas`. Its result is whether the value was `expected` and has been replaced."""
         return self._add(self._builder.cas(key, expected, new))
 
     def _check_room(self, size_bytes: int) -> None:
@@ -223,7 +232,7 @@ def _raise_first(values: list[Any]) -> None:
 
 
 class Pipeline(_PipelineOperations[Lease]):
-    """Made by `KV.pipeline()`.
+    """Operations that are sent together and applied in order, but not atomically. Create one with `KV.pipeline()`.
 
     >>> with kv.pipeline() as pipeline:                        # doctest: +SKIP
     ...     pipeline.put("a", b"1")
@@ -243,12 +252,13 @@ class Pipeline(_PipelineOperations[Lease]):
         self._send = send
 
     def execute(self, timeout: float | None = None) -> list[Any]:
-        """Send what was queued, as one frame, and wait. The pipeline is empty afterwards.
+        """Send the queued operations as one frame, and wait for their results. This empties the pipeline.
 
         Returns:
-            One result per operation, in order. The error of an operation (TooLarge, Busy, ...) stands in its place.
+            One result for each operation, in order. An operation's error (TooLarge, Busy, ...) takes its result's
+                place.
         Raises:
-            Unknown, NoQuorum, Timeout: about the frame as a whole.
+            Unknown, NoQuorum, Timeout: The frame as a whole has failed.
         """
         frame = self._take()
         if not frame.ops:
@@ -266,13 +276,13 @@ class Pipeline(_PipelineOperations[Lease]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Execute, unless the block failed. Raises: the first error of an operation, after all were applied."""
+        """Execute the pipeline unless the block raised. After all operations have run, raise the first error."""
         if kind is None:
             _raise_first(self.execute())
 
 
 class AsyncPipeline(_PipelineOperations[AsyncLease]):
-    """Made by `AsyncKV.pipeline()`; see Pipeline. Use `async with`, or `await pipeline.execute()`."""
+    """The Pipeline of `AsyncKV.pipeline()`. Use `async with`, or `await pipeline.execute()`."""
 
     def __init__(
         self,

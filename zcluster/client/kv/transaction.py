@@ -1,9 +1,9 @@
-"""Compare, then change: all of it as one step, or nothing.
+"""Transactions: comparisons and the changes that depend on them, applied atomically.
 
-    comparisons   all hold -> the transaction's operations are applied, in order
-                  else     -> those of `otherwise`
+    all comparisons hold  ->  the transaction's operations are applied in order
+    otherwise             ->  the operations of `otherwise` are
 
-Other than in a pipeline, an operation that fails undoes the others: nothing is applied, and `commit` raises its error.
+Unlike in a pipeline, a failing operation undoes the others: nothing is applied, and `commit` raises its error.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from zcluster.errors import InvalidInput, TooLarge
 
 
 class TransactionResult(NamedTuple):
-    """What became of a transaction. Its truth is `succeeded`.
+    """The outcome of a transaction. Its truth value is `succeeded`.
 
-    succeeded: whether all comparisons held.
-    results: of the operations that were applied, in order: the transaction's own, or those of `otherwise`.
+    Attributes:
+        succeeded: Whether all comparisons held.
+        results: The results of the branch that was applied, in order: the transaction's own, or `otherwise`.
     """
 
     succeeded: bool
@@ -33,10 +34,10 @@ class TransactionResult(NamedTuple):
 
 
 class Branch(Operations):
-    """Operations that are applied together; each gives a PipelineResult, which has a result after `commit`."""
+    """Operations that are applied together. Each returns a PipelineResult, which `commit` fills."""
 
     def __init__(self, builder: OperationBuilder, check_all: Callable[[int], None]) -> None:
-        """`check_all`: whether the whole transaction has room for so many bytes more."""
+        """`check_all` raises TooLarge if the whole transaction has no room for that many more bytes."""
         super().__init__(builder)
         self._check_all = check_all
 
@@ -45,7 +46,7 @@ class Branch(Operations):
 
 
 class _Transaction(Operations):
-    """What transactions of threads and of event loops have in common. Not for several threads at once."""
+    """The part of a transaction that is the same for threads and event loops. Not thread-safe."""
 
     def __init__(self, builder: OperationBuilder) -> None:
         super().__init__(builder)
@@ -55,13 +56,13 @@ class _Transaction(Operations):
         self.otherwise = Branch(builder, self._check_room)
 
     def compare(self, key: str, value: bytes | None) -> None:
-        """The key must have this value; None: there must be no such key."""
+        """Require that the key has this value. None requires that the key does not exist."""
         key = self._builder.key(key)
         value = None if value is None else self._builder.value(value)
         self._compare(key, value, len(key) + len(value or b"") + OP_BYTES)
 
     def compare_revision(self, key: str, revision: int) -> None:
-        """The key's value must be the one of this revision, as `get(key, meta=True)` gives it; 0: no such key."""
+        """Require that the key has this revision, from `get(key, meta=True)`. 0 requires that it does not exist."""
         key = self._builder.key(key)
         self._compare(key, checked_revision(revision), len(key) + OP_BYTES)
 
@@ -84,7 +85,7 @@ class _Transaction(Operations):
             raise TooLarge(f"a transaction has at most {PIPELINE_BYTES_MAX} bytes")
 
     def _operation(self) -> tuple[Op, int]:
-        """The transaction as one operation, and its size in bytes."""
+        """Return the transaction as one operation, with its size in bytes."""
         self._check_open()
         self._committed = True
         blob = wire.encode([self._comparisons, self._ops, self.otherwise._ops])
@@ -101,14 +102,14 @@ class _Transaction(Operations):
 
 
 class Transaction(_Transaction):
-    """Made by `KV.transaction()`.
+    """Comparisons, and operations that are applied atomically if they hold. Create one with `KV.transaction()`.
 
     >>> move = kv.transaction()                                # doctest: +SKIP
     >>> move.compare("stock", b"5")                            # doctest: +SKIP
     >>> move.put("stock", b"4")                                # doctest: +SKIP
     >>> now = move.otherwise.get("stock")                      # doctest: +SKIP
     >>> if not move.commit():                                  # doctest: +SKIP
-    ...     print("somebody was quicker:", now.result())
+    ...     print("the stock has changed:", now.result())
     """
 
     def __init__(self, builder: OperationBuilder, send: Callable[[Op, int, float], Any]) -> None:
@@ -116,10 +117,11 @@ class Transaction(_Transaction):
         self._send = send
 
     def commit(self, timeout: float = 10) -> TransactionResult:
-        """Send it, and wait.
+        """Send the transaction, and wait for its outcome.
 
-        Raises: Unknown, NoQuorum: as `put`. LeaseExpired, TooLarge, InvalidInput (an `increment` of what is no number):
-        the error of an operation that could not be applied; then none of them was.
+        Raises: Unknown or NoQuorum, as `put` does. If one operation cannot be applied, none is, and its error is
+        raised:
+            LeaseExpired, TooLarge, or InvalidInput (an `increment` of a value that is not a number).
         """
         op, size_bytes = self._operation()
         try:
@@ -130,7 +132,7 @@ class Transaction(_Transaction):
 
 
 class AsyncTransaction(_Transaction):
-    """Made by `AsyncKV.transaction()`; see Transaction."""
+    """The Transaction of `AsyncKV.transaction()`."""
 
     def __init__(self, builder: OperationBuilder, send: Callable[[Op, int, float], Awaitable[Any]]) -> None:
         super().__init__(builder)

@@ -1,8 +1,8 @@
-"""Watches: changes of keys as they happen, each once and in order, across changes of leader.
+"""Watches: changes of keys as they happen, each once and in order, across leader changes.
 
-    reader takes an answer  -->  the next one is asked for  -->  waits here, at most one ahead of the reader
+    the reader takes an answer  -->  the feed is asked for the next  -->  that answer waits here for the reader
 
-A reader may be as slow as it likes. If it falls further behind than the cluster's history reaches, it gets `Compacted`.
+A reader may be arbitrarily slow. If it falls behind the cluster's history, it gets `Compacted`.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ class Change(_ChangeFields):
     """One change of a key. It unpacks to `key, value, revision`.
 
     Attributes:
-        value: None if the key was deleted, or expired.
-        revision: of the store; it rises by one with each change.
-        previous: the value before the change, or None if the key was new. Always None without `previous=True`.
+        value: The new value, or None if the key was deleted or has expired.
+        revision: The store's revision, which increases by one with each change.
+        previous: The value before the change, or None if the key was new. Always None without `previous=True`.
     """
 
     previous: bytes | None = None
@@ -52,12 +52,12 @@ def wait_seconds(timeout: float | None) -> float | None:
     if timeout is None:
         return None
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout >= 0:
-        raise InvalidInput(f"timeout: seconds, a number from 0 on, or None to wait without a limit; not {timeout!r}")
+        raise InvalidInput(f"timeout: 0 or more seconds, or None to wait without a limit; not {timeout!r}")
     return min(timeout, TIMEOUT_S_MAX)
 
 
 def no_change(prefix: str, timeout: float | None) -> Timeout:
-    """Make the error of a watch's `next` whose time is over."""
+    """Return the error for a `next` that has timed out."""
     return Timeout(
         f"no change of a key with the prefix {prefix!r} arrived within {timeout:g} s; the watch is still open"
     )
@@ -77,13 +77,13 @@ class Feed(Protocol):
 
 
 class Reader(ABC):
-    """What watches of threads and of event loops have in common.
+    """The part of a watch that is the same for threads and event loops.
 
     Attributes:
-        prefix: of the keys.
-        revision: changes up to this one were received.
-        previous: changes come with the value before them.
-        closed: it has ended.
+        prefix: The prefix of the watched keys.
+        revision: All changes up to this revision have been received.
+        previous: Changes include the previous value.
+        closed: The watch has ended.
     """
 
     def __init__(self, feed: Feed, prefix: str, revision: int, previous: bool = False) -> None:
@@ -99,17 +99,17 @@ class Reader(ABC):
 
     @abstractmethod
     def receive(self, answer: Any) -> None:
-        """Changes as the cluster sends them, or an error; None: there is nothing more."""
+        """Take a flat list of changes or an error from the feed, or None when the watch is closed."""
 
     def _ask(self) -> None:
-        """For the next answer."""
+        """Request the next answer."""
         try:
             self._feed.request(self)
-        except Closed as error:  # told after the changes that are there
+        except Closed as error:  # reported after the changes already received
             self.receive(error)
 
     def _open(self, answer: Any) -> bool:
-        """Let the changes of an answer be read. Returns: False if it has ended. Raises: the answer's error."""
+        """Make an answer's changes readable. Return False if the watch has ended. Raises: the answer's error."""
         if answer is None or self.closed:
             return False
         if isinstance(answer, Exception):
@@ -120,23 +120,23 @@ class Reader(ABC):
             self._changes = map(Change.with_previous, changes, answer[3::4])
         else:
             self._changes = map(Change, answer[1::3], answer[2::3], answer[::3])
-        if self.closed:  # at this moment, by another thread
+        if self.closed:  # another thread has just closed it
             self._changes = iter(())
         return not self.closed
 
     def close(self) -> None:
-        """End it; who waits for a change stops. Idempotent."""
+        """End the watch, and stop a reader that waits for a change. Idempotent."""
         if self.closed:
             return
         self.closed = True
         self._changes = iter(())
         self.receive(None)
-        if self._forks == liveness.forks:  # else it is the parent's
+        if self._forks == liveness.forks:  # a forked child leaves its parent's watch alone
             self._feed.end(self)
 
 
 class Watch(Reader):
-    """Made by `KV.watch()`. An iterator, for one thread at a time; any thread may `close` it.
+    """An iterator over changes, from `KV.watch()`. One thread at a time may read it, and any thread may `close` it.
 
     >>> for key, value, revision in client.kv.watch("jobs/"):  # doctest: +SKIP
     ...     print(key, value)
@@ -160,9 +160,10 @@ class Watch(Reader):
         return change
 
     def next(self, timeout: float | None = None) -> Change:
-        """Return the next change, waiting at most `timeout` seconds (None: without a limit, 0: not at all).
+        """Return the next change, waiting at most `timeout` seconds (None: no limit; 0: do not wait).
 
-        Raises: Timeout, after which the watch goes on and has lost nothing; Closed, if the watch is closed; else as
+        Raises: Timeout, which leaves the watch open and loses nothing; Closed, if the watch is closed; and the errors
+        of
             the iteration.
         """
         change = self._wait(wait_seconds(timeout))
@@ -171,7 +172,7 @@ class Watch(Reader):
         return change
 
     def _wait(self, timeout: float | None) -> Change | None:
-        """Returns: None if the watch is closed."""
+        """Return the next change, or None if the watch is closed."""
         give_up = None if timeout is None else time.monotonic() + timeout
         while (change := next(self._changes, None)) is None:
             if self._forks != liveness.forks:
@@ -197,7 +198,7 @@ class Watch(Reader):
 
 
 class AsyncWatch(Reader):
-    """Made by `AsyncKV.watch()`, for `async for`. `await` it, or use `async with`, to know that it has begun.
+    """The Watch of `AsyncKV.watch()`, for `async for`. `await` it, or use `async with`, to wait for its start.
 
     >>> async for key, value, revision in client.aio.kv.watch("jobs/"):      # doctest: +SKIP
     ...     print(key, value)
@@ -251,7 +252,7 @@ class AsyncWatch(Reader):
         return change
 
     async def _wait(self, timeout: float | None) -> Change | None:
-        """Returns: None if the watch is closed. No `await` lies between taking a change and returning it."""
+        """Return the next change, or None if closed. There is no `await` between taking it and returning it."""
         give_up = None if timeout is None else asyncio.get_running_loop().time() + timeout
         while (change := next(self._changes, None)) is None and not self.closed:
             if not self._answers:
