@@ -135,7 +135,7 @@ class FakeCluster:
             elif kind == wire.READ:
                 answer = wire.RESULT, self._query(wire.decode(body)[2])
             elif kind == wire.KEEP_ALIVE:
-                alive = [lease in self.machine.leases.ttls for lease in wire.decode(body)]
+                alive = [lease in self.machine.kv.leases.ttls for lease in wire.decode(body)]
                 answer = wire.RESULT, wire.encode(alive)
             elif kind == wire.WATCH:
                 number, prefix, revision, _ = wire.decode(body)
@@ -153,8 +153,8 @@ class FakeCluster:
 
     def _answer_watches(self) -> None:
         for (client, number), (replica, request, prefix, revision) in tuple(self.questions.items()):
-            up_to, changes = changes_after(self.machine.changes, revision, prefix, 5_000)
-            if changes or up_to < self.machine.changes.last:
+            up_to, changes = changes_after(self.machine.kv.changes, revision, prefix, 5_000)
+            if changes or up_to < self.machine.kv.changes.last:
                 del self.questions[client, number]
                 self._reply(self.routers[replica], client, wire.RESULT, request, wire.encode([up_to, changes]))
 

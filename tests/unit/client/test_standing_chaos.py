@@ -79,7 +79,7 @@ class SharedWorld(World):
         self.tell()
 
     def tell(self) -> None:
-        changes = self.machine.changes
+        changes = self.machine.kv.changes
         for number, (replica, request, prefix, revision) in tuple(self.questions.items()):
             up_to, found = changes_after(changes, revision, prefix, 3)
             if up_to > revision and (found or up_to < changes.last or self.chance()):
@@ -127,7 +127,7 @@ def test_every_change_once_and_no_lease_believed_in_too_long(block: int) -> None
         world.questions.clear()
         world.answer(2, wire.LEADER, 0, wire.encode([2, world.term]))
         world.run_until(world.now + 30 * SECOND)
-        changes = world.machine.changes
+        changes = world.machine.kv.changes
         assert changes.last, f"seed {seed}"
         for reader in world.readers:
             assert reader.seen == changes_after(changes, 0, reader.prefix, 1 << 30)[1], f"seed {seed}"
