@@ -30,7 +30,7 @@ from zcluster.api import connect
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput
 from zcluster.executor import Executor
-from zcluster.tasks.client.cluster import ClusterBackend
+from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.futures import stop_tasks
 from zcluster.tasks.client.repeated_arrays import RepeatedArrays
 from zcluster.tasks.protocol import CHUNK
@@ -112,7 +112,7 @@ class _Workers(Executor):
         if self._is_shut_down or self.uses_adapter:
             return not self._is_shut_down
         backend = self._pool.backend
-        return not (isinstance(backend, ClusterBackend) and backend.is_broken())
+        return not (isinstance(backend, ClusterTaskBackend) and backend.is_broken())
 
 
 class _Spare:

@@ -10,7 +10,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from zcluster.config import ClusterSpec
 from zcluster.tasks.client.backend import AsyncTaskBackend, MapRequest, check_map_arguments
-from zcluster.tasks.client.cluster_aio import AsyncClusterBackend
+from zcluster.tasks.client.cluster_aio import AsyncClusterTaskBackend
 from zcluster.tasks.client.pool import TaskFacade, pop_flags
 from zcluster.tasks.shipping.program import Program
 
@@ -22,7 +22,7 @@ class AsyncTasks(TaskFacade[AsyncTaskBackend]):
     """Runs tasks for coroutines, in any number of event loops. Takes the same arguments as `TaskPool`."""
 
     def __init__(self, workers: AsyncTaskBackend | ClusterSpec, program: Program | None = None) -> None:
-        super().__init__(AsyncClusterBackend(workers, program) if isinstance(workers, ClusterSpec) else workers)
+        super().__init__(AsyncClusterTaskBackend(workers, program) if isinstance(workers, ClusterSpec) else workers)
 
     async def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `function(*args, **kwargs)` on a worker, and return its result or raise its exception.

@@ -1,8 +1,8 @@
 """The interface between the task facades and the systems that run tasks.
 
-    TaskPool (blocking) ----.                    .-- ClusterBackend    a zcluster cluster, through its router
+    TaskPool (blocking) ----.                    .-- ClusterTaskBackend  a zcluster cluster, through its router
                              >-- TaskBackend ---<
-    AsyncTasks (asyncio) ---'                    '-- AdapterBackend    Dask or Ray (zcluster.adapters)
+    AsyncTasks (asyncio) ---'                    '-- AdapterBackend      Dask or Ray (zcluster.adapters)
 
 The facades own everything that is the same everywhere: options, argument checks, progress bars and the steps of a
 shutdown. A backend only carries calls to workers and results back.

@@ -24,7 +24,7 @@ from zcluster.transport import liveness
 T = TypeVar("T")
 
 
-class ClusterBackend:
+class ClusterTaskBackend:
     """A `TaskBackend` that connects on first use. A forked child opens a connection of its own.
 
     Futures and maps refer to their backend. When nothing refers to it any more, the connection is closed.
@@ -60,8 +60,8 @@ class ClusterBackend:
     def count_workers(self) -> int:
         return len(self.spec.nodes) * self.spec.settings.workers
 
-    def sibling(self, program: Program | None) -> ClusterBackend:
-        return ClusterBackend(self.spec, program)
+    def sibling(self, program: Program | None) -> ClusterTaskBackend:
+        return ClusterTaskBackend(self.spec, program)
 
     def open(self) -> Link:
         """Return this process's connection, and open it if necessary. Raises: Closed."""
@@ -154,3 +154,6 @@ class ClusterBackend:
 def _close_in_background(link: Link) -> None:
     """Close the connection of a collected backend. The connection's own thread may have dropped the last reference."""
     threading.Thread(target=link.close, name="zcluster-close", daemon=True).start()
+
+
+ClusterBackend = ClusterTaskBackend

@@ -12,7 +12,7 @@ from concurrent.futures import CancelledError
 from typing import Any, Final, Protocol, TypeVar
 
 from zcluster.tasks.client.backend import MapRequest
-from zcluster.tasks.client.cluster import ClusterBackend
+from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.connection import NOT_READY, Link
 from zcluster.tasks.client.futures import reclaim_in_thread
 from zcluster.tasks.client.map import Chunk, Map
@@ -143,7 +143,7 @@ class ChunkSignal:
             running.pump()
 
 
-class AsyncClusterBackend(ClusterBackend):
+class AsyncClusterTaskBackend(ClusterTaskBackend):
     """An `AsyncTaskBackend` for a cluster. Several event loops may use it, in turn or at the same time."""
 
     _inbox: LoopInbox | None = None

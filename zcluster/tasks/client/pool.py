@@ -12,7 +12,7 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, Unpack
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed
 from zcluster.tasks.client.backend import MapRequest, RunningMap, TaskBackend, TaskFuture, check_map_arguments
-from zcluster.tasks.client.cluster import ClusterBackend
+from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.printing import show_output_on_stderr
 from zcluster.tasks.client.progress import bar
 from zcluster.tasks.options import TaskOptions, apply_options
@@ -92,7 +92,7 @@ class TaskPool(TaskFacade[TaskBackend]):
     """
 
     def __init__(self, workers: TaskBackend | ClusterSpec, program: Program | None = None) -> None:
-        super().__init__(ClusterBackend(workers, program) if isinstance(workers, ClusterSpec) else workers)
+        super().__init__(ClusterTaskBackend(workers, program) if isinstance(workers, ClusterSpec) else workers)
 
     def sibling(self, program: Program | None) -> TaskPool:
         """Return a pool with the same workers and options that is shut down separately. Raises: NotSupported."""
@@ -187,4 +187,4 @@ def shared_pool(spec: ClusterSpec) -> TaskPool:
     All such commands share the same runners. The output of their tasks goes to standard error, because standard output
     carries the result.
     """
-    return TaskPool(ClusterBackend(spec, Program.shared(), show_output_on_stderr))
+    return TaskPool(ClusterTaskBackend(spec, Program.shared(), show_output_on_stderr))
