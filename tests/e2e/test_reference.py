@@ -1,4 +1,4 @@
-"""docs/reference.md tells of every field that `--json` prints."""
+"""docs/reference.md lists every field that `--json` prints."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -72,7 +73,7 @@ bench tasks --duration 200ms --warmup 0s --rate 10
 bench sweep --duration 200ms --warmup 0s --callers-max 2
 bench compare a.json a.json
 chaos --dry-run
-chaos --every 1s --for 2s -o h.jsonl
+chaos --every 1s --for 1s -o h.jsonl
 check h.jsonl
 run script.py
 del a
@@ -94,7 +95,21 @@ help put
 version
 """
 RARE = {"url", "port", "cancelled", "previous", "previous_base64"}
-"""Of `dashboard` and `watch`, which have no end, and `tasks cancel`."""
+"""The fields of `dashboard` and `watch`, which never exit, and of `tasks cancel`."""
+SHELL = """
+import os, sys
+import zcluster.admin.lifecycle, zcluster.api
+from zcluster.cli.main import main
+
+for line in sys.stdin:
+    if os.fork() == 0:
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        sys.argv = ["zcluster", "--json", "--yes", *line.split()]
+        sys.exit(main())
+    os.wait()
+    print("\\0", flush=True)
+"""
+"""Runs each line as a command in a forked child, so that the eighty commands share one start of Python."""
 WRONG = """
 {"client": 0, "op": "put", "key": "x", "value": "1", "call": 1, "return": 2, "status": "ok"}
 {"client": 1, "op": "get", "key": "x", "output": "2", "call": 3, "return": 4, "status": "ok"}
@@ -114,28 +129,24 @@ def a_running_task() -> Iterator[None]:
         future.cancel(running=True)
 
 
-def lacking(command: str, directory: Path) -> set[str]:
-    """Run it; the fields of its answer that the page does not tell of."""
+def lacking(command: str, shell: subprocess.Popen[str]) -> set[str]:
+    """Run a command, and return the fields of its output that the page lacks."""
+    assert shell.stdin is not None and shell.stdout is not None
     with a_running_task() if command == "tasks" else nullcontext():
-        done = subprocess.run(
-            [sys.executable, "-m", "zcluster", "--json", "--yes", *command.split()],
-            capture_output=True,
-            text=True,
-            cwd=directory,
-            timeout=120,
-            check=False,
-        )
-    found = json.loads(done.stdout)
-    assert "error" not in found or command.startswith("submit"), f"{command}: {found}"
-    assert found.pop("version") == 1
-    found.pop("cluster", None)
+        print(command, file=shell.stdin, flush=True)
+        printed = json.loads("".join(takewhile(lambda line: line != "\0\n", shell.stdout)))
+    assert "error" not in printed or command.startswith("submit"), f"{command}: {printed}"
+    assert printed.pop("version") == 1
+    printed.pop("cluster", None)
     words = command.removeprefix("-c copy ").split()
     name = next(name for name in (" ".join(words[:2]), words[0]) if name in FIELDS.known)
-    return FIELDS.missing(name, found)
+    return FIELDS.missing(name, printed)
 
 
 def test_the_reference_has_every_field_and_no_other(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text("import sys; print('hello', file=sys.stderr)")
     (tmp_path / "wrong.jsonl").write_text(WRONG.lstrip())
-    assert {name for command in COMMANDS.splitlines() for name in lacking(command, tmp_path)} == set()
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-c", SHELL], stdin=pipe, stdout=pipe, text=True, cwd=tmp_path) as shell:
+        assert {name for command in COMMANDS.splitlines() for name in lacking(command, shell)} == set()
     assert FIELDS.unseen() == RARE
