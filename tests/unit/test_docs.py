@@ -7,10 +7,12 @@ import importlib
 import importlib.util
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import zcluster
+from zcluster import config, operations, wire
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = Path(zcluster.__file__).parent
@@ -102,3 +104,20 @@ def test_each_step_of_the_tour_is_in_the_file_that_it_names() -> None:
     assert len(steps) > 30
     named = [(file, name) for file, names in steps for name in re.findall(r"[\w.]+", names)]
     assert [(file, name) for file, name in named if name not in definitions(PACKAGE / file)] == []
+
+
+def test_service_of_the_extension_guide_works(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(operations, "_reserved", list(operations._reserved))
+    monkeypatch.setattr(operations, "_rows", {})
+    names: dict[str, Any] = {}
+    exec(re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "extending.md").read_text(), re.DOTALL)[0], names)
+    add, total = names["ADD"].code, names["TOTAL"].code
+    service = names["FEATURE"].new_service(config.Settings())
+    service.set_version(wire.VERSION)
+
+    first, refused, second = service.apply([[add, 5], [add, "five"], [add, 2]])
+    restored = service.restored(wire.VERSION, iter(service.capture().sections))
+    restored.set_version(wire.VERSION)
+
+    assert (first, refused[0], second) == (5, wire.E_BAD_REQUEST, 7)
+    assert restored.query([[total]]) == [7]
