@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from zcluster.errors import NotSupported, Unpicklable
+from zcluster.tasks.protocol import Buffers
 from zcluster.tasks.shipping import calls, payload
 from zcluster.tasks.shipping.pickling.plain import Keep
 
@@ -120,9 +121,7 @@ def unpack(outcome: bytes) -> tuple[Any, BaseException | None]:
     return payload.outcome(*pickle.loads(outcome))
 
 
-def _run(
-    values: tuple[Any, ...], system: str, pickled_function: bytes, data: bytes, buffers: payload.Buffers
-) -> calls.Outcome:
+def _run(values: tuple[Any, ...], system: str, pickled_function: bytes, data: bytes, buffers: Buffers) -> calls.Outcome:
     _thread_state.values = values
     try:
         function = _load_function(pickled_function)

@@ -16,7 +16,7 @@ from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.connection import NOT_READY, Link
 from zcluster.tasks.client.futures import reclaim_in_thread
 from zcluster.tasks.client.map import Chunk, Map
-from zcluster.tasks.protocol import KEYWORDS, Options
+from zcluster.tasks.protocol import KEYWORDS, Buffers, Options
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.definitions import PreparedCall
 from zcluster.tasks.worker import runner
@@ -33,21 +33,19 @@ class AsyncCall:
     sent = False
     claim: Callable[[Any], None] | None = None
 
-    def __init__(
-        self, inbox: LoopInbox, ready: PreparedCall, data: bytes, segments: payload.Buffers, flags: int
-    ) -> None:
+    def __init__(self, inbox: LoopInbox, ready: PreparedCall, data: bytes, segments: Buffers, flags: int) -> None:
         self.ready = ready
         self.payload = data
         self.segments = segments
         self.flags = flags
         self.inbox = inbox
         self.future: asyncio.Future[Any] = inbox.loop.create_future()
-        self._outcome: tuple[int, bytes, payload.Buffers] | BaseException | None = None
+        self._outcome: tuple[int, bytes, Buffers] | BaseException | None = None
 
     def done(self) -> bool:
         return self._outcome is not None
 
-    def settle(self, status: int, data: bytes, segments: payload.Buffers) -> None:
+    def settle(self, status: int, data: bytes, segments: Buffers) -> None:
         self._finished((status, data, segments))
 
     def settle_error(self, error: BaseException) -> None:
@@ -59,7 +57,7 @@ class AsyncCall:
     def started(self) -> None:
         pass
 
-    def _finished(self, outcome: tuple[int, bytes, payload.Buffers] | BaseException) -> None:
+    def _finished(self, outcome: tuple[int, bytes, Buffers] | BaseException) -> None:
         if self._outcome is None:
             self._outcome = outcome
             self.ready, self.payload, self.segments = NOT_READY, b"", None

@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 from zcluster.errors import Closed
 from zcluster.tasks.client.backend import TaskBackend, TaskFuture
 from zcluster.tasks.client.connection import NOT_READY, ROUTER_S, Call, Link
-from zcluster.tasks.protocol import ENDED, RETURNED
+from zcluster.tasks.protocol import ENDED, RETURNED, Buffers
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.definitions import PreparedCall
 from zcluster.tasks.worker import runner, startup
@@ -57,10 +57,10 @@ class ClusterFuture(TaskFuture[T]):
     _exception: BaseException | None = None
     _waiters: Any = ()
     _done_callbacks: Any = ()
-    _outcome: tuple[int, bytes, payload.Buffers] | None = None
+    _outcome: tuple[int, bytes, Buffers] | None = None
     _made_condition: threading.Condition | None = None
 
-    def __init__(self, link: Link, ready: PreparedCall, data: bytes, segments: payload.Buffers, flags: int) -> None:
+    def __init__(self, link: Link, ready: PreparedCall, data: bytes, segments: Buffers, flags: int) -> None:
         # The standard constructor is left out on purpose.
         self._link = link
         self.ready = ready
@@ -83,7 +83,7 @@ class ClusterFuture(TaskFuture[T]):
         return condition
 
     # -- completion, with the channel's lock held ---------------------------------------------------------------------
-    def settle(self, status: int, data: bytes, segments: payload.Buffers) -> None:
+    def settle(self, status: int, data: bytes, segments: Buffers) -> None:
         if status == ENDED:
             self.settle_cancelled()
         elif self._state is PENDING:

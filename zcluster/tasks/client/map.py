@@ -21,7 +21,7 @@ from zcluster.errors import Error, Unpicklable
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.connection import NOT_READY, Link
 from zcluster.tasks.client.futures import cancel_calls, wait_for
-from zcluster.tasks.protocol import CHUNK, LOST, OVER_MEMORY, RETURNED
+from zcluster.tasks.protocol import CHUNK, LOST, OVER_MEMORY, RETURNED, Buffers
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.program import Program
 from zcluster.types import MS
@@ -74,10 +74,10 @@ class Chunk:
         self.parts: list[Chunk] = []
         self._parts_open = 0
         self._whole = whole
-        self._state: tuple[int, bytes, payload.Buffers] | BaseException | None = None
+        self._state: tuple[int, bytes, Buffers] | BaseException | None = None
         self._decoded: Results | None = None
         self.payload: bytes = b""
-        self.segments: payload.Buffers = None
+        self.segments: Buffers = None
         try:
             arguments = owner.arguments_for(items)
             self.ready, self.payload, self.segments = owner.program.add_arguments(
@@ -95,7 +95,7 @@ class Chunk:
         return self._state is not None
 
     # -- completion, with the channel's lock held---------------------------------------------------------------------
-    def settle(self, status: int, data: bytes, segments: payload.Buffers) -> None:
+    def settle(self, status: int, data: bytes, segments: Buffers) -> None:
         if status in (LOST, OVER_MEMORY) and self.count > 1:
             self.ready, self.payload, self.segments = NOT_READY, b"", None
             self.parts = [Chunk(self.owner, [item], self) for item in self.items]
@@ -113,7 +113,7 @@ class Chunk:
     def started(self) -> None:
         pass
 
-    def _end(self, state: tuple[int, bytes, payload.Buffers] | BaseException) -> None:
+    def _end(self, state: tuple[int, bytes, Buffers] | BaseException) -> None:
         if self._state is not None:
             return
         self._state = state
