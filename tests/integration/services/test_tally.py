@@ -78,6 +78,8 @@ def test_toy_feature_survives_what_the_store_survives(
         # This log begins behind the backup, so a wiped node can catch up only from a checkpoint.
         cluster.stop("n1")
         cluster.wipe("n1")
+        cluster.start("n1")
+        cluster.wait_healthy(60)
         assert any(event["event"] == "checkpoint_received" for event in cluster.events())
         verdict = cluster.verify()
         assert verdict["equal"] and len(verdict["digests"]) == 3
