@@ -21,7 +21,6 @@ from typing import Any, Final, Literal, NamedTuple
 
 from zcluster import wire
 from zcluster.errors import Busy, Error, InvalidInput, WrongType
-from zcluster.machines.kv.operations import Versioned as Versioned
 from zcluster.operations import TABLE
 from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
 from zcluster.wire import BOUND_MS_MAX
@@ -114,7 +113,7 @@ def timeout_ns(timeout: float) -> Nanoseconds:
 
 # -- operations -------------------------------------------------------------------------------------------------------
 def text(value: Any, what: str) -> str:
-    """Return `value` as a plain str that UTF-8 can encode. `what` names it in errors. Raises: WrongType, InvalidInput."""
+    """Return `value` as a plain str that UTF-8 can encode. Raises: WrongType or InvalidInput, naming `what`."""
     if not isinstance(value, str):
         raise WrongType(f"{what} must be str, not {type(value).__name__}")
     plain = str.__str__(value)
@@ -538,13 +537,3 @@ class RequestQueues:
         self.reads.clear()
         self.registration = None
         return tokens
-
-
-def versioned(answer: list[Any]) -> Versioned:
-    return Versioned(answer[1], answer[0])
-
-
-def take_page(listed: dict[str, bytes], page: list[Any]) -> str | None:
-    pairs, more = page
-    listed.update(zip(pairs[::2], pairs[1::2], strict=True))
-    return pairs[-2] if more and pairs else None

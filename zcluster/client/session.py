@@ -358,9 +358,6 @@ class ClientSession:
         self._dispatch(request, now)
         self.standing.wake_by(request.retry_at)
 
-    def keep_alive(self, lease: Any) -> None:
-        __import__("zcluster.client.kv.standing", fromlist=["keep_alive"]).keep_alive(self, lease)
-
     def clean_up_standing(self) -> None:
         """Let the sources of standing requests forget what has ended, and send their messages to the leader."""
         while self.standing.dirty:

@@ -198,14 +198,6 @@ class StandingRequests:
         )
 
     # -- for the session ----------------------------------------------------------------------------------------------
-    @property
-    def told(self) -> list[tuple[Receiver, Any]]:
-        return self.notices
-
-    @told.setter
-    def told(self, notices: list[tuple[Receiver, Any]]) -> None:
-        self.notices = notices
-
     def in_flight(self) -> list[StandingRequest]:
         return [*self._prompt, *self._parked]
 

@@ -38,7 +38,7 @@ from zcluster.errors import (
     TooLarge,
     Unknown,
 )
-from zcluster.machines.kv.store import is_counter
+from zcluster.machines.kv.operations import is_counter
 from zcluster.operations import TABLE
 
 T = TypeVar("T")

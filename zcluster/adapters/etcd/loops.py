@@ -323,9 +323,3 @@ class AsyncEtcdBackend(AsyncBackend):
         for connection in self._connections.values():
             connection.close_from_anywhere()
         self._connections.clear()
-
-
-def AsyncEtcdKV(address: EtcdAddress) -> Any:
-    from zcluster.client.kv.aio import AsyncKV
-
-    return AsyncKV.from_backend(AsyncEtcdBackend(address))

@@ -336,12 +336,3 @@ class EtcdBackend(Backend):
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a client's kv cannot be pickled; the client can")
-
-
-def EtcdKV(address: EtcdAddress) -> Any:
-    from zcluster.client.kv.blocking import KV
-
-    backend = EtcdBackend(address)
-    kv: Any = KV.from_backend(backend)
-    kv.check_running = backend.check_running
-    return kv

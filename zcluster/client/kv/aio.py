@@ -48,9 +48,6 @@ class AsyncKV:
         kv._attach(backend)
         return kv
 
-    def _connected(self) -> None:
-        pass
-
     def _attach(self, backend: AsyncBackend) -> None:
         self.backend = backend
         self._builder = OperationBuilder(backend.settings)

@@ -74,9 +74,6 @@ class KV:
         kv._attach(backend)
         return kv
 
-    def _connected(self) -> None:
-        pass
-
     def _attach(self, backend: Backend) -> None:
         self.backend = backend
         self._builder = OperationBuilder(backend.settings)

@@ -88,8 +88,6 @@ class Reader(ABC):
 
     def __init__(self, feed: Feed, prefix: str, revision: int, previous: bool = False) -> None:
         self._feed = feed
-        if hasattr(feed, "tell_session"):
-            self._feed = __import__("zcluster.client.kv.standing", fromlist=["x"]).SessionFeed(feed.tell_session)
         self.previous = previous
         self._forks = liveness.forks
         self.prefix = prefix
