@@ -15,7 +15,7 @@ from tests.unit.client.fake_cluster import FakeCluster
 from zcluster import wire
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.blocking import KV
-from zcluster.errors import InvalidInput, WrongType
+from zcluster.errors import InvalidInput, NotSupported, WrongType
 from zcluster.operations import TABLE, Operation
 
 
@@ -57,6 +57,19 @@ def test_bad_call_leaves_the_client_usable(cluster: FakeCluster, arguments: Any,
         with pytest.raises(error):
             kv.call(*arguments)
         assert kv.put("k", b"v") == 1
+
+
+def test_listing_reports_a_client_that_cannot_connect(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    attempts: list[None] = []
+
+    def refuse() -> None:
+        attempts.append(None)
+        assert len(attempts) < 10, "the listing retries without end"
+        raise NotSupported("no epoll")
+
+    monkeypatch.setattr("zcluster.client.channel.open_epoll", refuse)
+    with pytest.raises(NotSupported, match="no epoll"):
+        KV(cluster.spec).list()
 
 
 def test_what_a_dropped_facade_made_keeps_working(cluster: FakeCluster) -> None:

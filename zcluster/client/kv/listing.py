@@ -81,8 +81,10 @@ class Listing:
             self._start(scan=True)
 
     def failed(self, error: ScanLost | NotSupported) -> None:
-        """Start again. Raises: NotSupported, if keys are counted."""
+        """Start again, with plain pages if the cluster cannot scan. Raises: NotSupported, if they cannot help."""
         if isinstance(error, NotSupported):
+            if not self._scans:  # every cluster knows plain pages, so this error has another cause
+                raise error
             if not self._with_values:
                 self._start(scan=True)
                 raise error
