@@ -1,4 +1,4 @@
-"""Histories: what clients asked of the key-value store, what they were told, and when.
+"""Histories: the operations of the store's clients, with their answers and times.
 
 A history is a text file of one JSON object a line, one for each operation:
 
@@ -16,7 +16,7 @@ A history is a text file of one JSON object a line, one for each operation:
     return   the same clock, after the answer; may be left out, or null, unless `status` is "ok"
     status   ok; fail: certainly no effect; unknown: takes effect at any time after `call`, or never
     revision of put: which change of the store it made; of get: which one made the value (0: there is none). May be left
-             out; where it is told, `revisions` compares it
+             out; where it is given, `revisions` compares it
 
 A transaction has no key and value of its own, but several operations that take effect together:
 
@@ -38,10 +38,10 @@ A transaction has no key and value of its own, but several operations that take 
     output         list: the keys and their values; count: the number of keys; delete_prefix: the number of keys deleted
 
 Fields with other names are ignored, and operations with other names refused: so whatever changes what an operation
-means needs a name of its own. The output of an operation that is not "ok" is ignored, too, for it tells nothing.
-Values that are no text are written as Python's `surrogateescape` makes them text, which loses nothing.
+means needs a name of its own. The output of an operation that is not "ok" is ignored, too.
+Values that are not UTF-8 are written losslessly with Python's `surrogateescape`.
 
-What does not live here: what a history means (`linearize`).
+`linearize` defines what a history means.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ Kind = Literal["put", "get", "delete", "cas", "append", "increment", "transact",
 Status = Literal["ok", "fail", "unknown"]
 Output = str | bool | None
 Comparison = tuple[str, str | int | None]
-"""(key, its value; None: it is absent; or the revision of its value)"""
+"""(key, expected): a value, None for a missing key, or the revision of the value."""
 
 PREFIX_KINDS: Final = ("list", "count", "delete_prefix")
 KINDS: Final = ("put", "get", "delete", "cas", "append", "increment", "transact", *PREFIX_KINDS)
@@ -74,7 +74,7 @@ STATUSES: Final = ("ok", "fail", "unknown")
 
 
 class BadHistory(InvalidInput):
-    """A line that is no operation. `line` counts from 1."""
+    """A line that is not a valid operation. `line` counts from 1."""
 
     def __init__(self, line: int, what: str) -> None:
         super().__init__(f"line {line}: {what}")
@@ -128,7 +128,7 @@ class Operation:
 
     @property
     def keys(self) -> tuple[str, ...]:
-        """All keys that it names."""
+        """All keys that the operation names."""
         if self.kind in PREFIX_KINDS and self.key_range is not None:
             return tuple(key for key, _ in self.key_range.pairs)
         if self.kind != "transact":
@@ -147,14 +147,14 @@ _MARK: Final = "\ufeff"
 
 
 def parse_history(lines: Iterable[str | bytes]) -> list[Operation]:
-    """Every operation, in the order of the file; empty lines are passed over. Raises: BadHistory."""
-    found = []
+    """Parse all operations in file order, skipping empty lines. Raises: BadHistory."""
+    operations = []
     for number, line in enumerate(lines, 1):
         if number == 1:  # editors on Windows begin a file with a byte-order mark
             line = line.removeprefix(_MARK) if isinstance(line, str) else line.removeprefix(_MARK.encode())
         if line.strip():
-            found.append(parse_operation(line, number))
-    return found
+            operations.append(parse_operation(line, number))
+    return operations
 
 
 def parse_operation(text: str | bytes, line: int = 0) -> Operation:
@@ -179,7 +179,7 @@ def parse_operation(text: str | bytes, line: int = 0) -> Operation:
 
 
 class _Fields:
-    """One object of a history, and the complaints about it."""
+    """One JSON object of a history, with typed access to its fields."""
 
     def __init__(self, fields: dict[str, Any], line: int) -> None:
         self._fields = fields
@@ -252,13 +252,13 @@ class _Fields:
         return size
 
     def _list(self, name: str) -> list[Any]:
-        found: list[Any] = self._typed(name, "a list", list)
-        return found
+        content: list[Any] = self._typed(name, "a list", list)
+        return content
 
-    def _object(self, found: Any, name: str) -> dict[str, Any]:
-        if not isinstance(found, dict):
-            self._refuse(name, f"has operations, not {_shown(found)}")
-        return cast(dict[str, Any], found)
+    def _object(self, content: Any, name: str) -> dict[str, Any]:
+        if not isinstance(content, dict):
+            self._refuse(name, f"has operations, not {_shown(content)}")
+        return cast(dict[str, Any], content)
 
     def _comparison(self, pair: Any) -> Comparison:
         if (
@@ -293,39 +293,39 @@ class _Fields:
         return self._fields[name]
 
     def _typed(self, name: str, wanted: str, *types: type) -> Any:
-        found = self._get(name, wanted)
-        if type(found) not in types:
-            self._refuse(name, f"is {wanted}, not {_shown(found)}")
-        return found
+        content = self._get(name, wanted)
+        if type(content) not in types:
+            self._refuse(name, f"is {wanted}, not {_shown(content)}")
+        return content
 
     def _whole(self, name: str) -> int:
-        found: int = self._typed(name, "a whole number" if name == "client" else "a whole number of ns", int)
-        if found.bit_length() > 64:
-            self._refuse(name, f"has at most 64 bits, not {found.bit_length():,}")
-        return found
+        content: int = self._typed(name, "a whole number" if name == "client" else "a whole number of ns", int)
+        if content.bit_length() > 64:
+            self._refuse(name, f"has at most 64 bits, not {content.bit_length():,}")
+        return content
 
     def _number(self, name: str) -> str:
-        found: int = self._typed(name, "a whole number", int)
-        return str(found)
+        content: int = self._typed(name, "a whole number", int)
+        return str(content)
 
     def _text(self, name: str) -> str:
-        found: str = self._typed(name, "a string", str)
-        return found
+        content: str = self._typed(name, "a string", str)
+        return content
 
     def _text_or_null(self, name: str) -> str | None:
-        found: str | None = self._typed(name, "a string or null", str, type(None))
-        return found
+        content: str | None = self._typed(name, "a string or null", str, type(None))
+        return content
 
     def _boolean(self, name: str) -> bool:
-        found: bool = self._typed(name, "true or false", bool)
-        return found
+        content: bool = self._typed(name, "true or false", bool)
+        return content
 
     def _one_of(self, name: str, allowed: tuple[str, ...]) -> str:
         wanted = f"one of {', '.join(allowed)}"
-        found = self._get(name, wanted)
-        if found not in allowed:
-            self._refuse(name, f"is {wanted}, not {_shown(found)}")
-        return str(found)
+        content = self._get(name, wanted)
+        if content not in allowed:
+            self._refuse(name, f"is {wanted}, not {_shown(content)}")
+        return str(content)
 
 
 def _shown(value: Any) -> str:
@@ -335,14 +335,14 @@ def _shown(value: Any) -> str:
 
 # -- writing ----------------------------------------------------------------------------------------------------------
 def encode_operation(operation: Operation) -> str:
-    """The line of an operation, without its end: ASCII, fields in the order of the module's description."""
+    """Encode an operation as one ASCII line without a newline, its fields in the documented order."""
     fields = {"client": operation.client, **_about(operation)}
     fields |= {"call": operation.call, "return": operation.returned, "status": operation.status}
     return json.dumps(fields)
 
 
 def _about(operation: Operation) -> dict[str, Any]:
-    """What was asked and answered."""
+    """Return the fields for an operation's arguments and answer."""
     if operation.key_range is not None:
         return _about_range(operation.key_range, answered=operation.status == "ok")
     fields: dict[str, Any] = {"op": operation.kind}
@@ -379,15 +379,14 @@ def write_history(stream: TextIO, operations: Iterable[Operation]) -> None:
 
 
 class Recorder:
-    """Collects operations while they happen, from any number of threads.
+    """Collects operations as they happen, from any number of threads.
 
-    Times are made strictly increasing, so that the order in which `call` and the answers came in is kept even if the
-    clock stands still (a simulated one) or ticks slowly. That is sound: they come in one at a time, between the true
-    beginning and the true end of each operation.
+    Times are made strictly increasing, which preserves the order of calls and answers even if the clock is simulated or
+    coarse. That is sound, because they are recorded one at a time, between the true start and end of each operation.
 
     Args:
-        stream: where every finished operation is written as a line at once; None: they are only kept in memory.
-        clock: ns, monotonic.
+        stream: Receives each finished operation as a line at once. With None, operations are only kept in memory.
+        clock: Returns monotonic nanoseconds.
     """
 
     def __init__(self, stream: TextIO | None = None, clock: Callable[[], int] = time.monotonic_ns) -> None:
@@ -399,7 +398,7 @@ class Recorder:
         self._open: dict[Call, None] = {}
 
     def call(self, client: int, kind: Kind, key: str, *, value: str | None = None, expect: str | None = None) -> Call:
-        """An operation is about to be sent. Exactly one method of the result must tell how it ended."""
+        """Record an operation that is about to be sent. Report its end with exactly one method of the result."""
         return self._begin(Operation(client, kind, key, 0, None, "unknown", value, expect))
 
     def transaction(
@@ -409,7 +408,7 @@ class Recorder:
         then: Sequence[Operation],
         otherwise: Sequence[Operation] = (),
     ) -> Call:
-        """The same of a transaction; its operations are made by `part`."""
+        """Record a transaction, as `call` does. Build its operations with `part`."""
         about = Operation(client, "transact", "", 0, None, "unknown", compare=tuple(compare))
         return self._begin(replace(about, then=tuple(then), otherwise=tuple(otherwise)))
 
@@ -420,12 +419,12 @@ class Recorder:
             return started
 
     def operations(self) -> list[Operation]:
-        """All so far: the finished ones in the order of their ends, then those still open, as unknown."""
+        """Return the finished operations in order of completion, followed by the open ones as unknown."""
         with self._lock:
             return [*self._finished, *(self._unfinished(call) for call in self._open)]
 
     def close(self) -> None:
-        """Write what is still open as unknown. The stream stays open: it is the caller's. Idempotent."""
+        """Write the open operations as unknown. The caller's stream stays open. Idempotent."""
         with self._lock:
             for call in self._open:
                 self._keep(self._unfinished(call))
@@ -442,7 +441,7 @@ class Recorder:
         self.close()
 
     def finish(self, call: Call, status: Status, answer: Answer) -> None:
-        """What `Call` calls; a second end of the same operation, or one after `close`, counts for nothing."""
+        """Record the end of a `Call`. A second end, or one after `close`, is ignored."""
         with self._lock:
             if call in self._open:
                 del self._open[call]
@@ -466,7 +465,7 @@ class Recorder:
 
 
 class Answer(NamedTuple):
-    """Of an operation. results: of the operations of a transaction that were applied, each with its own revision."""
+    """An operation's answer. For a transaction, `results` has those of the applied branch, each with its revision."""
 
     output: Output = None
     revision: int | None = None
@@ -485,11 +484,11 @@ class Call:
         self._recorder.finish(self, "ok", Answer(output, revision, results))
 
     def fail(self) -> None:
-        """It certainly had no effect, and never will."""
+        """Record that the operation certainly had no effect, and never will."""
         self._recorder.finish(self, "fail", Answer())
 
     def unknown(self) -> None:
-        """It may have taken effect, or may still."""
+        """Record that the operation may have taken effect, or may still."""
         self._recorder.finish(self, "unknown", Answer())
 
     def operation(self, returned_ns: int | None, status: Status, answer: Answer) -> Operation:
@@ -504,8 +503,8 @@ class Call:
             ]
             branches.append(
                 tuple(
-                    replace(part, output=found.output, revision=found.revision)
-                    for part, found in zip(told, answers, strict=True)
+                    replace(part, output=result.output, revision=result.revision)
+                    for part, result in zip(told, answers, strict=True)
                 )
             )
         then, otherwise = branches
@@ -519,7 +518,7 @@ def part(kind: Kind, key: str, value: str | None = None) -> Operation:
 
 # -- around a client --------------------------------------------------------------------------------------------------
 class Store(Protocol):
-    """What is needed of a client's `kv`."""
+    """The part of a client's `kv` that `RecordedStore` uses."""
 
     def put(self, key: str, value: bytes, *, timeout: float = 10) -> object: ...
     @overload
@@ -536,16 +535,17 @@ class Store(Protocol):
 
 
 Change = tuple[Any, ...]
-"""An operation of a transaction: its kind, the key, and what is put, appended or added."""
+"""An operation of a transaction: its kind, its key, and the value to put, append or add."""
 
 NO_EFFECT: Final = (InvalidInput, NoQuorum, Busy, NotSupported, TypeError)
 """Errors after which an operation was certainly not applied. After any other it may have been."""
 
 
 class RecordedStore:
-    """A client's `kv` whose calls are recorded; errors are recorded and go on to the caller.
+    """Wraps a client's `kv` and records its calls. Errors are recorded and then raised.
 
-    One for each thread, each with a number of its own. `prefix`: of the keys in the store; the history is without it.
+    Use one for each thread, each with its own client number. `prefix` is added to keys in the store, but not in the
+    history.
     """
 
     def __init__(self, store: Store, recorder: Recorder, client: int, prefix: str = "") -> None:
@@ -559,18 +559,18 @@ class RecordedStore:
             answer.revision = _revision(self._store.put(self._prefix + key, value, timeout=timeout))
 
     def get(self, key: str, *, consistency: Strong = "linearizable", timeout: float = 10) -> bytes | None:
-        """`consistency`: "linearizable" or "lease". Others promise less than a history is judged by."""
+        """Read a key. `consistency` is "linearizable" or "lease"; weaker reads would fail the check."""
         with self._recorded("get", key) as answer:
-            found = self._store.get(self._prefix + key, consistency=consistency, timeout=timeout)
-            answer.output = _text(found)
-        return found
+            result = self._store.get(self._prefix + key, consistency=consistency, timeout=timeout)
+            answer.output = _text(result)
+        return result
 
     def get_versioned(self, key: str, *, consistency: Strong = "linearizable", timeout: float = 10) -> Versioned:
         """The value with its revision."""
         with self._recorded("get", key) as answer:
-            found = self._store.get(self._prefix + key, meta=True, consistency=consistency, timeout=timeout)
-            answer.output, answer.revision = _text(found.value), found.revision
-        return found
+            result = self._store.get(self._prefix + key, meta=True, consistency=consistency, timeout=timeout)
+            answer.output, answer.revision = _text(result.value), result.revision
+        return result
 
     def delete(self, key: str, *, timeout: float = 10) -> bool:
         with self._recorded("delete", key) as answer:
@@ -602,7 +602,7 @@ class RecordedStore:
         *,
         timeout: float = 10,
     ) -> bool:
-        """A transaction. Its comparisons with a number are with the revision. Returns: whether all of them held."""
+        """Run a transaction, and return whether all comparisons held. A number is compared with the revision."""
         transaction = self._store.transaction()
         for key, operand in compare:
             if isinstance(operand, int):
@@ -619,7 +619,7 @@ class RecordedStore:
             answer.output = succeeded = bool(done)
             applied = then if succeeded else otherwise
             answer.results = [
-                _part_answer(change[0], found) for change, found in zip(applied, done.results, strict=True)
+                _part_answer(change[0], result) for change, result in zip(applied, done.results, strict=True)
             ]
         return succeeded
 
@@ -628,7 +628,7 @@ class RecordedStore:
 
 
 class _Answer:
-    """Ends a call by how the block ends."""
+    """Ends a call according to the outcome of a `with` block."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -663,15 +663,17 @@ def _revision(answer: object) -> int | None:
 
 
 def _part_answer(kind: Kind, result: Any) -> Answer:
-    """What an operation of a transaction gave."""
+    """Convert the result of one operation of a transaction."""
     if kind == "put":
         return Answer(None, _revision(result))
     return Answer(result if isinstance(result, bool) else None if result is None else _argument(result))
 
 
 def by_component(operations: Sequence[Operation]) -> list[tuple[tuple[str, ...], list[Operation]]]:
-    """The operations of keys that transactions join, directly or through others, with these keys; a key that is in no
-    transaction with another one is by itself. All in the order of their first operation."""
+    """Group the operations by the sets of keys that transactions connect, directly or indirectly.
+
+    A key that shares no transaction is a group of its own. The groups are in order of their first operation.
+    """
     leads_to: dict[str, str] = {}  # a key -> another one of its component; the first one -> itself
 
     def first(key: str) -> str:

@@ -52,27 +52,27 @@ class RecordedClient(Client):
         return self._aio
 
     def __reduce__(self) -> tuple[Callable[..., Client], tuple[Any, ...]]:
-        return _reconnect, (self.spec.directory, str(self._recording.directory), self._recording.home)
+        return _reconnect, (self.spec.directory, str(self._recording.directory), self._recording.test_pid)
 
 
-def _reconnect(directory: str, recording: str, home: int) -> Client:
-    return RecordedClient(connect(Path(directory)).spec, Recording.find(Path(recording), home))
+def _reconnect(directory: str, recording: str, test_pid: int) -> Client:
+    return RecordedClient(connect(Path(directory)).spec, Recording.find(Path(recording), test_pid))
 
 
 def environment(recording: Recording) -> dict[str, str]:
     """Return the variables that make this process and its children record every client of the cluster."""
     return {
         "ZCLUSTER_CLIENT": f"{__name__}:{connected.__name__}",
-        "ZCLUSTER_RECORDING": f"{recording.home}:{recording.directory}",
+        "ZCLUSTER_RECORDING": f"{recording.test_pid}:{recording.directory}",
     }
 
 
 def connected(spec: ClusterSpec) -> Client:
     """Create the client for `api.new_client` under `environment`. Clients of other clusters are not recorded."""
-    home, _, place = os.environ.get("ZCLUSTER_RECORDING", "").partition(":")
-    if not home.isdecimal() or not Path(place).is_relative_to(spec.directory):
+    test_pid, _, place = os.environ.get("ZCLUSTER_RECORDING", "").partition(":")
+    if not test_pid.isdecimal() or not Path(place).is_relative_to(spec.directory):
         return Client(spec)
-    return RecordedClient(spec, Recording.find(Path(place), int(home)))
+    return RecordedClient(spec, Recording.find(Path(place), int(test_pid)))
 
 
 class RecordedAsyncClient(AsyncClient):

@@ -1,4 +1,4 @@
-"""Turn recorded listings, which come in pages, into what they say of single keys or of one count."""
+"""Turn recorded listings, which come in pages, into reads of single keys or into one count."""
 
 from __future__ import annotations
 

@@ -1,26 +1,25 @@
-"""What the clients of a test ask of the key-value store, and what they are answered.
+"""The record of the store operations that a test's clients send, and of their outcomes.
 
-    operation of the wire --begin--> Entry --answered, failed--> its outcome
-    entries --history--> operations that `checker.verdict` can judge
+    wire operation --begin--> Entry --end--> its outcome
+    entries --history--> operations that `checker.verdict` can check
 
-Clients put in what they send, as they send it, so everything that goes through a client's `kv` is here, whoever calls:
-threads, event loops, locks and queues of `zcluster.coordination`. In the process of the test an entry costs a
-microsecond; it becomes an operation only when somebody asks.
+Clients record each operation as they send it, so the record covers every user of a client's `kv`: threads, event
+loops, and the locks and queues of `zcluster.coordination`. In the test's process an entry costs a microsecond; it is
+converted only when a history is requested.
 
-A client that is given to a task or to another process records there, into a file of that process's own:
-one record when an operation begins, one when it ends. So one whose process was killed is known to have begun.
+A client that is passed to a task or another process records into a file of that process: one record when an operation
+begins, and one when it ends. So an operation whose process was killed is still known to have begun.
 
-How each operation of the wire is judged, where it is none of those that a history has:
+Wire operations that a history does not have are translated:
 
-    list                a read of each key that it tells, and of each known one that it should have told
-    count, delete_prefix    themselves; in a transaction a count is left out, and a delete_prefix is a delete of each
-                        known key
-    put with a ttl      a put, and a delete by the cluster itself (client 0) at any time after it, or never
-    or a lease          (the same delete follows an increment or a renew with a ttl)
-    watch               a change that it tells: a read of that value at any time before
-    grant, revoke, ttl, renew, the store's revision    not about values: left out
+    list                    a read of each listed key, and of each known key that it would have listed
+    count, delete_prefix    kept; in a transaction a count is omitted, and a delete_prefix deletes each known key
+    put with a ttl or       a put, and a delete by the cluster (client 0) at any later time, or never. The same
+    a lease                 delete follows an increment or a renew with a ttl
+    watch                   each reported change is a read of that value at any earlier time
+    grant, revoke, ttl, renew, the store's revision     omitted, since they do not concern values
 
-Times are those of the machine's monotonic clock, the same for all processes.
+Times come from the machine's monotonic clock, which all processes share.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ THE_CLUSTER: Final = 0
 _LENGTH: Final = struct.Struct("<I")
 
 WATCHED: Final = 0
-"""Stands for an operation: a watch told of a change of a key. The answer is that of OP_GET_META."""
+"""The pseudo-operation of a change that a watch reported. Its answer has the form of OP_GET_META's."""
 
 _READS: Final = frozenset([WATCHED, *(row.code for row in OPERATIONS.rows.values() if row.read_only)])
 _PUTS: Final = (wire.OP_PUT, wire.OP_PUT_TTL, wire.OP_PUT_LEASE)
@@ -80,11 +79,13 @@ _PREFIX_KINDS: Final[dict[int, Kind]] = {wire.OP_COUNT: "count", wire.OP_DELETE_
 
 
 class Entry:
-    """One operation of the wire.
+    """One wire operation and its outcome.
 
-    client: a number; unique in its process. place: where that is, if not in the test: a worker (n1.w1), or a process by
-    its pid. stale_ms: how old the answer may be, by the consistency that was asked for; EVER: any age. status:
-    "unknown" until it has ended.
+    Attributes:
+        client: The client's number, unique in its process.
+        place: Where the client runs, if not in the test: a worker (n1.w1), or a process id.
+        stale_ms: How old the answer may be under the requested consistency; EVER means any age.
+        status: "unknown" until the operation has ended.
     """
 
     __slots__ = ("_ended", "answer", "called_ns", "client", "op", "place", "returned_ns", "stale_ms", "status")
@@ -103,12 +104,12 @@ class Entry:
         self._ended = ended
 
     def end(self, answer: Any) -> None:
-        """`answer`: what the cluster said, or the exception in its place."""
+        """Record the cluster's answer, or the exception in its place."""
         self.returned_ns = time.monotonic_ns()
         if isinstance(answer, BaseException):
             self.status = "fail" if isinstance(answer, NO_EFFECT) or self.op[0] in _READS else "unknown"
         else:
-            if self.op[0] == wire.OP_TRANSACT:  # the caller's list: what is in it is about to change
+            if self.op[0] == wire.OP_TRANSACT:  # copied, because the caller decodes this list in place
                 answer = [answer[0], list(answer[1])]
             self.status, self.answer = "ok", answer
         if self._ended is not None:
@@ -116,60 +117,60 @@ class Entry:
 
 
 class Recording:
-    """The entries of one test. Any thread may add to it; in another process than that of the test it writes a file.
+    """The entries of one test. Thread-safe. Outside the test's process, it writes them to a file.
 
     Args:
-        directory: for the files of other processes, and for nothing else. Whoever begins the recording makes it.
-        home: the process that keeps the entries in memory.
+        directory: Holds the files of other processes, and nothing else. The caller creates it.
+        test_pid: The id of the test's process, which keeps its entries in memory.
     """
 
-    def __init__(self, directory: Path, home: int) -> None:
-        self.home = home
+    def __init__(self, directory: Path, test_pid: int) -> None:
+        self.test_pid = test_pid
         self.begin_anew(directory)
 
     def begin_anew(self, directory: Path) -> None:
-        """For another test. Clients that are kept from one to the next, as a program may do, go on."""
+        """Start the record of another test. Clients that are kept between tests continue to record."""
         self.directory = directory
         self._entries: list[Entry] = []
-        if os.getpid() == self.home:
+        if os.getpid() == self.test_pid:
             _here[directory] = self
 
     @staticmethod
-    def find(directory: Path, home: int) -> Recording:
-        """The one that a client belongs to which was sent to this process; it may have come back to the test's own."""
-        return (_here.get(directory) if os.getpid() == home else None) or Recording(directory, home)
+    def find(directory: Path, test_pid: int) -> Recording:
+        """Return the recording for a client that was sent to this process, which may be the test's own."""
+        return (_here.get(directory) if os.getpid() == test_pid else None) or Recording(directory, test_pid)
 
     def begin(self, client: int, op: Op, stale_ms: int = 0) -> Entry:
-        """An operation is about to be sent."""
+        """Record an operation that is about to be sent."""
         now = time.monotonic_ns()
-        if os.getpid() == self.home:
+        if os.getpid() == self.test_pid:
             entry = Entry(client, op, stale_ms, now, None)
             self._entries.append(entry)
             return entry
         return self._file().begin(client, op, stale_ms, now)
 
     def _file(self) -> _File:
-        """That of this process, for all the clients that it was sent; a forked child has its own."""
+        """Return this process's file, which all its clients share. A forked child gets its own."""
         file = _files.get(self.directory)
         if file is None or file.pid != os.getpid():
             file = _files[self.directory] = _File(self.directory)
         return file
 
     def entries(self) -> list[Entry]:
-        """Of all processes, by the times of their calls; clients have numbers from 1, in the order of their first."""
-        found = [("", entry) for entry in self._entries]
+        """Return the entries of all processes by call time. Clients are numbered from 1, by their first call."""
+        by_process = [("", entry) for entry in self._entries]
         with suppress(OSError):
             for path in sorted(self.directory.iterdir()):
                 pid, _, place = path.name.split("-", 2)
-                found += [(pid, entry) for entry in _read(path.read_bytes(), place)]
-        found.sort(key=lambda pair: pair[1].called_ns)
+                by_process += [(pid, entry) for entry in _read(path.read_bytes(), place)]
+        by_process.sort(key=lambda pair: pair[1].called_ns)
         numbers: dict[tuple[str, int], int] = {}
         entries = []
-        for pid, entry in found:
+        for pid, entry in by_process:
             number = numbers.setdefault((pid, entry.client), len(numbers) + 1)
             kept = Entry(number, entry.op, entry.stale_ms, entry.called_ns, None)
             kept.place = entry.place
-            # An operation may end at this moment: what says so is written last, and read first.
+            # An operation may end at this moment: its status is written last and read first.
             kept.status = entry.status
             kept.returned_ns, kept.answer = (
                 (entry.returned_ns, entry.answer) if kept.status != "unknown" else (None, None)
@@ -179,17 +180,17 @@ class Recording:
 
 
 class _File:
-    """What one other process writes: [number, client, called, op, stale] and [number, returned, status, answer]."""
+    """The records of one other process: [number, client, called, op, stale] and [number, returned, status, answer]."""
 
     def __init__(self, directory: Path) -> None:
         self.pid = os.getpid()
         self._numbers = count()
-        marks = read_environment(os.getppid())  # the parent of those that run tasks is a worker's
+        marks = read_environment(os.getppid())  # a runner's parent carries its worker's name
         place = marks.get("ZCLUSTER_PROCESS", f"pid {self.pid}")
         path = directory / f"{self.pid}-{time.monotonic_ns()}-{place}"
         try:
             self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        except FileNotFoundError:  # the cluster is gone, and nobody will ask
+        except FileNotFoundError:  # the cluster is gone, so no test will read this
             self._descriptor = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
     def begin(self, client: int, op: Op, stale_ms: int, now: int) -> Entry:
@@ -208,8 +209,8 @@ _files: Final[dict[Path, _File]] = {}
 
 
 def _read(data: bytes, place: str) -> list[Entry]:
-    """The entries of a file; a last record that was cut short did not happen."""
-    found: dict[int, Entry] = {}
+    """Parse the entries of a file, ignoring a truncated last record."""
+    entries: dict[int, Entry] = {}
     position = 0
     while position + _LENGTH.size <= len(data):
         (length,) = _LENGTH.unpack_from(data, position)
@@ -220,33 +221,32 @@ def _read(data: bytes, place: str) -> list[Entry]:
         number, *fields = wire.decode(body)
         if len(fields) == 4:
             client, called_ns, op, stale_ms = fields
-            found[number] = entry = Entry(client, op, stale_ms, called_ns, None)
+            entries[number] = entry = Entry(client, op, stale_ms, called_ns, None)
             entry.place = place
         else:
-            entry = found[number]
+            entry = entries[number]
             entry.returned_ns, entry.status, entry.answer = fields
-    return list(found.values())
+    return list(entries.values())
 
 
 # -- entries as a history ---------------------------------------------------------------------------------------------
 def history(entries: Sequence[Entry], *, stale_reads: bool = False) -> list[Operation]:
-    """What can be judged, in the order of the calls; `line` is the place in it, from 1.
+    """Convert entries to checkable operations, in call order. `line` is each one's position, from 1.
 
     Args:
-        stale_reads: reads that were allowed to be old count from the earliest moment that they may tell of; else from
-            their calls, as all others.
+        stale_reads: Date a read that may be stale from the earliest moment it may reflect, instead of from its call.
     """
     entries = join_scans(entries)
     known = sorted({key for entry in entries for key in _keys(entry.op)})
     first_ns = min((entry.called_ns for entry in entries), default=0)
-    found: list[Operation] = []
+    operations: list[Operation] = []
     old: list[Operation] = []
     for entry in entries:
         begin_ns = _begin_ns(entry, first_ns, stale_reads)
-        (found if begin_ns == entry.called_ns else old).extend(_operations(entry, known, begin_ns))
-    found += _narrowed(old, found)
-    found.sort(key=lambda o: o.call)
-    return [_numbered(operation, line) for line, operation in enumerate(found, 1)]
+        (operations if begin_ns == entry.called_ns else old).extend(_operations(entry, known, begin_ns))
+    operations += _narrowed(old, operations)
+    operations.sort(key=lambda o: o.call)
+    return [_numbered(operation, line) for line, operation in enumerate(operations, 1)]
 
 
 def _numbered(operation: Operation, line: int) -> Operation:
@@ -254,25 +254,24 @@ def _numbered(operation: Operation, line: int) -> Operation:
 
 
 def _begin_ns(entry: Entry, first_ns: int, stale_reads: bool) -> int:
-    """The earliest moment at which it may have taken effect; no operation began before `first_ns`."""
+    """Return the earliest moment at which an entry may have taken effect. No operation began before `first_ns`."""
     if entry.op[0] == WATCHED or (stale_reads and entry.stale_ms == EVER):
         return first_ns
     return max(first_ns, entry.called_ns - stale_reads * entry.stale_ms * 1_000_000)
 
 
 def _narrowed(reads: Sequence[Operation], others: Sequence[Operation]) -> Iterator[Operation]:
-    """The same reads, none from before anybody could have written what it told: a judge of many that may be from any
-    time takes long."""
+    """Move each stale read's start up to the first write of its value. Reads from any time slow the checker down."""
     if not reads:
         return
     written: dict[tuple[str, object], int] = {}
-    unclear = set()  # keys that may have had values that nobody was told
+    unclear = set()  # keys that may have had values that no client saw
     for operation in others:
         for one in (operation, *operation.then, *operation.otherwise):
-            told = one.output if one.kind in ("append", "increment") else one.value
-            if one.kind in ("append", "increment") and told is None:
+            value = one.output if one.kind in ("append", "increment") else one.value
+            if one.kind in ("append", "increment") and value is None:
                 unclear.add(one.key)
-            written.setdefault((one.key, told), one.call)  # in the order of the calls
+            written.setdefault((one.key, value), one.call)  # in the order of the calls
     for read in reads:
         begin_ns = written.get((read.key, read.output), read.call) if read.output is not None else read.call
         possible = read.key not in unclear and read.returned is not None and read.call < begin_ns <= read.returned
@@ -302,7 +301,7 @@ def _operations(entry: Entry, known: Sequence[str], begin_ns: int) -> Iterator[O
 
 
 def _starts_expiry(op: Op) -> bool:
-    """A renew without a ttl only puts off a delete that an earlier operation has brought."""
+    """Return whether an operation schedules a delete. A renew without a ttl only postpones an existing one."""
     if op[0] == wire.OP_RENEW:
         return op[2] is not None
     return op[0] in (wire.OP_PUT_TTL, wire.OP_PUT_LEASE, wire.OP_INCREMENT_TTL)
@@ -319,16 +318,16 @@ def _on_single_keys(op: Op, result: Any, answered: bool, known: Sequence[str]) -
     return []
 
 
-_NOBODY: Final = Recorder()
+_NO_RECORDER: Final = Recorder()
 
 
 def _operation(entry: Entry, asked: Operation, answer: Answer, begin_ns: int) -> Operation:
-    call = Call(_NOBODY, replace(asked, client=entry.client), begin_ns)
+    call = Call(_NO_RECORDER, replace(asked, client=entry.client), begin_ns)
     return call.operation(entry.returned_ns, entry.status, answer)
 
 
 def _asked(op: Op) -> Operation:
-    """Of an operation on one key."""
+    """Convert the request of an operation on one key."""
     code, key, *arguments = op
     value = expect = None
     if code == wire.OP_CAS:
@@ -341,7 +340,7 @@ def _asked(op: Op) -> Operation:
 
 
 def _answer(op: Op, answer: Any) -> Answer:
-    """What an operation on one key was answered."""
+    """Convert the answer of an operation on one key."""
     code = op[0]
     if code in _PUTS:
         return Answer(None, answer if type(answer) is int else None)
@@ -375,10 +374,10 @@ def _branch_ops(transaction: Op) -> list[Op]:
 
 
 def _keys(op: Op) -> list[str]:
-    """The keys that an operation reads or writes by name."""
+    """Return the keys that an operation reads or writes by name."""
     return [each[1] for each in (_branch_ops(op) if op[0] == wire.OP_TRANSACT else [op]) if each[0] in _KINDS]
 
 
 def text(value: bytes | None) -> str | None:
-    """Values as a history has them."""
+    """Convert a value to the text that a history stores."""
     return None if value is None else value.decode("utf-8", "surrogateescape")

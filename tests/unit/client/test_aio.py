@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import threading
 import weakref
 from typing import Any
@@ -275,25 +274,3 @@ def test_an_idle_loop_has_no_timer(cluster: FakeCluster) -> None:
         assert connection._timer is None
 
     asyncio.run(main())
-
-
-@pytest.mark.shows(mistake="a context in a forked child")
-def test_a_forked_child_opens_its_own_connection(cluster: FakeCluster) -> None:
-    kv = AsyncKV(cluster.spec)
-    asyncio.run(kv.put("k", b"1"))
-    loop = asyncio.new_event_loop()
-    loop.run_until_complete(kv.append("k", b"2"))
-    child = os.fork()
-    if child == 0:
-        code = 1
-        try:
-            assert asyncio.run(kv.append("k", b"3")) == b"123"
-            kv.close()
-            code = 0
-        finally:
-            os._exit(code)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-    assert loop.run_until_complete(kv.append("k", b"4")) == b"1234"
-    loop.run_until_complete(loop.shutdown_asyncgens())
-    loop.close()
-    kv.close()

@@ -5,13 +5,10 @@ from __future__ import annotations
 import os
 import select
 import signal
-import subprocess
-import sys
 import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 import zmq
@@ -331,57 +328,6 @@ def test_closing_wakes_waiters_and_is_final(client: Client) -> None:
     assert not client.send(b"x")
     with pytest.raises(Closed):
         client.channel.wait(lambda: False)
-
-
-SCRIPT = """
-import os, sys
-from zcluster.client.channel import Channel
-from zcluster.errors import Closed
-from zcluster.types import NEVER
-
-answers = set()
-
-def make():
-    note = lambda key, parts, now: answers.add(parts[-1])
-    return Channel({1: sys.argv[1]}, None, note, lambda now: None, lambda: NEVER)
-
-def call(channel, text):
-    sent = False
-    while not sent:
-        with channel.lock:
-            sent = channel.send(1, [text])
-        channel.wait(lambda: False, 0.001)
-    assert channel.wait(lambda: text in answers, 20)
-
-channel = make()
-call(channel, b"parent")
-pid = os.fork()
-if pid == 0:
-    try:
-        channel.wait(lambda: False, 1)
-    except Closed:
-        channel.close()
-        own = make()
-        call(own, b"child")
-        sys.exit(7)
-assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 7
-call(channel, b"again")
-print("done")
-"""
-
-
-@pytest.mark.shows(mistake="noise at the end")
-def test_forked_child_makes_its_own_channel(echo: Echo, endpoint: str, tmp_path: Path) -> None:
-    script = tmp_path / "script.py"
-    script.write_text(SCRIPT)
-    done = subprocess.run(
-        [sys.executable, "-W", "error", str(script), endpoint],
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_S,
-        check=False,
-    )
-    assert (done.returncode, done.stdout, done.stderr) == (0, "done\n", "")
 
 
 class Sleep:

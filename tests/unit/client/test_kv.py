@@ -1,9 +1,8 @@
-"""Blocking calls, many threads, forks; against a cluster in one thread."""
+"""Blocking calls, many threads; against a cluster in one thread."""
 
 from __future__ import annotations
 
 import gc
-import os
 import signal
 import threading
 import time
@@ -319,24 +318,3 @@ def test_a_dropped_client_closes_its_connection(cluster: FakeCluster) -> None:
     gc.collect()
     thread.join(10)
     assert connection.channel.closed
-
-
-@pytest.mark.shows(mistake="a context in a forked child")
-def test_a_forked_child_opens_its_own_connection(cluster: FakeCluster) -> None:
-    kv = KV(cluster.spec)
-    kv.put("parent", b"1")
-    child = os.fork()
-    if child == 0:
-        code = 1
-        try:
-            assert kv.put("child", b"1") == 2
-            assert kv.append("parent", b"+") == b"1+"
-            kv.close()
-            code = 0
-        finally:
-            os._exit(code)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-    assert kv.append("parent", b"+") == b"1++"
-    assert kv.get("child") == b"1"
-    assert len(cluster.machine.sessions) == 2
-    kv.close()

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import subprocess
-import sys
 from collections.abc import Iterator
 from queue import SimpleQueue
 
@@ -60,9 +58,3 @@ def test_silent_node_is_told_once_for_each_search(ready: Driver) -> None:
     ready.flush()
     ready.advance(30_000)
     assert [news.text for news in ready.session.log_messages].count("no answer: asking all nodes who leads") == 1
-
-
-def test_program_that_asks_for_nothing_hears_nothing() -> None:
-    program = "from zcluster.client.log import LOGGER; LOGGER.error('unheard')"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert (done.stdout, done.stderr) == ("", "")

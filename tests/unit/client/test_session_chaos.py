@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.depth import deep
 from zcluster import wire
 from zcluster.client.session import ClientSession
 from zcluster.errors import NoQuorum, Timeout, Unknown
@@ -150,7 +151,7 @@ class World:
         raise AssertionError("it never comes to rest")
 
 
-@pytest.mark.parametrize("block", range(8))
+@pytest.mark.parametrize("block", range(deep(3)))
 def test_each_operation_gets_one_true_result(block: int) -> None:
     for seed in range(block * 25, block * 25 + 25):
         world = World(seed)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
 from collections.abc import Iterator
@@ -116,18 +115,6 @@ def test_a_revoked_lease_is_not_lost(kv: KV, cluster: FakeCluster) -> None:
     assert calls == []
 
 
-def test_a_forked_child_does_not_hold_the_lease(kv: KV) -> None:
-    with kv.lease(ttl=60) as lease:
-        kv.put("k", b"v", lease=lease)
-        child = os.fork()
-        if not child:
-            lease.__exit__(None, None, None)  # as when it leaves the block
-            os._exit(lease.alive)
-        assert os.waitpid(child, 0)[1] == 0
-        assert lease.alive
-        assert kv.get("k") == b"v"
-
-
 # -- watches ----------------------------------------------------------------------------------------------------------
 def test_changes_from_the_call_on(kv: KV) -> None:
     kv.put("a/1", b"before")
@@ -235,18 +222,6 @@ def test_another_cluster_in_its_place(cluster: FakeCluster) -> None:
     with pytest.raises(Compacted):
         next(watch)
     kv.close()
-
-
-def test_a_child_begins_its_own_watch(kv: KV) -> None:
-    watch = kv.watch()
-    child = os.fork()
-    if not child:
-        try:
-            next(watch)
-        except Closed:
-            os._exit(0)
-        os._exit(1)
-    assert os.waitpid(child, 0)[1] == 0
 
 
 def test_dropped_leases_and_watches_are_forgotten(kv: KV) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.depth import deep
 from tests.unit.client.fake_cluster import changes_after
 from tests.unit.client.test_session_chaos import SECOND, World
 from zcluster import wire
@@ -116,7 +117,7 @@ class SharedWorld(World):
                 self.session.deadline(self.now)
 
 
-@pytest.mark.parametrize("block", range(4))
+@pytest.mark.parametrize("block", range(deep(1)))
 def test_every_change_once_and_no_lease_believed_in_too_long(block: int) -> None:
     for seed in range(block * 15, block * 15 + 15):
         world = SharedWorld(seed)

@@ -1,4 +1,4 @@
-"""`etcd://[NAME:PASSWORD@]HOST[:PORT][,HOST[:PORT]...][?ca=FILE&cert=FILE&key=FILE]`, and how it is connected to."""
+"""Parse `etcd://[NAME:PASSWORD@]HOST[:PORT][,HOST[:PORT]...][?ca=FILE&cert=FILE&key=FILE]`; gRPC's options."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ _FILES: Final = ("ca", "cert", "key")
 EXAMPLE: Final = "etcd://host:2379,other:2379"
 
 CHANNEL_OPTIONS: Final = (
-    ("grpc.enable_http_proxy", 0),  # a proxy for the web knows no way to a cluster's nodes
+    ("grpc.enable_http_proxy", 0),  # a web proxy cannot reach a cluster's nodes
     ("grpc.max_receive_message_length", -1),  # a page of large values may exceed gRPC's 4 MiB
     ("grpc.max_send_message_length", -1),  # etcd has a limit of its own, and says so
-    # A node that vanished without a word is noticed by pings. etcd takes them at most every 5 s
-    # (--grpc-keepalive-min-time), and ends the connections of those who send more.
+    # Pings detect a node that has silently vanished. etcd accepts them at most every 5 s
+    # (--grpc-keepalive-min-time), and disconnects clients that send more.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 3_000),
     ("grpc.http2.ping_timeout_ms", 3_000),  # newer gRPC waits for a ping's answer by this option: a minute by default
@@ -30,7 +30,7 @@ CHANNEL_OPTIONS: Final = (
 
 
 class EtcdAddress(NamedTuple):
-    """`text` is what the user wrote; `shown` is the same without a password."""
+    """A parsed address. `text` is the user's input, and `shown` lists the hosts without the password."""
 
     text: str
     targets: tuple[str, ...]
@@ -43,18 +43,18 @@ class EtcdAddress(NamedTuple):
         return ",".join(self.targets)
 
     def credentials(self) -> Any:
-        """For gRPC; None: the connection is not encrypted. Raises: InvalidInput."""
+        """Return gRPC's TLS credentials, or None for an unencrypted connection. Raises: InvalidInput."""
         if not self.files:
             return None
         import grpc
 
-        found: dict[str, bytes | None] = dict.fromkeys(_FILES)
+        contents: dict[str, bytes | None] = dict.fromkeys(_FILES)
         for name, path in self.files.items():
             try:
-                found[name] = Path(os.path.expanduser(path)).read_bytes()
+                contents[name] = Path(os.path.expanduser(path)).read_bytes()
             except OSError as error:
                 raise InvalidInput(f"etcd: the file of {name}= cannot be read: {path}: {error.strerror}") from None
-        return grpc.ssl_channel_credentials(found["ca"], found["key"], found["cert"])
+        return grpc.ssl_channel_credentials(contents["ca"], contents["key"], contents["cert"])
 
 
 def parse(text: str) -> EtcdAddress:
@@ -84,5 +84,5 @@ def _target(host: str, text: str) -> str:
     if not colon:
         return f"{host}:{PORT}"
     if not name or not port.isdigit() or not 0 < int(port) < 65536:
-        raise InvalidInput(f"{host!r} is no host and port; an address is like {EXAMPLE}")
+        raise InvalidInput(f"{host!r} is not a host and port; an address is like {EXAMPLE}")
     return host

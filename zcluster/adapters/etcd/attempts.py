@@ -1,4 +1,4 @@
-"""What an answer without a result means, and whether a request may be sent again. PURE: no clock, no sockets.
+"""Interpret etcd's failures, and decide whether a request may be retried. Pure: no clock, no sockets.
 
     etcd's answer                                       a read      a write               one that may be repeated
     no node was reached, "no leader", "too many ..."    again       again: it never began again
@@ -6,7 +6,7 @@
     "database space exceeded"                           LimitReached Unknown              LimitReached
     anything else that etcd refuses by name             the typed error, at once
 
-etcd keeps no record of a client's requests, other than zcluster's own cluster. So a write whose answer was lost cannot
+Unlike a zcluster cluster, etcd keeps no record of a client's requests. So a write whose answer was lost cannot
 be sent again without the risk that it is applied twice; etcd's own client draws the line at the same place
 (`client/v3/retry.go`: changes are repeated only if no connection had been made). "No leader" comes before a request is
 looked at, because every request asks for that check (`hasleader`, server/etcdserver/api/v3rpc/interceptor.go), and
@@ -35,14 +35,13 @@ from zcluster.errors import (
 
 READ: Final = 0
 LOCAL: Final = 3
-"""A read that any node may answer, also one that knows no leader."""
+"""A read that any node may answer, even one that knows no leader."""
 WRITE: Final = 1
 REPEATABLE: Final = 2
-"""A write that has the same effect when it is applied twice: a lease is granted under a number that its client chose,
-or ended."""
+"""An idempotent write: the grant of a lease under an id that the client chose, or a revoke."""
 
 READ_S: Final = 3.0
-"""A read that is not answered in this time is sent to another node; each further time it gets twice as long."""
+"""An unanswered read goes to another node after this time, which doubles with each attempt."""
 PAUSE_S: Final = 0.05
 PAUSE_S_MAX: Final = 0.4
 BACKOFF_S: Final = 0.004
@@ -53,7 +52,7 @@ LAST_TRY_S: Final = 0.1
 CLOSED: Final = "this client is closed; make a new one with zcluster.connect()"
 NO_LOGIN: Final = "etcd did not answer the login in time; nothing was changed. Look at it: etcdctl endpoint status"
 UNREACHABLE: Final = "failed to connect to all addresses"
-"""gRPC's own words (pick_first) for a call that was never sent, because no connection could be made."""
+"""gRPC's message (pick_first) for a call that was never sent because no connection could be made."""
 _NOT_BEGUN: Final = (
     UNREACHABLE,
     "etcdserver: no leader",
@@ -73,7 +72,7 @@ class LeaseGone(Error):
 
 
 class StaleToken(Error):
-    """The token that etcd gave for a name and password is over: ask for another one."""
+    """The login token has expired, and a new one is needed."""
 
 
 _SPACE = (
@@ -83,7 +82,7 @@ _SPACE = (
 _REFUSALS: Final[tuple[tuple[str, type[Error], str], ...]] = (
     ("requested lease not found", LeaseExpired, "etcd has no such lease any more, and its keys went with it"),
     ("lease already exists", LeaseExists, ""),
-    ("too large lease ttl", NotSupported, "etcd does not take so long a ttl"),
+    ("too large lease ttl", NotSupported, "etcd does not accept such a long ttl"),
     ("too many operations in txn", TooLarge, "more operations than etcd takes in a transaction (128, --max-txn-ops)"),
     ("request is too large", TooLarge, "more bytes than etcd takes in a request (1.5 MiB, --max-request-bytes)"),
     ("larger than max", TooLarge, "more bytes than etcd takes in a request (1.5 MiB, --max-request-bytes)"),
@@ -98,7 +97,7 @@ _REFUSALS: Final[tuple[tuple[str, type[Error], str], ...]] = (
 
 
 def refusal(detail: str) -> Error | None:
-    """What etcd refuses by name, as the error that a cluster of ours would raise; None: it is none of these."""
+    """Return the zcluster error for one of etcd's named refusals, or None for any other message."""
     plain = detail.lower()
     if "required revision has been compacted" in plain or "required revision is a future revision" in plain:
         return Compacted()
@@ -109,15 +108,19 @@ def refusal(detail: str) -> Error | None:
 
 
 def needs_login(error: Error | None, was_refused: bool) -> bool:
-    """Whether a watch that etcd has refused is begun again with a new token. etcd 3.4.16 says "permission denied" also
-    for a token that is over, so that is believed only the second time."""
+    """Return whether to restart a refused watch with a new token.
+
+    etcd 3.4.16 also says "permission denied" for an expired token, so that message counts only the second time.
+    """
     return isinstance(error, StaleToken) or (isinstance(error, InvalidInput) and not was_refused)
 
 
 def backoff(conflicts: int, chance: float, left_s: float) -> float:
-    """Return the seconds to wait after so many lost compare-and-sets. `chance`: random, from 0 to 1. Raises: Busy.
+    """Return the seconds to wait after `conflicts` lost compare-and-sets, given a random `chance` from 0 to 1.
 
-    The wait shrinks with the time that is left, so that a caller who has often lost still gets many tries.
+    The wait shrinks with the remaining time, so that a caller that has often lost still gets many tries.
+
+    Raises: Busy, if too little time is left.
     """
     if left_s < LAST_TRY_S:
         raise Busy("other clients kept changing these keys in etcd; nothing was changed, try again or allow more time")
@@ -125,10 +128,10 @@ def backoff(conflicts: int, chance: float, left_s: float) -> float:
 
 
 class Attempts:
-    """Of one request. Times are monotonic seconds."""
+    """The attempts of one request. Times are monotonic seconds."""
 
     def __init__(self, kind: int, give_up: float, where: str) -> None:
-        """`where`: the addresses, for messages."""
+        """`where` names the addresses in error messages."""
         self._kind = kind
         self._give_up = give_up
         self._where = where
@@ -137,12 +140,12 @@ class Attempts:
         self._was_begun = False  # an earlier attempt may have been applied
 
     def span(self, now: float) -> float:
-        """So many seconds the next attempt may take."""
+        """Return the seconds that the next attempt may take."""
         left = max(self._give_up - now, 0.001)
         return left if self._kind == WRITE else min(left, self._span)
 
     def failed(self, code: str, detail: str, now: float) -> float:
-        """Returns: seconds to wait before the next attempt. Raises: what the caller is told instead."""
+        """Return the seconds to wait before the next attempt, or raise the error for the caller."""
         error = refusal(detail)
         if isinstance(error, LimitReached) and self._kind == WRITE:
             raise Unknown(f"{_SPACE}. It may have applied this write all the same: read what is there")

@@ -44,9 +44,9 @@ from zcluster.operations import TABLE
 T = TypeVar("T")
 
 OPS_MAX: Final = 128
-"""Operations that etcd takes in a transaction, unless its --max-txn-ops says otherwise (embed.DefaultMaxTxnOps)."""
+"""etcd's default limit on the operations of a transaction (--max-txn-ops, embed.DefaultMaxTxnOps)."""
 RUN_BYTES: Final = 1 << 20
-"""Of a pipeline's transactions: etcd takes 1.5 MiB (--max-request-bytes)."""
+"""The size limit for each transaction of a pipeline. etcd accepts 1.5 MiB (--max-request-bytes)."""
 PAGE_KEYS: Final = 100
 PAGE_KEYS_MAX: Final = 10_000
 PAGE_BYTES: Final = 1 << 20
@@ -65,7 +65,7 @@ class Request(NamedTuple):
 
 
 class Backoff(NamedTuple):
-    """Yielded in place of a request: another client was quicker so many times, so wait for a moment."""
+    """Yielded in place of a request to ask for a wait, after losing this many races against other clients."""
 
     conflicts: int
 
@@ -81,7 +81,7 @@ def encoded(key: str) -> bytes:
 
 
 def prefix_range(prefix: str) -> tuple[bytes, bytes]:
-    """First key and end of the keys with this prefix, as etcd wants them."""
+    """Return the keys with this prefix as etcd's range: the first key and the end."""
     first = prefix.encode()
     if not first:
         return b"\0", b"\0"  # all
@@ -89,13 +89,13 @@ def prefix_range(prefix: str) -> tuple[bytes, bytes]:
 
 
 def key_text(key: bytes) -> str:
-    """Keys of other programs may be no text: they are shown as Python shows the names of such files."""
+    """Decode a key. Keys of other programs need not be UTF-8; they are escaped as Python escapes file names."""
     return key.decode(errors="surrogateescape")
 
 
 # -- single operations ------------------------------------------------------------------------------------------------
 def execute(op: Op) -> Calls[Any]:
-    """One operation, with the result that a cluster of ours gives."""
+    """Run one operation, and return the result that a zcluster cluster would give."""
     if op[0] not in _SINGLE:
         raise NotSupported(f"etcd has no operation {TABLE[op[0]].name!r}; it needs a zcluster cluster")
     return _SINGLE[op[0]](*op[1:])
@@ -234,7 +234,7 @@ def _list_page(prefix: str, after: str | None, limit: int) -> Calls[list[Any]]:
 
 
 def list_keys(prefix: str, after: str | None, limit: int | None, serializable: bool) -> Calls[dict[str, bytes]]:
-    """All of it as of one revision, in pages of about PAGE_BYTES."""
+    """List the keys at one revision, in pages of about PAGE_BYTES."""
     while True:
         try:
             return (yield from _list_once(prefix, after, limit, serializable))
@@ -283,7 +283,7 @@ def _grant_key_lease(ttl_ms: int) -> Calls[int]:
 
 
 def grant(lease: int, ttl_ms: int) -> Calls[int]:
-    """Returns: `lease`. Raises: NotSupported, if etcd would keep it for longer than was asked for."""
+    """Grant a lease and return its id. Raises: NotSupported, if etcd would keep it longer than requested."""
     seconds = _whole_seconds(ttl_ms)
     try:
         answer = yield Request(m.GRANT, m.LeaseGrantRequest(ID=lease, TTL=seconds), REPEATABLE)
@@ -300,7 +300,7 @@ def grant(lease: int, ttl_ms: int) -> Calls[int]:
 
 
 def revoke(lease: int) -> Calls[bool]:
-    """Returns: whether it still existed."""
+    """Revoke a lease, and return whether it still existed."""
     try:
         yield Request(m.REVOKE, m.LeaseRevokeRequest(ID=lease), REPEATABLE)
     except LeaseExpired:
@@ -344,7 +344,7 @@ def ttl(key: str) -> Calls[float | None]:
 
 
 def _renew(key: str, ttl_ms: int | None) -> Calls[bool]:
-    """The same ttl again is a keep-alive. A lease's ttl cannot be changed, so another one takes a put."""
+    """Restart a ttl with a keep-alive. A different ttl needs a put, because a lease's ttl is fixed."""
     seconds = None if ttl_ms is None else _whole_seconds(ttl_ms)
     conflicts = 0
     while (pair := (yield from _read_pair(key))).mod_revision:
@@ -368,14 +368,14 @@ def _renew(key: str, ttl_ms: int | None) -> Calls[bool]:
 
 # -- several operations -----------------------------------------------------------------------------------------------
 def _compare(key: str, operand: bytes | int | None) -> Any:
-    """bytes: this value; a number: of this revision; None or 0: no such key."""
+    """Build a comparison with a value (bytes), a revision (int), or a missing key (None or 0)."""
     if isinstance(operand, bytes):
         return m.Compare(key=encoded(key), target=m.COMPARE_VALUE, result=m.COMPARE_EQUAL, value=operand)
     return m.Compare(key=encoded(key), target=m.COMPARE_MOD, result=m.COMPARE_EQUAL, mod_revision=operand or 0)
 
 
 def _request_op(op: Op) -> Any:
-    """A plain operation, as part of a transaction."""
+    """Translate a plain operation into a part of a transaction."""
     if op[0] == wire.OP_LIST:
         first, end = _range_after(op[1], op[2])
         return m.RequestOp(request_range=m.RangeRequest(key=first, range_end=end, limit=op[3]))
@@ -394,7 +394,7 @@ def _request_op(op: Op) -> Any:
 
 
 def _result(op: Op, answer: Any, at: int) -> Any:
-    """Of a plain operation. `at`: the revision of its transaction."""
+    """Translate the result of a plain operation. `at` is the revision of its transaction."""
     if op[0] == wire.OP_DELETE:
         return bool(answer.response_delete_range.deleted)
     if op[0] == wire.OP_DELETE_PREFIX:
@@ -412,7 +412,7 @@ def _result(op: Op, answer: Any, at: int) -> Any:
 
 
 def _are_plain(ops: Ops) -> bool:
-    """Whether etcd takes them in one transaction: it has no `append`, and no key may be written twice."""
+    """Return whether etcd accepts the operations in one transaction: no updates, and no key written twice."""
     prefixes = tuple(op[1] for op in ops if op[0] == wire.OP_DELETE_PREFIX)
     others = [op for op in ops if op[0] != wire.OP_DELETE_PREFIX]
     written = [op[1] for op in others if op[0] not in _READS]
@@ -421,7 +421,7 @@ def _are_plain(ops: Ops) -> bool:
 
 
 def pipeline(ops: Ops) -> Calls[list[Any]]:
-    """One result an operation, in order; the error of one stands in its place."""
+    """Run operations in order, and return their results. An operation's error takes its result's place."""
     results: list[Any] = []
     changed = False
     for run in _runs(ops):
@@ -436,7 +436,7 @@ def pipeline(ops: Ops) -> Calls[list[Any]]:
 
 
 def _runs(ops: Iterable[Op]) -> Generator[Ops, None, None]:
-    """Cut where etcd's transactions end."""
+    """Split operations into runs that each fit into one etcd transaction."""
     run: Ops = []
     written: set[str] = set()
     size_bytes = 0
@@ -471,7 +471,7 @@ def _run(ops: Ops) -> Calls[list[Any]]:
 
 
 def transaction(blob: bytes) -> Calls[list[Any]]:
-    """Of `wire.OP_TRANSACT`. Returns: [whether all comparisons held, results]."""
+    """Run a `wire.OP_TRANSACT`, and return [whether all comparisons held, results]."""
     comparisons, ops, otherwise = wire.decode(blob)
     if any(op[0] in (wire.OP_RENEW, wire.OP_INCREMENT_TTL) for op in [*ops, *otherwise]):
         raise NotSupported("etcd has no `renew` and no `increment(ttl=…)` in a transaction: use `put(ttl=…)` there")
@@ -515,7 +515,7 @@ class _Entry(NamedTuple):
 
 
 def _transact_computed(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Calls[list[Any]]:
-    """Read, compute, then write if nothing that was read has changed; else again."""
+    """Read the keys, compute the transaction, and write if none of them has changed. Otherwise retry."""
     if any(op[0] in _RANGES for op in [*ops, *otherwise]):
         raise NotSupported(
             "etcd cannot have `list`, `count` or `delete_prefix` in a transaction that appends, increments or writes a "
@@ -530,8 +530,8 @@ def _transact_computed(comparisons: list[Any], ops: Ops, otherwise: Ops) -> Call
         answer = yield Request(m.TXN, message, READ)
         seen: dict[str, _Entry] = {}
         for key, each in zip(keys, answer.responses, strict=True):
-            found, value = _result((wire.OP_GET_META, key), each, 0)
-            seen[key] = _Entry(value, found)
+            mod_revision, value = _result((wire.OP_GET_META, key), each, 0)
+            seen[key] = _Entry(value, mod_revision)
         succeeded = all(_holds(seen[key], operand) for key, operand in comparisons)
         entries = dict(seen)
         results = [_compute(entries, op) for op in (ops if succeeded else otherwise)]

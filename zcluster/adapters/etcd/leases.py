@@ -1,4 +1,4 @@
-"""Leases on etcd: their clock, and when each is renewed. `threads` and `loops` send the renewals.
+"""Leases on etcd: their clock and their renewal schedule. `threads` and `loops` send the renewals.
 
 etcd runs on other machines, which go on while this one is suspended. So a lease counts with CLOCK_BOOTTIME, which
 includes that time; `time.monotonic` does not. Each lease is renewed on its own schedule, and no renewal waits for

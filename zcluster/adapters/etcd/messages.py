@@ -1,8 +1,8 @@
 """The messages of etcd's gRPC interface that `kv` needs, and where each is sent.
 
-Only the fields that are used are declared: others are skipped by who reads them. The numbers are those of the
+Only the fields that are used are declared: the parser skips the others. The numbers are those of the
 interface's documentation (etcd.io/docs, "API reference"), the same in etcd 3.4, 3.5 and 3.6; they never change, since
-old clients could not go on otherwise. The messages lie in a registry of their own, so that a program may use another
+old clients could not go on otherwise. The messages have a registry of their own, so that a program may use another
 etcd client beside this one.
 """
 

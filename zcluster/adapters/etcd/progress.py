@@ -1,6 +1,6 @@
-"""How far a watch on etcd has got, and so where it resumes after a lost connection. Pure: `now` is handed in.
+"""Track the revision at which a watch on etcd resumes after a lost connection. Pure: `now` is handed in.
 
-Changes alone do not do: a watch of quiet keys would resume at a revision that was compacted long ago. etcd also sends
+Changes are not enough: a watch of quiet keys would resume at a revision that was compacted long ago. etcd also sends
 *progress notifications*, "nothing for you up to revision R". The periodic ones are exact, but come every ten minutes by
 default. So a watch asks for more. Older versions of etcd let a requested one overtake changes that are still queued
 (etcd-io/etcd#15220), so it counts only after a later one has arrived, some time after it and with no change in between.
@@ -23,7 +23,7 @@ PROGRESS_REQUEST: Final = m.WatchRequest(progress_request=m.WatchProgressRequest
 
 
 def ask_interval(watches: int) -> float:
-    """Seconds between the progress requests of one watch, if its connection has so many."""
+    """Seconds between the progress requests of one watch, given the number of watches on its connection."""
     return max(ASK_S, watches / ASKS_PER_S_MAX)
 
 
@@ -48,7 +48,7 @@ class WatchProgress:
         return m.WatchRequest(create_request=create)
 
     def take(self, answer: Any, now: float) -> list[Any]:
-        """Return an answer's changes, flat, as `client.watch.Reader` takes them.
+        """Return an answer's changes, flat, as `client.kv.watch.Reader` takes them.
 
         Raises: StaleToken: log in, and open another stream; other errors end the watch.
         """

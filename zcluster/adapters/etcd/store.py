@@ -1,4 +1,4 @@
-"""What the blocking and the async etcd backend share."""
+"""The settings and translations that the blocking and the async etcd backend share."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ UPDATES: Final = (wire.OP_APPEND, wire.OP_INCREMENT, wire.OP_INCREMENT_TTL)
 """Operations that etcd lacks; see `updates`."""
 
 CHANCE: Final = random.SystemRandom()
-"""For backoffs; the program's own generator may be seeded alike in all of its processes."""
+"""Randomness for backoffs. The program's own generator may have the same seed in all its processes."""
 
 _forks_at_first_use: int | None = None
 
 
 def check_fork() -> None:
-    """gRPC cannot be used before and after a fork: calls would hang. Raises: NotSupported."""
+    """Refuse to use gRPC on both sides of a fork, where its calls would hang. Raises: NotSupported."""
     global _forks_at_first_use
     if _forks_at_first_use is None:
         _forks_at_first_use = liveness.forks
@@ -40,8 +40,10 @@ def check_fork() -> None:
 
 
 def is_serializable(consistency: Consistency | AtReplica) -> bool:
-    """Whether any node may answer with what it has. etcd has nothing between that and a linearizable read, which keeps
-    the promises of "lease" and of `bounded` as well. Raises: InvalidInput."""
+    """Return whether any node may answer from its own state. Raises: InvalidInput.
+
+    etcd's only other choice is a linearizable read, which also satisfies "lease" and `bounded`.
+    """
     consistency_code(consistency)
     return consistency == "eventual"
 

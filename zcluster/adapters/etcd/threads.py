@@ -38,15 +38,15 @@ from zcluster.transport import liveness
 T = TypeVar("T")
 
 REACH_S: Final = 2.0
-"""So long a node may take to accept a connection before another one is tried."""
+"""The time a node gets to accept a connection before the next one is tried."""
 LOGIN_S: Final = 10.0
 PROBE: Final = m.RangeRequest(key=b"\0", count_only=True, serializable=True)
 LEADER: Final = ("hasleader", "true")
-"""A node that knows no leader says so, instead of letting a request wait."""
+"""Makes a node that knows no leader fail a request instead of holding it."""
 
 
 class Connection:
-    """To all nodes of an etcd cluster; one of them is asked until it fails. Safe for many threads."""
+    """A thread-safe connection to all nodes of an etcd cluster. It uses one node until that one fails."""
 
     def __init__(self, address: EtcdAddress) -> None:
         check_fork()
@@ -70,7 +70,7 @@ class Connection:
         self._logging_in = threading.Lock()
 
     def run(self, steps: calls.Calls[T], timeout: float) -> T:
-        """Carry out a call. Raises: what it raises."""
+        """Send the requests that `steps` yields, and return its result or raise its error."""
         give_up = time.monotonic() + timeout_ns(timeout) / 1e9
         try:
             request = next(steps)
@@ -135,8 +135,11 @@ class Connection:
         return stub
 
     def reach(self, index: int, seconds: float) -> bool:
-        """Whether that node answers, if need be after waiting for it a moment. What may not be repeated is sent to no
-        other: one that never answers would take it along."""
+        """Return whether a node answers, waiting briefly if needed.
+
+        A request that cannot be retried goes only to a node that has answered, since a silent one would leave it
+        Unknown.
+        """
         if self._reached[index]:
             return True
         self._check_open()
@@ -153,7 +156,7 @@ class Connection:
         return True
 
     def leave(self, index: int) -> None:
-        """That node did not answer: ask the next one."""
+        """Move on from a node that did not answer."""
         self._reached[index] = False
         if self._current == index:
             self._current = (index + 1) % len(self._channels)

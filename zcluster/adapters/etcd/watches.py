@@ -1,4 +1,4 @@
-"""Watches on etcd: those of `zcluster.client.kv.watch`, fed from a gRPC stream by a thread or a task of their own.
+"""The feeds of watches on etcd. Each reads a gRPC stream in a thread or a task of its own.
 
 A reader never touches the stream, so a read that times out or is cancelled loses nothing. A feed stays one answer ahead
 of its reader, opens another stream at the next node when one breaks, and ends when its watch is closed or dropped.

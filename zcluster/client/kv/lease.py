@@ -144,6 +144,11 @@ class LeaseBackend(Protocol):
     def keep_alive(self, lease: HeldLease) -> None: ...
 
 
+class Facade(Protocol):
+    @property
+    def backend(self) -> LeaseBackend: ...
+
+
 class Lease(HeldLease):
     """A lease from `client.lease()`. The client's background thread keeps it alive until it is revoked or dropped.
 
@@ -151,9 +156,10 @@ class Lease(HeldLease):
     ...     client.kv.put("workers/7", b"busy", lease=lease)
     """
 
-    def __init__(self, backend: LeaseBackend, ttl: float) -> None:
+    def __init__(self, kv: LeaseBackend | Facade, ttl: float) -> None:
+        """Prepare a lease on a `KV` or on its backend; `grant` requests it."""
         super().__init__(ttl)
-        self._backend = backend  # a backend closes when it is dropped
+        self._backend = kv.backend if hasattr(kv, "backend") else kv  # a backend closes when it is dropped
 
     def grant(self, timeout: float) -> Lease:
         """Request the lease from the cluster, and start keeping it alive."""
