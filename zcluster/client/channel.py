@@ -28,7 +28,7 @@ This file has the process's ZeroMQ context, `SocketSet` (which `loop_connection`
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-context]  # `signal.signal` costs ten times as much
+import _signal  # type: ignore[import-not-found]  # `signal.signal` costs ten times as much
 import atexit
 import errno
 import os

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
+from tests.unit.client.test_channel import TIMEOUT_S, Echo
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.blocking import KV
 from zcluster.errors import (

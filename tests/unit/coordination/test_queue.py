@@ -63,7 +63,7 @@ def holders_over_time(seed: int, make_queue: Callable[[random.Random], Queue]) -
 @pytest.mark.parametrize("limit", [None, 1, 3, 6])
 def test_holders_reach_the_limit_and_never_exceed_it(limit: int | None) -> None:
     queue = Queue("lock", "x") if limit is None else SemaphoreQueue("x", limit)
-    counts = [len(holders) for seed in range(deep(15)) for holders in holders_over_time(seed, lambda _: queue)]
+    counts = [len(holders) for seed in range(deep(30)) for holders in holders_over_time(seed, lambda _: queue)]
     assert max(counts) == (limit or 1)
 
 
@@ -71,7 +71,7 @@ def test_a_writer_is_always_alone() -> None:
     reader, writer = ReadWriteQueue("x", writes=False), ReadWriteQueue("x", writes=True)
     states = [
         holders
-        for seed in range(deep(15))
+        for seed in range(deep(30))
         for holders in holders_over_time(seed, lambda draw: draw.choice((reader, reader, writer)))
     ]
     assert {len(holders) for holders in states if writer in holders} == {1}
