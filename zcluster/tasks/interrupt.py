@@ -1,4 +1,4 @@
-"""Ending a running task so that its `finally` blocks run: after a timeout, or a cancel.
+"""Ending a running task so that its `finally` blocks run: after a timeout, or a cancellation.
 
     worker --SIGNAL--> runner: `Interrupted` is raised in the task; the runner exits when the task has unwound
            --SIGKILL, GRACE_NS later--> the runner's process group, if it is still there
@@ -17,7 +17,7 @@ SIGNAL: Final = signal.SIGRTMIN + 7
 GRACE_NS: Final = 1_000_000_000
 
 requested = False
-"""Set when the signal arrives. The task's outcome no longer counts then, even if the task catches the exception."""
+"""Set when the signal arrives. The task's outcome is then discarded, even if the task catches the exception."""
 
 
 class Interrupted(SystemExit):

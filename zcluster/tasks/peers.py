@@ -18,7 +18,7 @@ def new_address(purpose: str) -> str:
 
 
 def listen(address: str, kind: socket.SocketKind = socket.SOCK_SEQPACKET) -> socket.socket:
-    """Raises: OSError."""
+    """Return a socket that listens at `address`. Raises: OSError."""
     listener = _new_socket(kind)
     try:
         listener.bind(address)
@@ -40,7 +40,7 @@ def accept(listener: socket.socket) -> socket.socket | None:
 
 
 def connect(address: str, kind: socket.SocketKind = socket.SOCK_SEQPACKET) -> socket.socket:
-    """Raises: OSError, also if another user listens there."""
+    """Connect to `address`. Raises: OSError, also if another user listens there."""
     peer = _new_socket(kind)
     try:
         peer.connect(address)

@@ -1,20 +1,23 @@
-"""The running-task record: what a worker runs, in shared memory, readable after its death.
+"""The running-task record: the task that a worker is running, in shared memory that stays readable after its death.
 
     run/<worker>.task, 88 bytes, little endian
-    0      4        8       16      24       32       40      48      56     64       72       80     88
-    | "zctw" | intent | pid | ticks | client | number | flags | began | home | loaned | failed | took |
+    0        4        8     16      24       32       40      48      56       64       72       80         88
+    | "zctw" | intent | pid | ticks | client | number | flags | began | runner | loaned | failed | duration |
 
-client = number = 0: nothing is running. `flags`: those of the task, see `protocol`. `began`: monotonic nanoseconds.
-`home`: pid of the process in which the worker's tasks run now, which leads a process group; 0: there is none. The home
-writes the task that it begins, the worker the rest: it clears the task when the home has ended all that it was given.
-`loaned`: tasks that have ended without the router's knowledge (see `loan`), how many of them `failed`, and how many
-nanoseconds all `took`; the home counts. The files of older versions end before these numbers, or before the last.
+    intent           1 if this worker process is killed on purpose; its task is then not blamed for the death
+    pid, ticks       the worker process and its start time
+    client, number   the running task, or 0 and 0; `flags` are the task's, and `began` is in monotonic nanoseconds
+    runner           pid of the current runner, which leads a process group; 0 if there is none
+    loaned           tasks that finished without the router's knowledge (see `client.loan`); `failed` counts the
+                     failures among them, and `duration` is their total in nanoseconds
 
-A new run of a worker makes a new file (a new inode), so a reader that mapped the old one still sees the last record of
-the dead. `intent`: somebody meant to kill this run, so no task is charged. The file lies in the cluster's run
-directory, in the page cache: no disk is touched before a task.
+The runner writes each task as it starts it, and counts loaned tasks. The worker writes the rest, and clears the task
+when the runner has finished all that it was given.
 
-The other way there is a signal, `FINISH`: take nothing new, finish what you run, and end. SIGTERM leaves less time.
+Each worker process creates a new file (a new inode), so a reader that has mapped the old one still sees the dead
+worker's last record. The file is in the cluster's run directory and stays in the page cache: a task waits for no disk.
+
+The signal `FINISH` tells a worker to take no new task, finish the running one, and exit. SIGTERM allows less time.
 """
 
 from __future__ import annotations
@@ -25,9 +28,11 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
-from zcluster.tasks.protocol import TaskId
+import msgspec
+
+from zcluster.tasks.protocol import ANSWERED, RETURNED, RunResult, TaskId
 from zcluster.transport.liveness import start_ticks
 from zcluster.types import Nanoseconds
 
@@ -41,10 +46,16 @@ _TASK: Final = Struct("<QQQQ")
 _TASK_AT: Final = _HEAD.size
 _RUNNER: Final = Struct("<Q")
 _RUNNER_AT: Final = _TASK_AT + _TASK.size
-_LOANED: Final = Struct("<QQ")
+_LOANED: Final = Struct("<QQQ")
 _LOANED_AT: Final = _RUNNER_AT + _RUNNER.size
-_TOOK: Final = Struct("<Q")
-_TOOK_AT: Final = _LOANED_AT + _LOANED.size
+
+
+class LoanTotals(NamedTuple):
+    """The loaned tasks of one worker process that the router has not seen."""
+
+    finished: int
+    failed: int
+    duration_ns: Nanoseconds
 
 
 def record_path(run_directory: Path, worker: str) -> Path:
@@ -57,7 +68,7 @@ def worker_of(descriptor: int) -> str:
 
 
 class RunningTask:
-    """The writing side: a worker's, and that of its homes, which get the descriptor `fd`. Raises: OSError (no room)."""
+    """The writing side, for a worker and for its runners, which get the descriptor `fd`. Raises: OSError."""
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
@@ -66,19 +77,20 @@ class RunningTask:
 
     @classmethod
     def create(cls, run_directory: Path, worker: str) -> RunningTask:
+        """Create the record of this process, replacing its predecessor's. Raises: OSError."""
         path = record_path(run_directory, worker)
         temporary = path.with_name(f".{path.name}.{os.getpid()}")
         fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
-            # A full disk says so here; without room the mapping would end the process later.
+            # On a full disk this write fails. A write through the mapping would kill the process later instead.
             os.write(fd, _HEAD.pack(_MAGIC, 0, os.getpid(), start_ticks(os.getpid()) or 0).ljust(SIZE_BYTES, b"\0"))
-            found = cls(fd)
+            record = cls(fd)
             os.replace(temporary, path)
         except OSError:
             os.close(fd)
             temporary.unlink(missing_ok=True)
             raise
-        return found
+        return record
 
     def set(self, client: int, number: int, flags: int, began: Nanoseconds = 0) -> None:
         self._pack(self._map, _TASK_AT, client, number, flags, began)
@@ -103,20 +115,30 @@ class RunningTask:
     def set_runner(self, pid: int) -> None:
         _RUNNER.pack_into(self._map, _RUNNER_AT, pid)
 
-    def count_loaned(self, ended: int, failed: int, took: Nanoseconds) -> None:
-        """Add to all three."""
-        before = _LOANED.unpack_from(self._map, _LOANED_AT)
-        _LOANED.pack_into(self._map, _LOANED_AT, before[0] + ended, before[1] + failed)
-        _TOOK.pack_into(self._map, _TOOK_AT, _TOOK.unpack_from(self._map, _TOOK_AT)[0] + took)
+    def count_loaned(self, finished: int, failed: int, duration_ns: Nanoseconds) -> None:
+        """Add to the `LoanTotals`."""
+        all_finished, all_failed, total_ns = _LOANED.unpack_from(self._map, _LOANED_AT)
+        _LOANED.pack_into(self._map, _LOANED_AT, all_finished + finished, all_failed + failed, total_ns + duration_ns)
+
+    def uncount_loaned(self, result: RunResult) -> RunResult:
+        """Take a loaned task out of the totals because its client has registered it, so that the router counts it.
+
+        Returns: the result without the ANSWERED bit.
+        """
+        if not result.status & ANSWERED:
+            return result
+        status = result.status & ~ANSWERED
+        self.count_loaned(-1, -(status != RETURNED), -result.duration_ns)
+        return msgspec.structs.replace(result, status=status)
 
 
 class RunningTaskReader:
-    """The router's side: one run of one worker. Raises: OSError, ValueError (not such a file)."""
+    """The reading side: the record of one worker process. Raises: OSError; ValueError if the file is no record."""
 
     def __init__(self, path: Path) -> None:
         with open(path, "rb") as file:
             self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-        if len(self._map) < _LOANED_AT:
+        if len(self._map) < SIZE_BYTES:
             raise ValueError(f"{path} is too short for a running-task record")
         magic, _, self.pid, self.ticks = _HEAD.unpack_from(self._map)
         if magic != _MAGIC:
@@ -127,26 +149,22 @@ class RunningTaskReader:
         return TaskId(client, number) if client else None
 
     def flags(self) -> int | None:
-        """Those of the task that is running."""
+        """Return the flags of the running task, or None if there is none."""
         client, _, flags, _ = _TASK.unpack_from(self._map, _TASK_AT)
         return flags if client else None
 
     def began(self) -> Nanoseconds:
-        """When the task that is running was begun; 0: none is."""
+        """Return when the running task began, or 0 if there is none."""
         began: Nanoseconds = _TASK.unpack_from(self._map, _TASK_AT)[3]
         return began
 
     def runner(self) -> int:
-        """Pid of the process that runs the tasks; 0: there is none."""
+        """Return the pid of the current runner, or 0 if there is none."""
         pid: int = _RUNNER.unpack_from(self._map, _RUNNER_AT)[0]
         return pid
 
-    def loaned(self) -> tuple[int, int, Nanoseconds]:
-        """Tasks that were run under a loan, how many of them failed, and how long they took."""
-        if len(self._map) < _TOOK_AT:
-            return 0, 0, 0
-        ended, failed = _LOANED.unpack_from(self._map, _LOANED_AT)
-        return ended, failed, _TOOK.unpack_from(self._map, _TOOK_AT)[0] if len(self._map) >= SIZE_BYTES else 0
+    def loaned(self) -> LoanTotals:
+        return LoanTotals(*_LOANED.unpack_from(self._map, _LOANED_AT))
 
     def killed_on_purpose(self) -> bool:
         return bool(_INTENT.unpack_from(self._map, len(_MAGIC))[0])
@@ -156,7 +174,7 @@ class RunningTaskReader:
 
 
 def read_record(run_directory: Path, worker: str, pid: int) -> RunningTaskReader | None:
-    """The record of run `pid` of a worker; None: that run has none. To be closed."""
+    """Open the record of worker process `pid`, for the caller to close. Return None if it has no record."""
     try:
         record = RunningTaskReader(record_path(run_directory, worker))
     except (OSError, ValueError):
@@ -168,7 +186,7 @@ def read_record(run_directory: Path, worker: str, pid: int) -> RunningTaskReader
 
 
 def flags_of_running(run_directory: Path, worker: str, pid: int) -> int | None:
-    """Flags of the task that run `pid` of a worker runs. None: it runs none, or that run has no record."""
+    """Return the flags of the task that worker process `pid` is running; None if it is idle or has no record."""
     record = read_record(run_directory, worker, pid)
     if record is None:
         return None
@@ -178,7 +196,7 @@ def flags_of_running(run_directory: Path, worker: str, pid: int) -> int | None:
 
 
 def signal_runner(run_directory: Path, worker: str, pid: int, number: int) -> None:
-    """Send a signal to the process group in which run `pid` of a worker runs its tasks, if there is one."""
+    """Send a signal to the process group of the current runner of worker process `pid`, if there is one."""
     record = read_record(run_directory, worker, pid)
     if record is not None:
         runner = record.runner()
@@ -189,9 +207,9 @@ def signal_runner(run_directory: Path, worker: str, pid: int, number: int) -> No
 
 
 def mark_killed_on_purpose(run_directory: Path, worker: str, pid: int) -> bool:
-    """Note that run `pid` of a worker is killed on purpose, so that the task it runs is not charged for it.
+    """Record that worker process `pid` is killed on purpose, so that its task is not blamed for the death.
 
-    Best before the signal; up to 20 ms later is early enough. Returns: False when that run has no record.
+    Call this before the signal, or at most 20 ms after it. Returns: False if the process has no record.
     """
     try:
         descriptor = os.open(record_path(run_directory, worker), os.O_RDWR)

@@ -1,4 +1,4 @@
-"""A worker that leaves a task no time at SIGTERM, unless it must not run twice: so nobody has to wait to see that."""
+"""A worker that gives a task no time after SIGTERM, unless it must not run twice, so that tests need not wait."""
 
 from __future__ import annotations
 

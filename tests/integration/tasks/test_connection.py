@@ -20,9 +20,10 @@ import pytest
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.integration.tasks.wire_peers import PROGRAM, HandCall, HandWorker, make_ready, run, wait
 from zcluster.tasks import protocol as p
-from zcluster.tasks.client.connection import LARGE_BYTES, Known, Link
+from zcluster.tasks.client.connection import LARGE_BYTES, Link
+from zcluster.tasks.client.sent_definitions import SentDefinitions
 from zcluster.tasks.running import RunningTask, record_path
-from zcluster.tasks.shipping.pickler import GLOBAL, SCATTERED, pack
+from zcluster.tasks.shipping.definitions import UNNAMED, Kind, pack
 
 DATA = p.Definition(b"data", b"x" * 100)
 
@@ -101,15 +102,15 @@ def test_definitions_and_contexts_travel_once_for_all_clients_and_go_with_the_la
 
 
 def test_what_was_used_the_longest_ago_is_forgotten_but_never_what_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Known, "KEYS_MAX", 20)
-    known, gone = Known(), []
+    monkeypatch.setattr(SentDefinitions, "KEYS_MAX", 20)
+    known, gone = SentDefinitions(), []
     unfinished = [HandCall(make_ready(b"first", DATA))]
     known.use(unfinished[0].ready, [], [])
     for number in range(100):
         definitions: list[p.Definition] = []
         known.use(make_ready(b"f%d" % number), definitions, [])
         assert [definition.key for definition in definitions if definition != PROGRAM] == [b"f%d" % number]
-        if known.too_many():
+        if known.is_over_limit():
             gone += known.forget(unfinished)  # type: ignore[arg-type]
         assert len(list(known)) <= 20
     assert {b"first", DATA.key, PROGRAM.key, b"f99"} <= set(known)
@@ -117,13 +118,13 @@ def test_what_was_used_the_longest_ago_is_forgotten_but_never_what_is_needed(mon
 
 
 def test_large_blobs_are_forgotten_by_their_size() -> None:
-    known = Known()
+    known = SentDefinitions()
     calls: list[HandCall] = []
     for number in range(40):
         known.use(make_ready(b"f%d" % number, blob=b"x" * (8 << 20)), [], [])
-        if known.too_many():
+        if known.is_over_limit():
             known.forget(calls)  # type: ignore[arg-type]
-        assert sum(known._sizes.values()) <= Known.BYTES_MAX
+        assert sum(known._sizes.values()) <= SentDefinitions.BYTES_MAX
     assert b"f39" in known
     assert PROGRAM.key in known
 
@@ -282,8 +283,8 @@ def test_the_next_router_gets_to_know_all_that_is_needed(
 
 def test_large_data_behind_a_function_is_worth_a_warning(link: Link, caplog: pytest.LogCaptureFixture) -> None:
     large = bytes(LARGE_BYTES)
-    table = p.Definition(b"table", pack(GLOBAL, ("=m", "table"), large), "m:table")
-    sent_ahead = p.Definition(b"ahead", pack(SCATTERED, ("", ""), large), "bytes")
+    table = p.Definition(b"table", pack(Kind.GLOBAL, ("=m", "table"), large), "m:table")
+    sent_ahead = p.Definition(b"ahead", pack(Kind.SCATTERED, UNNAMED, large), "bytes")
     calls = [HandCall(make_ready(b"f", table, sent_ahead)) for _ in range(2)]
     put(link, *calls)
     wait(link, lambda: calls[1].sent and bool(caplog.records))

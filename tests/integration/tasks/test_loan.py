@@ -13,10 +13,11 @@ import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster.errors import WorkerDied
-from zcluster.tasks.client import connection as link
-from zcluster.tasks.client.loan import socket_path
+from zcluster.tasks import protocol as p
+from zcluster.tasks.client import loan
 from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.shipping.program import Program
+from zcluster.tasks.worker.runner_protocol import loan_socket_path
 from zcluster.transport.datagrams import DatagramReceiver
 
 LARGE = 1 << 20
@@ -55,7 +56,7 @@ def wait_for(holds: Callable[[], bool]) -> None:
 def borrow(pool: TaskPool) -> None:
     """Submit until a worker is lent to this pool. In the test itself: before, the environment is another one."""
     until = time.monotonic() + TIMEOUT_S
-    while pool._link is None or not pool._link._loans:
+    while pool._link is None or not pool._link._loans.by_worker:
         pool.submit(act, "quick").result(TIMEOUT_S)
         assert time.monotonic() < until
 
@@ -89,7 +90,7 @@ def stopped(processes: Processes) -> Iterator[None]:
 def test_a_client_with_a_task_for_each_worker_borrows_them_all(shared: Processes, tmp_path: Path) -> None:
     until, notes = time.monotonic() + TIMEOUT_S, tmp_path / "notes"
     with TaskPool(shared.spec) as pool:
-        while pool._link is None or len(pool._link._loans) < 2:
+        while pool._link is None or len(pool._link._loans.by_worker) < 2:
             for future in [pool.submit(act, "quick") for _ in range(2)]:
                 future.result(TIMEOUT_S)
             assert time.monotonic() < until
@@ -104,7 +105,7 @@ def test_short_tasks_need_neither_router_nor_worker_and_are_counted(
     processes: Processes, pool: TaskPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     borrow(pool)
-    monkeypatch.setattr(link, "REGISTER_NS", 10**12)  # they are short, even if this machine has no time for them
+    monkeypatch.setattr(loan, "REGISTER_NS", 10**12)  # they are short, even if this machine has no time for them
     before = processes.wait_status(lambda status: status["running"] == 0)
     with stopped(processes):
         pids = {pool.submit(act, "quick").result(TIMEOUT_S) for _ in range(50)}
@@ -216,10 +217,10 @@ def test_a_loan_that_comes_too_late_is_not_taken(processes: Processes, pool: Tas
     link = pool._link
     assert link is not None
     pool.close()
-    runner = DatagramReceiver(socket_path(processes.spec.socket_directory, "late"))
-    link._take_loan("late", b"", b"")
+    runner = DatagramReceiver(loan_socket_path(processes.spec.socket_directory, "late"))
+    link._on_message(0, [p.pack(p.LOAN, p.LoanOffer("late", b"", b""))], 0)
     runner.close()
-    assert not link._loans
+    assert not link._loans.by_worker
 
 
 def test_runner_ends_with_its_worker(processes: Processes, pool: TaskPool) -> None:

@@ -1,4 +1,4 @@
-"""A home as its worker sees it, message by message; the test plays the home."""
+"""A runner as its worker sees it, message by message; the test plays the runner."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from zcluster import syscalls
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.shared_files import RunnerFiles
-from zcluster.tasks.worker import loop as worker
 from zcluster.tasks.worker import runner
-from zcluster.tasks.worker.loop import RunnerProcess, Task
+from zcluster.tasks.worker import runner_protocol as rp
+from zcluster.tasks.worker.inbox import Task
+from zcluster.tasks.worker.runner_process import RunnerProcess
 
 CLIENT = 7
 NO_FILES = RunnerFiles("", "")
@@ -34,70 +35,69 @@ def result(number: int) -> p.RunResult:
 
 
 class PlayedRunner:
-    """The other side of a HomeProcess."""
+    """The other side of a RunnerProcess."""
 
     def __init__(self, record: RunningTask) -> None:
-        self.worker = RunnerProcess(DEFINITIONS[b"program"])
-        self.worker._record = record
+        self.worker = RunnerProcess(DEFINITIONS[b"program"], record)
         self.record = record
-        self.progress = runner.BatchProgress(self.worker._progress_file)
-        self.link = self.worker._theirs
+        self.progress = rp.BatchProgress(self.worker._progress_file)
+        self.link = self.worker._runner_end
 
     def give(self, *numbers: int) -> None:
         assert self.worker.give([task(number) for number in numbers], {CONTEXT.key: CONTEXT}, DEFINITIONS)
 
-    def read(self) -> runner.Batch:
-        return runner.decode_batch(runner.receive(self.link, socket.MSG_DONTWAIT)[1])
+    def read(self) -> rp.Batch:
+        return rp.decode_batch(rp.receive(self.link, socket.MSG_DONTWAIT)[1])
 
-    def end(self, batch: runner.Batch, *numbers: int) -> None:
-        results = runner.Results(batch.number, True, False, [result(number) for number in numbers])
-        runner.send(self.link, runner.encode(results), None)
+    def end(self, batch: rp.Batch, *numbers: int) -> None:
+        results = rp.BatchResults(batch.number, True, False, [result(number) for number in numbers])
+        rp.send(self.link, rp.encode(results), None)
 
 
 @pytest.fixture
 def played(tmp_path: Path) -> Iterator[PlayedRunner]:
     record = RunningTask.create(tmp_path, "n1.w1")
-    found = PlayedRunner(record)
-    yield found
-    found.progress.close()
-    found.worker.close()
+    played = PlayedRunner(record)
+    yield played
+    played.progress.close()
+    played.worker.close()
     os.close(record.fd)
 
 
-def test_runner_is_at_work_until_it_has_ended_its_batch(played: PlayedRunner) -> None:
+def test_runner_is_busy_until_it_has_ended_its_batch(played: PlayedRunner) -> None:
     """Until then it may write into the record, although all results are in the batch progress."""
     played.give(1, 2)
     batch = played.read()
     played.progress.begin(batch.number)
     for number in (1, 2):
-        played.progress.add(runner.encode(result(number)))
-    assert len(played.worker.look()) == 2
+        played.progress.add(rp.encode(result(number)))
+    assert len(played.worker.poll_progress()) == 2
     assert not played.worker.held
-    assert played.worker.at_work
+    assert played.worker.busy
     played.end(batch)
     assert played.worker.receive() == []
-    assert not played.worker.at_work
+    assert not played.worker.busy
 
 
-def test_runner_is_not_at_work_on_what_it_has_not_read(played: PlayedRunner) -> None:
+def test_runner_is_not_busy_with_what_it_has_not_read(played: PlayedRunner) -> None:
     played.give(1, 2)
     assert played.worker.take_back() == [task(1), task(2)]
-    assert not played.worker.at_work
+    assert not played.worker.busy
 
 
 class Witness:
-    """A link and a record that note what a home does with them, in order."""
+    """A link and a record that note what a runner does with them, in order."""
 
-    def __init__(self, batch: runner.Batch) -> None:
+    def __init__(self, batch: rp.Batch) -> None:
         self.seen: list[str] = []
-        self._messages = [runner.PLAIN + runner.encode(batch), b""]
+        self._messages = [rp.PLAIN + rp.encode(batch), b""]
 
     def recvmsg(self, *_: int) -> tuple[bytes, list[Any], int, None]:
         return self._messages.pop(0), [], 0, None
 
     def send(self, message: bytes, flags: int = 0) -> None:
-        if message[:1] == runner.PLAIN:
-            self.seen.append("ended" if runner.decode_results(message[1:]).ended else "results")
+        if message[:1] == rp.PLAIN:
+            self.seen.append("ended" if rp.decode_results(message[1:]).ended else "results")
 
     def set(self, *running: int) -> None:
         self.seen.append("record")
@@ -108,11 +108,11 @@ class Witness:
 
 @pytest.mark.parametrize("numbers", [(1,), (1, 2)])
 def test_runner_leaves_the_record_alone_once_it_has_ended_its_batch(numbers: tuple[int, ...]) -> None:
-    """Another home of the worker may be writing into it by then."""
-    witness: Any = Witness(runner.Batch(1, 0, 0, [task(number).assignment for number in numbers]))
-    file = syscalls.memfd_create("board")
-    os.ftruncate(file, runner.PROGRESS_BYTES)
-    progress = runner.BatchProgress(file)
+    """Another runner of the worker may be writing into it by then."""
+    witness: Any = Witness(rp.Batch(1, 0, 0, [task(number).assignment for number in numbers]))
+    file = syscalls.memfd_create("progress")
+    os.ftruncate(file, rp.PROGRESS_BYTES)
+    progress = rp.BatchProgress(file)
     os.close(file)
     namespace: Any = SimpleNamespace(chunk_failures=[], finished=False, run=lambda *_: (p.RETURNED, b"", None))
     runner.Runner(witness, -1, progress, witness, namespace, None, NO_FILES).run()
@@ -120,17 +120,15 @@ def test_runner_leaves_the_record_alone_once_it_has_ended_its_batch(numbers: tup
     progress.close()
 
 
-def test_results_that_are_just_being_counted_are_found_at_the_next_look() -> None:
-    file = syscalls.memfd_create("board")
-    os.ftruncate(file, runner.PROGRESS_BYTES)
-    progress = runner.BatchProgress(file)
+def test_results_that_are_just_being_counted_are_returned_by_the_next_poll() -> None:
+    file = syscalls.memfd_create("progress")
+    os.ftruncate(file, rp.PROGRESS_BYTES)
+    progress = rp.BatchProgress(file)
     os.close(file)
-    result = runner.encode(p.RunResult(p.TaskId(1, 2), p.RETURNED, b"value", 3))
+    result = rp.encode(p.RunResult(p.TaskId(1, 2), p.RETURNED, b"value", 3))
     progress.begin(7)
     progress.add(result)
-    runner._WRITTEN.pack_into(
-        progress._map, runner._WRITTEN_AT, 7, 2, len(result)
-    )  # two, and their bytes are still to come
+    rp._WRITTEN.pack_into(progress._map, rp._WRITTEN_AT, 7, 2, len(result))  # the count is ahead of the bytes
     assert progress.read(7) == []
     progress.add(result)
     assert len(progress.read(7)) == 2
@@ -140,10 +138,10 @@ def test_results_that_are_just_being_counted_are_found_at_the_next_look() -> Non
 def test_definition_cache_is_not_emptied_under_a_runner_that_reads_it(
     played: PlayedRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "CACHE_BYTES_KEPT", 0)
+    monkeypatch.setattr(rp, "CACHE_BYTES_KEPT", 0)
     played.give(1, 2)
     played.read()
-    played.worker.take_back()  # withdrawn: the home may be reading the library for it now
+    played.worker.take_back()  # withdrawn: the runner may be reading the definition cache for it now
     assert not played.worker.held
     played.worker.forget([b"f"])
     played.give(3)
@@ -153,7 +151,7 @@ def test_definition_cache_is_not_emptied_under_a_runner_that_reads_it(
 def test_definition_cache_is_kept_for_a_runner_that_has_not_read_it(
     played: PlayedRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "CACHE_BYTES_KEPT", 0)
+    monkeypatch.setattr(rp, "CACHE_BYTES_KEPT", 0)
     played.give(1)
     played.worker.take_back()
     played.worker.forget([b"f"])
@@ -164,17 +162,19 @@ def test_definition_cache_is_kept_for_a_runner_that_has_not_read_it(
 def test_runner_that_is_to_leave_leaves_although_tasks_were_taken_back(played: PlayedRunner) -> None:
     played.worker.leave()
     assert played.worker.take_back() == []
-    assert runner.receive(played.link, socket.MSG_DONTWAIT)[0] == runner.LEAVE
+    assert rp.receive(played.link, socket.MSG_DONTWAIT)[0] == rp.LEAVE
 
 
-def test_runner_that_cannot_be_made_leaves_no_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runner_that_cannot_be_made_leaves_no_descriptors(
+    played: PlayedRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(*_: int) -> None:
         raise OSError("too many open files")
 
     before = len(os.listdir("/proc/self/fd"))
-    monkeypatch.setattr(worker.socket, "socketpair", fail)
+    monkeypatch.setattr(socket, "socketpair", fail)
     with pytest.raises(OSError, match="too many"):
-        RunnerProcess(DEFINITIONS[b"program"])
+        RunnerProcess(DEFINITIONS[b"program"], played.record)
     assert len(os.listdir("/proc/self/fd")) == before
 
 
@@ -188,19 +188,16 @@ def test_result_does_not_overtake_output_that_is_being_read(
     direct = task(1, p.DIRECT).assignment
 
     def run_runner(*_: int) -> bytes:
-        witness: Any = Witness(runner.Batch(1, 0, 0, [direct]))
+        witness: Any = Witness(rp.Batch(1, 0, 0, [direct]))
         runner.Runner(witness, -1, played.progress, witness, namespace, answers, NO_FILES).run()
         return b"x\n"
 
-    monkeypatch.setattr(runner, "_unread", lambda stream: 0)
+    monkeypatch.setattr(runner, "_unread_bytes", lambda stream: 0)
     run_runner()
     assert answered == [1]
-    reading, writing = os.pipe()
+    writing = played.worker.output.open(1)
     os.write(writing, b"x\n")
-    played.worker._streams[reading] = 1
-    played.worker._pending[1] = bytearray()
-    played.worker._written.register(reading)
-    monkeypatch.setattr(worker.os, "read", run_runner)
-    assert played.worker.read_output() == [(1, b"x\n")]
+    monkeypatch.setattr(os, "read", run_runner)
+    assert played.worker.output.read() == [(1, b"x\n")]
     assert answered == [1]
     os.close(writing)

@@ -1,4 +1,4 @@
-"""One worker, asked by a router that speaks message by message: its homes, what ends them, and how it leaves."""
+"""One worker, asked by a router that speaks message by message: its runners, what ends them, and how it leaves."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ import zmq
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster.config import WORKER
 from zcluster.tasks import protocol as p
-from zcluster.tasks.running import FINISH, flags_of_running
+from zcluster.tasks.running import FINISH, RunningTask, flags_of_running
 from zcluster.tasks.shipping.program import Program
-from zcluster.tasks.worker import runner
-from zcluster.tasks.worker.loop import RunnerProcess
+from zcluster.tasks.worker import runner_protocol as rp
+from zcluster.tasks.worker.runner_process import Ending, RunnerProcess
 from zcluster.transport.liveness import start_ticks
 
 CLIENT = 7
@@ -141,7 +141,7 @@ def router(processes: Processes) -> Iterator[FakeRouter]:
     found.close()
 
 
-# -- homes ------------------------------------------------------------------------------------------------------------
+# -- runners ------------------------------------------------------------------------------------------------------------
 def test_tasks_of_one_program_share_a_process_and_others_have_their_own(router: FakeRouter) -> None:
     router.give(1, os.getpid)
     router.give(2, os.getpid)
@@ -189,7 +189,7 @@ def test_a_cancelled_run_is_ended_with_what_it_has_started(router: FakeRouter, t
 
 
 def test_a_cancel_at_any_moment_ends_the_task(router: FakeRouter) -> None:
-    """Also when its home has read it, and not begun."""
+    """Also when its runner has read it, and not begun."""
     for number in range(1, 13):
         router.give(number, time.sleep, 600)
         time.sleep(number % 8 / 2_000)
@@ -436,14 +436,16 @@ def test_a_runner_of_a_shared_program_waits_for_the_next_one(router: FakeRouter)
     assert router.result() == (2, p.RETURNED, pid)
 
 
-def test_a_runner_that_is_killed_before_it_is_known_dies_when_it_is() -> None:
+def test_a_runner_that_is_killed_before_it_is_known_dies_when_it_is(tmp_path: Path) -> None:
+    record = RunningTask.create(tmp_path, "n1.w1")
     with subprocess.Popen(["sleep", "600"], start_new_session=True) as child:
-        found = RunnerProcess(p.Definition(b"program", b""))
-        found.kill(p.TIMED_OUT, "")
-        found._theirs.send(runner.NOTICE + runner.encode(runner.Started(child.pid, os.getpid())))
+        found = RunnerProcess(p.Definition(b"program", b""), record)
+        found.kill(Ending(p.TIMED_OUT, ""))
+        found._runner_end.send(rp.NOTICE + rp.encode(rp.Started(child.pid, os.getpid())))
         assert found.receive() == []
         assert child.wait(TIMEOUT_S) == -signal.SIGKILL
         found.close()
+    os.close(record.fd)
 
 
 # -- upgrades ---------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""How homes come to be, and how a worker hears of their end, where something on the way fails."""
+"""How runners come to be, and how a worker hears of their end, where something on the way fails."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,8 +17,10 @@ from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster import syscalls
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
-from zcluster.tasks.worker import runner, zygote
-from zcluster.tasks.worker.loop import FRUITLESS_MAX, Worker
+from zcluster.tasks.shipping.description import Startup
+from zcluster.tasks.worker import runner_protocol as rp
+from zcluster.tasks.worker import zygote
+from zcluster.tasks.worker.loop import FAILED_STARTS_MAX, Worker
 from zcluster.types import MS
 
 PROGRAM = p.Definition(b"program", b"")
@@ -27,7 +30,7 @@ FUNCTION = p.Definition(b"f", b"code")
 
 def test_exit_of_a_runner_is_told_when_its_worker_has_room_for_it() -> None:
     with socket.socket() as link:
-        template = zygote.Template(link, pickle.dumps({}), [])
+        template = zygote.Template(link, pickle.dumps(SimpleNamespace(startup=Startup())), [])
         worker, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         template._runners[end] = 0
         results = 0
@@ -38,11 +41,11 @@ def test_exit_of_a_runner_is_told_when_its_worker_has_room_for_it() -> None:
                 break
             results += 1
         pid = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 3"], {})
-        template._ended(pid, syscalls.pidfd_open(pid), end)
+        template._on_exit(pid, syscalls.pidfd_open(pid), end)
         for _ in range(results):
             worker.recv(10_000)
-        assert template._watch.wait(TIMEOUT_S)
-        assert runner.decode_notice(worker.recv(100)[1:]) == runner.Exited(3)
+        assert template._reactor.wait(TIMEOUT_S)
+        assert rp.decode_notice(worker.recv(100)[1:]) == rp.Exited(3)
         assert worker.recv(1) == b""
         worker.close()
 
@@ -82,15 +85,15 @@ def worker(tmp_path: Path, short_directory: str, zygotes: Zygotes) -> Iterator[W
     record = RunningTask.create(spec.path / "run", "n1.w1")
     found = Worker(spec, "n1.w1", record)
     yield found
-    found._farewell()
-    found._zygote_gone()
+    found._shut_down()
+    found._runners.disconnect_zygote()
     os.close(record.fd)
 
 
 def give(worker: Worker, *numbers: int) -> None:
     tasks = [p.Assignment(p.TaskId(7, number), FUNCTION.key, CONTEXT.key, b"") for number in numbers]
     worker._on_message([p.pack(p.WORK, p.Work(0, [PROGRAM, FUNCTION], [CONTEXT], [], tasks))])
-    worker._feed()
+    worker._runners.feed()
 
 
 def test_runner_is_asked_for_again_if_the_zygote_has_just_died(worker: Worker, zygotes: Zygotes) -> None:
@@ -98,60 +101,60 @@ def test_runner_is_asked_for_again_if_the_zygote_has_just_died(worker: Worker, z
     zygotes.dead = 1
     give(worker, 1)
     assert zygotes.asked == 2
-    assert [list(found.held) for found in worker._all_runners()] == [[p.TaskId(7, 1)]]
+    assert [list(found.held) for found in worker._runners.all()] == [[p.TaskId(7, 1)]]
 
 
 def test_only_runners_that_no_executor_has_set_up_make_room(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.tasks.worker.loop.RUNNERS_MAX", 2)
+    monkeypatch.setattr("zcluster.tasks.worker.runners.RUNNERS_MAX", 2)
     for key, keep in ((b"a", True), (b"b", False), (b"c", True), (b"d", True), (b"e", False)):
-        worker._start_runner(p.Definition(key, b""))
-        process = worker._runners[key]
-        process._theirs.send(runner.NOTICE + runner.encode(runner.Started(os.getpid(), os.getpid(), keep=keep)))
+        worker._runners.start(p.Definition(key, b""))
+        process = worker._runners.active[key]
+        process._runner_end.send(rp.NOTICE + rp.encode(rp.Started(os.getpid(), os.getpid(), keep=keep)))
         process.receive()
-    assert list(worker._runners) == [b"a", b"c", b"d", b"e"]
-    for process in worker._all_runners():
+    assert list(worker._runners.active) == [b"a", b"c", b"d", b"e"]
+    for process in worker._runners.all():
         process.pid = 0  # not ours to kill
-        worker._leaving.pop(process, None)
+        worker._runners.leaving.pop(process, None)
         process.close()
-    worker._runners.clear()
+    worker._runners.active.clear()
 
 
 def test_task_for_which_no_process_can_be_started_is_told_so(worker: Worker, zygotes: Zygotes) -> None:
     give(worker, 1)
-    for count in range(1, FRUITLESS_MAX + 1):
+    for count in range(1, FAILED_STARTS_MAX + 1):
         assert zygotes.asked == count
         zygotes.theirs.close()  # it dies with the request unread
         until = time.monotonic() + TIMEOUT_S
-        while zygotes.asked == count and not worker._unacknowledged:
+        while zygotes.asked == count and not worker._outbox.unacknowledged:
             assert time.monotonic() < until
             worker._turn(time.monotonic_ns() + 10 * MS)
-    (sent,) = worker._unacknowledged
+    (sent,) = worker._outbox.unacknowledged
     (result,) = p.unpack(bytes(sent.frames[0]))[1].results
     assert (result.id, result.status) == (p.TaskId(7, 1), p.DIED)
     assert "no process could be started" in result.payload.decode()
 
 
 def test_other_program_waits_until_a_runner_has_ended_its_batch(worker: Worker, zygotes: Zygotes) -> None:
-    """All its results may be on the board, and it may still write into the record of what runs."""
+    """All its results may be in the batch progress, and it may still write into the record of what runs."""
     give(worker, 1, 2)
-    (found,) = worker._all_runners()
-    batch = runner.decode_batch(runner.receive(found._theirs)[1])
-    board = runner.BatchProgress(found._progress_file)
-    board.begin(batch.number)
+    (found,) = worker._runners.all()
+    batch = rp.decode_batch(rp.receive(found._runner_end)[1])
+    progress = rp.BatchProgress(found._progress_file)
+    progress.begin(batch.number)
     for number in (1, 2):
-        board.add(runner.encode(p.RunResult(p.TaskId(7, number), p.RETURNED, b"", 1)))
-    assert len(found.look()) == 2
+        progress.add(rp.encode(p.RunResult(p.TaskId(7, number), p.RETURNED, b"", 1)))
+    assert len(found.poll_progress()) == 2
     other = p.Definition(b"other program", b"")
     elsewhere = p.Context(b"elsewhere", other.key)
     task = p.Assignment(p.TaskId(7, 3), FUNCTION.key, elsewhere.key, b"")
     worker._on_message([p.pack(p.WORK, p.Work(0, [other], [elsewhere], [], [task]))])
-    worker._feed()
-    assert list(worker._inbox) == [p.TaskId(7, 3)]
-    runner.send(found._theirs, runner.encode(runner.Results(batch.number, True, False, [])), None)
-    worker._hear(found)
-    worker._feed()
-    assert not worker._inbox
-    board.close()
+    worker._runners.feed()
+    assert list(worker._inbox.tasks) == [p.TaskId(7, 3)]
+    rp.send(found._runner_end, rp.encode(rp.BatchResults(batch.number, True, False, [])), None)
+    worker.on_runner_event(found)
+    worker._runners.feed()
+    assert not worker._inbox.tasks
+    progress.close()
 
 
 def test_worker_whose_python_is_gone_says_how_to_renew_it(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -159,25 +162,25 @@ def test_worker_whose_python_is_gone_says_how_to_renew_it(worker: Worker, monkey
     monkeypatch.setattr(sys, "executable", "/moved/bin/python")
     monkeypatch.setattr(zygote, "connect", zygote._start)
     give(worker, 1)
-    (result,) = worker._results
+    (result,) = worker._outbox._results
     assert (result.id, result.status) == (p.TaskId(7, 1), p.DIED)
     assert "its Python, /moved/bin/python, is gone" in result.payload.decode()
     assert f"{worker.spec.path} status" in result.payload.decode()
 
 
 def test_program_whose_template_fails_is_given_up(short_directory: str) -> None:
-    """Else its homes would be waited for for ever."""
+    """Else its runners would be waited for for ever."""
     with zygote._listen(f"{short_directory}/z") as listener:
         found = zygote.Zygote(listener)
         worker, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         reading, writing = os.pipe()
         nonsense = syscalls.memfd_create("program")
-        zygote.ask(worker, zygote.Request(PROGRAM.key, {}, ""), [nonsense] * 6 + [writing])
+        zygote.request_runner(worker, zygote.Request(PROGRAM.key, {}, ""), zygote.Descriptors(*[nonsense] * 6, writing))
         os.close(nonsense)
         os.close(writing)
         found._request(end)
         while found._templates:
-            assert found._watch.wait(TIMEOUT_S)
+            assert found._reactor.wait(TIMEOUT_S)
         assert os.read(reading, 1) == b""
         os.close(reading)
         worker.close()
@@ -190,12 +193,12 @@ def test_requests_outlive_their_template(short_directory: str, monkeypatch: pyte
     monkeypatch.setattr(zygote.Zygote, "_fork", lambda self, key, template: forks.append(template.imports))
     with zygote._listen(f"{short_directory}/y") as listener:
         found = zygote.Zygote(listener)
-        template = found._templates[PROGRAM.key] = zygote._TemplateOf(syscalls.memfd_create("program"))
-        template.ours.send(b"a request")
+        template = found._templates[PROGRAM.key] = zygote._TemplateProcess(syscalls.memfd_create("program"))
+        template.zygote_end.send(b"a request")
         for code in (zygote.EXIT_IDLE, 1, zygote.EXIT_IDLE, 1):
             assert PROGRAM.key in found._templates
             template.pid = os.posix_spawn("/bin/sh", ["sh", "-c", f"exit {code}"], {})
             template.pidfd = syscalls.pidfd_open(template.pid)
-            found._ended(PROGRAM.key, template)
+            found._on_exit(PROGRAM.key, template)
     assert forks == [True, False, False]
     assert not found._templates

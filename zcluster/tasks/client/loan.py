@@ -1,93 +1,79 @@
-"""Lending a worker to a client: small tasks go straight to the process that runs them, without router and worker.
+"""Loans: a client sends small tasks straight to a runner, bypassing the router and the worker.
 
-    client --task--> home --ANSWER--> client          one after the other, and nobody else hears of them
+    client --task--> runner --ANSWER--> client          one task at a time; no other process sees them
 
-Who submits one short task after the other, each when the last has ended, is lent the worker that ran them, for tasks of
-that kind (`dispatcher.Loans`). The worker opens a socket for it, hands that to the home, and tells the client:
+A client that submits short tasks one by one, each after the previous result, borrows the worker that ran them, for one
+function and context. The worker opens a datagram socket, passes it to the runner, and tells the client, which connects
+and removes the socket's name:
 
-    router --WORK, loan--> worker --socket--> home
-                                   --LOAN---> client
+    router --WORK, loan--> worker --socket--> runner
+                                  --LOAN----> client
 
-A loan hides nothing and takes nothing from others. To the router a worker that is lent is idle: it gets tasks when no
-other one is, and its home takes those first. And a loaned task that is anything but short becomes one like every other:
-its client *registers* it, that is, submits it to the router with the name of the worker that may have it. The router
-assigns it to that worker, which looks where it is:
+A loan takes nothing from other clients. The router treats a lent worker as idle and gives it tasks when no other worker
+is idle; the runner runs those first. A loaned task that is not answered promptly becomes an ordinary one: the client
+*registers* it, that is, submits it to the router with the name of the worker that may have it. The router assigns it to
+that worker.
 
-    what has become of the task      it is registered       the worker, when it hears of that
-    it runs, or waits                after REGISTER_NS      has it from then on, like any that it gave the home
-    it has ended, but its result     at once: REGISTER says passes on the result, which the home has given it
-      is large, or behind output       so
-    its process died under it        after REGISTER_NS      says so: the task is charged, and may run again
-    nobody has it                    after REGISTER_NS      runs it
-    its worker has died              after REGISTER_NS      (the router judges, as for all tasks of the dead)
+    state of the task                   registered          the worker then
+    running or waiting                  after REGISTER_NS   holds it like any task that it gave to the runner
+    finished, but its result is large   on REGISTER, from   sends the result that it has kept
+      or must wait for output             the runner
+    its runner died in it               after REGISTER_NS   reports the death; the task is blamed and may run again
+    never arrived                       after REGISTER_NS   runs it
+    its worker died                     after REGISTER_NS   (the router decides, as for any task of a dead worker)
 
-    who ends a loan                  when
-    worker: `HomeProcess.end_loan`   a task was registered; another program's home needs the place; the worker stops
-    home, by its own end             the program's modules have changed, it has run all tasks that it may, it was killed
-    client                           it has registered a task, is closed, or let the router forget what they refer to
+    a loan is ended by   when
+    the worker           a task is registered, another program's runner has a task, or the worker stops
+    the runner's exit    the program's modules have changed, it has run its maximum of tasks, or it is killed
+    the client           it registers a task, closes, or has let the router forget the function or context
 
-The death of the router ends no loan. What must not run twice, has a time limit or may be retried is never loaned, nor
-is anything where there are no short cuts (`direct`).
-
-The client sends datagrams to a socket whose name is gone once it has connected.
+A loan survives the router's death. There are no loans without direct answers (`direct`); see also `is_loanable`.
+This file is the client's side. The others are `worker.loans`, `worker.runner.Borrower` and the router's `Loans`.
 """
 
 from __future__ import annotations
 
 import os
 from _socket import AF_UNIX, SOCK_CLOEXEC, SOCK_DGRAM, SOCK_NONBLOCK, socket  # as in `transport.datagrams`
+from collections.abc import Callable, Container
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from time import monotonic_ns
+from typing import Final
 
-import msgspec
+from zcluster.client.channel import Channel
+from zcluster.tasks import protocol as p
+from zcluster.tasks.client.call import Call
+from zcluster.tasks.worker.runner_protocol import LOANED_ARGUMENT_BYTES_MAX, LoanedTask, encode, loan_socket_path
+from zcluster.types import MS, NEVER, Nanoseconds
 
-from zcluster.tasks.protocol import TaskId
-from zcluster.types import MS
-
-if TYPE_CHECKING:
-    from zcluster.tasks.client.connection import Call
-
-TASK_BYTES_MAX: Final = 16 << 10
-"""Arguments of a loaned task, at most."""
-MESSAGE_BYTES_MAX: Final = TASK_BYTES_MAX + 64
+LOANS_MAX: Final = 16
+"""Each loan takes a descriptor, and one thread cannot keep more workers busy with short tasks."""
 REGISTER_NS: Final = 5 * MS
-"""A loaned task that has no answer after so long is registered."""
+"""A loaned task is registered if it has no answer after this time."""
 
 
-class LoanedTask(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The datagram from a borrower to a runner. The loan supplies the function and the context."""
-
-    id: TaskId
-    flags: int
-    arguments: bytes
-
-
-_encode: Final = msgspec.msgpack.Encoder().encode
-decode_task: Final = msgspec.msgpack.Decoder(LoanedTask).decode
-
-
-def socket_path(sockets: str, worker: str) -> str:
-    """Where a worker listens until the client has connected. `sockets`: the cluster's directory of sockets."""
-    return f"{sockets}/{worker}.loan"
+def is_loanable(call: Call) -> bool:
+    """Return whether a call may run without the router's knowledge: it is small and needs no supervision."""
+    options = call.ready.context.wire.options
+    supervised = call.flags & (p.NO_RERUN | p.CHUNK) or options.timeout_ns or options.retries or options.extra
+    return not supervised and call.segments is None and len(call.payload) <= LOANED_ARGUMENT_BYTES_MAX
 
 
 class Loan:
-    """A client's side. Raises: OSError (it has ended already).
+    """The connection to one lent runner. Raises: OSError if the loan has already ended.
 
     Attributes:
-        worker: its name.
-        task: the one that is on its way, and `sent_at`.
+        call: the call in flight, if any; it was sent at `sent_at`.
     """
 
-    __slots__ = ("_client", "_socket", "context", "function", "sent_at", "task", "worker")
+    __slots__ = ("_socket", "call", "context", "function", "sent_at", "worker")
 
-    def __init__(self, path: str, client: int, worker: str, function: bytes, context: bytes) -> None:
-        self._client = client
-        self.worker = worker
-        self.function = function
-        self.context = context
-        self.task: Call | None = None
-        self.sent_at = 0
+    def __init__(self, path: str, offer: p.LoanOffer) -> None:
+        self.worker = offer.worker
+        self.function = offer.function
+        self.context = offer.context
+        self.call: Call | None = None
+        self.sent_at: Nanoseconds = 0
         self._socket = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC)
         try:
             self._socket.connect(path)
@@ -97,18 +83,115 @@ class Loan:
         with suppress(OSError):
             os.unlink(path)
 
-    def send(self, call: Call, flags: int, now: int) -> bool:
-        """False: not sent, the loan has ended."""
+    def send(self, client: int, call: Call, flags: int, now: Nanoseconds) -> bool:
+        """Send a call to the runner. Return False if the loan has ended."""
         try:
-            self._socket.send(_encode(LoanedTask(TaskId(self._client, call.number), flags, call.payload)))
+            self._socket.send(encode(LoanedTask(p.TaskId(client, call.number), flags, call.payload)))
         except OSError:
             return False
-        self.task, self.sent_at = call, now
+        self.call, self.sent_at = call, now
         return True
 
     def close(self) -> None:
         self._socket.close()
 
     def __del__(self) -> None:
-        if hasattr(self, "_socket"):  # else there was no descriptor for it
+        if hasattr(self, "_socket"):  # creating it may have failed
             self.close()
+
+
+class Loans:
+    """The loans of one client. All methods need the channel's lock.
+
+    Args:
+        unfinished: the numbers of the client's unfinished calls.
+        submit: submits a loaned call to the router, with the name of the worker that may have it.
+
+    Attributes:
+        by_worker: the open loans.
+        in_flight: the loans that have an unregistered call, by its number.
+        registered: number of a registered call -> its worker. May include calls that have finished.
+        register_at: when the connection must call `register_overdue`.
+    """
+
+    def __init__(
+        self, client: int, channel: Channel, unfinished: Container[int], submit: Callable[[Call, str], None]
+    ) -> None:
+        self.by_worker: dict[str, Loan] = {}
+        self.in_flight: dict[int, Loan] = {}
+        self.registered: dict[int, str] = {}
+        self.register_at: Nanoseconds = NEVER
+        self._client = client
+        self._channel = channel
+        self._unfinished = unfinished
+        self._submit = submit
+
+    def accept(self, offer: p.LoanOffer, socket_directory: str) -> None:
+        """Connect to the runner that a worker offers, unless a call is in flight to that worker."""
+        earlier = self.by_worker.get(offer.worker)
+        if earlier is not None and earlier.call is not None:
+            return
+        for loan in list(self.by_worker.values()):  # the router lends for one function and context at a time
+            is_outdated = loan is earlier or (loan.function, loan.context) != (offer.function, offer.context)
+            if loan.call is None and is_outdated:
+                self._end(loan)
+        if len(self.by_worker) < LOANS_MAX:
+            with suppress(OSError):
+                self.by_worker[offer.worker] = Loan(loan_socket_path(socket_directory, offer.worker), offer)
+
+    def maybe_send(self, call: Call, flags: int, known_keys: Container[bytes]) -> bool:
+        """Send a call to an idle lent runner if there is one for its function and context, and return whether it was.
+
+        Args:
+            flags: added to the call's own.
+            known_keys: the definitions and contexts that the router keeps. A worker may have forgotten any other.
+        """
+        function, context = call.ready.function.key, call.ready.context.wire.key
+        for loan in self.by_worker.values():
+            if loan.call is None and function == loan.function and context == loan.context:
+                break
+        else:
+            return False
+        if not is_loanable(call):
+            return False
+        now = monotonic_ns()
+        is_known = function in known_keys and context in known_keys
+        if not is_known or not loan.send(self._client, call, call.flags | flags | p.DIRECT, now):
+            self._end(loan)
+            return False
+        call.sent = True
+        self.in_flight[call.number] = loan
+        if self.register_at == NEVER:
+            self.register_at = now + REGISTER_NS
+            self._channel.kick()
+        return True
+
+    def on_result(self, number: int) -> None:
+        """Free the loan that carried a call, if one did."""
+        loan = self.in_flight.pop(number, None)
+        if loan is not None:
+            loan.call = None
+
+    def register(self, numbers: list[int]) -> None:
+        """Submit to the router those of the calls that are in flight under a loan. This ends their loans."""
+        for number in numbers:
+            loan = self.in_flight.pop(number, None)
+            if loan is None or loan.call is None:
+                continue
+            self._end(loan)
+            self.registered = {other: worker for other, worker in self.registered.items() if other in self._unfinished}
+            self.registered[number] = loan.worker
+            self._submit(loan.call, loan.worker)
+
+    def register_overdue(self, now: Nanoseconds) -> None:
+        self.register([number for number, loan in self.in_flight.items() if now >= loan.sent_at + REGISTER_NS])
+        self.register_at = min((loan.sent_at + REGISTER_NS for loan in self.in_flight.values()), default=NEVER)
+
+    def end_all(self) -> None:
+        self.in_flight.clear()
+        for loan in list(self.by_worker.values()):
+            self._end(loan)
+
+    def _end(self, loan: Loan) -> None:
+        del self.by_worker[loan.worker]
+        loan.close()

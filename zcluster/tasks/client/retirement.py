@@ -13,13 +13,11 @@ from __future__ import annotations
 import sys
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from zcluster.errors import Closed
 from zcluster.tasks import protocol as p
-
-if TYPE_CHECKING:
-    from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.connection import Link
 
 REPEAT_S: Final = 1.0
 UNANSWERED_MAX: Final = 3

@@ -2,7 +2,7 @@
 
     program
       `- fork server      forked when the executor is created; runs no code of the program
-           `- runner      one a worker; a replacement after a timeout or a crash starts from the same state
+           `- runner      one for each worker; a replacement after a timeout or a crash starts from the same state
 
     worker --request--> zygote --> template --the same request and descriptors--> fork server
 
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
 def wants_fork(mp_context: object) -> bool:
     """Return whether an executor's `mp_context` asks for forks of the program."""
-    name = getattr(mp_context, "get_start_method", None)
-    return name is not None and bool(name() == "fork")
+    get_start_method = getattr(mp_context, "get_start_method", None)
+    return get_start_method is not None and bool(get_start_method() == "fork")
 
 
 class ForkServer:
@@ -82,18 +82,18 @@ class ForkServer:
                 pid, self._pid = self._pid, 0
                 os.eventfd_write(self._stop, 1)
                 os.close(self._stop)
-                with suppress(ChildProcessError):  # the program collects all of its children itself
+                with suppress(ChildProcessError):  # the program reaps all of its children itself
                     os.waitpid(pid, 0)
 
 
-def _serve(listener: socket.socket, ends: tuple[int, int], mask: Iterable[int]) -> NoReturn:
-    """In the child. It must never return into the program's code, nor run the program's exit handlers."""
+def _serve(listener: socket.socket, stop_descriptors: tuple[int, int], mask: Iterable[int]) -> NoReturn:
+    """Run the server in the child, without ever returning into the program's code or running its exit handlers."""
     try:
         os.setsid()  # Ctrl-C is for the program, which then ends its tasks
         gc.freeze()  # the program's garbage is not finalized a second time, and its pages stay shared
         atexit._clear()
         signal.set_wakeup_fd(-1)  # it belongs to the program's event loop
-        _Server(listener, ends, mask).run()
+        _Server(listener, stop_descriptors, mask).run()
     except BaseException:
         sys.excepthook(*sys.exc_info())
     finally:
@@ -101,32 +101,33 @@ def _serve(listener: socket.socket, ends: tuple[int, int], mask: Iterable[int]) 
 
 
 class _Server(zygote.Forker):
-    """The loop of the fork server. `ends`: descriptors that become readable when it is to end."""
+    """The loop of the fork server. It exits when one of `stop_descriptors` becomes readable."""
 
-    def __init__(self, listener: socket.socket, ends: tuple[int, int], mask: Iterable[int]) -> None:
+    def __init__(self, listener: socket.socket, stop_descriptors: tuple[int, int], mask: Iterable[int]) -> None:
         super().__init__()
         self._listener = listener
-        self._ends: Final = ends
+        self._stop_descriptors: Final = stop_descriptors
         self._mask = mask
         self._templates: set[socket.socket] = set()
-        self._on_child = signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it were ignored, exit codes would be lost
+        # If SIGCHLD were ignored, exit codes would be lost.
+        self._sigchld_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
     def run(self) -> None:
-        self._watch.add(self._listener.fileno(), self._accept)
-        for descriptor in self._ends:
-            self._watch.add(descriptor, self._exit)
+        self._reactor.add(self._listener.fileno(), self._accept)
+        for descriptor in self._stop_descriptors:
+            self._reactor.add(descriptor, self._exit)
         while True:
-            self._watch.wait(zygote.IDLE_S)
+            self._reactor.wait(zygote.IDLE_S)
 
     def _accept(self) -> None:
         template = peers.accept(self._listener)
         if template is not None:
             self._templates.add(template)
-            self._watch.add(template.fileno(), partial(self._request, template))
+            self._reactor.add(template.fileno(), partial(self._request, template))
 
     def _request(self, template: socket.socket) -> None:
         if not self._fork_runner(template):
-            self._watch.remove(template.fileno())
+            self._reactor.remove(template.fileno())
             self._templates.remove(template)
             template.close()
 
@@ -137,8 +138,8 @@ class _Server(zygote.Forker):
     def _enter_child(self) -> None:
         for connection in (self._listener, *self._templates):
             connection.close()
-        for descriptor in self._ends:
+        for descriptor in self._stop_descriptors:
             os.close(descriptor)
-        if self._on_child is not None:
-            signal.signal(signal.SIGCHLD, self._on_child)
+        if self._sigchld_handler is not None:
+            signal.signal(signal.SIGCHLD, self._sigchld_handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)

@@ -1,35 +1,21 @@
-"""A home: the process in which the tasks of one program run, one after the other, for one worker.
+"""The runner: the process in which one worker runs the tasks of one program, one after the other.
 
-    worker  --- link: tasks, a batch a message --->  home   (forked by `zygote`)
-            <-- their results, when all have ended --
-            <-- batch progress: results so far, in shared memory, for when one of a batch takes long
-            --- definition cache: definitions and contexts, appended to a shared file, read when a batch says so
-            <-- out, err: what tasks write
-    program <-- a small answer that somebody waits for, at once (see `direct`)
-            --- small tasks, while the worker is lent to it (see `loan`) --->
+    worker --batches--> Runner --Namespace.run--> user code        `runner_protocol` describes the channels
+           <--results--   |  ^
+                          |  '-- small tasks from a client, during a loan (`client.loan`)
+                          '----> an early copy of a small result, straight to the client (`direct`)
 
-User code has this process to itself: no thread of ours, and nothing but the link and a socket for answers. Who runs
-tasks for others may be killed at any time, with all that it started; the worker then knows from the running-task record
-(`running`) what that was.
+User code has this process to itself: zcluster starts no thread here. A runner may be killed at any time, together with
+the processes that it has started; the worker then reads from the running-task record which task it was in.
 
-The link is a pair of sockets that keep messages apart. The worker holds a copy of the home's end too, so it can take
-back batches that have not been read: each message has one reader. What a home has read but not begun is withdrawn on
-the batch progress: a home writes down the task that it is about to run, then checks whether its batch is withdrawn. So
-after a moment (WITHDRAW_S, for the processors' own queues of writes) the worker knows that everything behind that task
-will not be run.
-
-Large parts travel in a file in memory that is sent along, and arrive writable without another copy.
-
-Not here: what a program's names mean (`namespace`), starting and ending homes (`zygote`, `worker`).
+Not here: the program's modules and globals (`shipping.namespace`), starting and ending runners (`zygote`, `runners`).
 """
 
 from __future__ import annotations
 
-import array
 import atexit
 import ctypes
 import fcntl
-import mmap
 import os
 import select
 import signal
@@ -37,19 +23,13 @@ import socket
 import sys
 import termios
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 from multiprocessing import process
-from struct import Struct
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
-import msgspec
-
-from zcluster import syscalls
 from zcluster.tasks import interrupt
-from zcluster.tasks.client.loan import MESSAGE_BYTES_MAX, decode_task
 from zcluster.tasks.direct import Answers
-from zcluster.tasks.failures import FailedRun, failed_run
+from zcluster.tasks.failures import failed_run
 from zcluster.tasks.protocol import (
     ANSWERED,
     DIRECT,
@@ -58,240 +38,54 @@ from zcluster.tasks.protocol import (
     RETURNED,
     SHARED_FILES,
     Assignment,
-    Context,
-    Definition,
     Register,
     RunResult,
     TaskId,
     pack,
 )
 from zcluster.tasks.running import RunningTask, worker_of
-from zcluster.tasks.shared_files import RunnerFiles, places, write_parts
-from zcluster.tasks.shipping import log_channel
+from zcluster.tasks.shared_files import RunnerFiles
+from zcluster.tasks.shipping.setup import log_channel
+from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import startup
+from zcluster.tasks.worker.runner_protocol import Batch, BatchProgress, BatchResults, Buffers, encode, send
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     from zcluster.tasks.shipping.namespace import Namespace
 
 PREPARE_NS: Final = 60_000_000_000
-"""Importing what a function needs may take this long beyond the time limit of its task."""
-INLINE_MAX: Final = 72 << 10
-"""A longer message goes through a file: sockets take some 200 KB in all."""
-MESSAGE_MAX: Final = INLINE_MAX + 4096
-_CLOEXEC: Final = int(socket.MSG_CMSG_CLOEXEC)  # combining members of an enumeration takes longer than the call
-_FD_BYTES: Final = socket.CMSG_SPACE(array.array("i").itemsize)
+"""Time that imports and the initializer may take, in addition to the timeout of the task that needs them."""
 
 inside = False
-"""Whether this process is a home: who waits here for a task must not only wait (see `futures`)."""
-
-
-class Batch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Worker to home. `cache_bytes`: the size of the definition cache at that moment; `generation` counts how
-    often it was emptied."""
-
-    number: int
-    generation: int
-    cache_bytes: int
-    tasks: list[Assignment]
-
-
-class Results(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Home to worker. After the end of its last batch a home leaves the running-task record alone: it is another's."""
-
-    batch: int
-    ended: bool  # no more of this batch: what has no result was withdrawn, or is for the next home
-    last: bool  # the home ends now and takes no more
-    results: list[RunResult]
-
-
-class Started(msgspec.Struct, array_like=True, frozen=True, tag=True):
-    """Home to worker, first: it can be signalled from now on. `parent`: dies with it, or tells its end. `keep`:
-    see `startup.Startup`."""
-
-    pid: int
-    parent: int
-    keep: bool = False
-
-
-class Exited(msgspec.Struct, array_like=True, frozen=True, tag=True):
-    """Its parent's last word about it: the exit code, negative for a signal."""
-
-    code: int
-
-
-class Entry(msgspec.Struct, array_like=True, frozen=True):
-    """What is appended to the library at a time."""
-
-    definitions: list[Definition]
-    contexts: list[Context]
-    forgotten: list[bytes]
-
-
-encode: Final = msgspec.msgpack.Encoder().encode
-decode_batch: Final = msgspec.msgpack.Decoder(Batch).decode
-decode_results: Final = msgspec.msgpack.Decoder(Results).decode
-_decode_list: Final = msgspec.msgpack.Decoder(list[RunResult]).decode
-decode_notice: Final = msgspec.msgpack.Decoder(Started | Exited).decode
-decode_failed_run: Final = msgspec.msgpack.Decoder(FailedRun).decode
-_decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
-_decode_sizes: Final = msgspec.msgpack.Decoder(list[int]).decode
-
-# -- messages on the link: a kind, then the body -----------------------------------------------------------------------
-PLAIN: Final = b"p"  # a Batch, Results
-FILED: Final = b"f"  # the sizes of such a body and of its buffers, which lie in the file that comes along
-NOTICE: Final = b"n"  # Started, Exited
-FAILED: Final = b"x"  # a FailedRun, before its result
-LEAVE: Final = (
-    b"l"  # to a home: end in order; with JOIN as the body, after the threads and processes that its tasks have started
-)
-JOIN: Final = b"j"
-LOAN: Final = b"c"  # to a home: a Batch whose one task says for whom and of what kind; a socket comes along
-
-Buffers = list[Any] | None
-
-
-def send(link: socket.socket, data: bytes, buffers: Sequence[bytes | memoryview] | None, flags: int = 0) -> None:
-    """Raises: BlockingIOError (with MSG_DONTWAIT), OSError (the other side is gone)."""
-    if buffers is None and len(data) <= INLINE_MAX:
-        link.send(PLAIN + data, flags)
-        return
-    file = syscalls.memfd_create("zcluster-task")
-    try:
-        sizes = write_parts(file, [data, *(buffers or ())])
-        os.ftruncate(file, places(sizes)[-1])
-        header = FILED + encode(sizes)
-        link.sendmsg([header], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [file]))], flags)
-    finally:
-        os.close(file)
-
-
-def receive(link: socket.socket, flags: int = 0) -> tuple[bytes, bytes | memoryview, Buffers]:
-    """(kind, body, buffers); the kind is empty when the other side is gone. Raises: BlockingIOError, OSError."""
-    message, ancillary, _, _ = link.recvmsg(MESSAGE_MAX, _FD_BYTES, flags | _CLOEXEC)
-    kind = message[:1]
-    if kind == LOAN:
-        return kind, memoryview(message)[1:], [array.array("i", ancillary[0][2])[0]]
-    if kind != FILED:
-        return kind, memoryview(message)[1:], None
-    file = array.array("i", ancillary[0][2])[0]
-    try:
-        sizes = _decode_sizes(memoryview(message)[1:])
-        found = places(sizes)
-        # Private: what a task changes in its arguments is its own.
-        whole = memoryview(mmap.mmap(file, found[-1], mmap.MAP_PRIVATE, mmap.PROT_READ | mmap.PROT_WRITE))
-    finally:
-        os.close(file)
-    parts = [whole[at : at + size] for at, size in zip(found, sizes, strict=False)]
-    return PLAIN, parts[0], parts[1:] or None
-
-
-PROGRESS_BYTES: Final = 64 << 10
-WITHDRAW_S: Final = 0.0002
-_WITHDRAWN: Final = Struct("<Q")
-_WRITTEN: Final = Struct("<QII")
-_WRITTEN_AT: Final = _WITHDRAWN.size
-_READ: Final = Struct("<Q")
-_READ_AT: Final = 24
-_RESULTS_AT: Final = 32
-
-
-class BatchProgress:
-    """Shared memory of a worker and a home.
-
-    0            8          16        20       24       32
-    | withdrawn  | batch    | count   | bytes  | read   | results, one after the other
-      worker       home: of what follows         worker: odd while it reads output, another number after that
-
-    A result is written before it is counted, and a batch's number never comes again: who finds the same one before and
-    after reading has read what belongs together. Only `count` and `bytes` may be of two moments; then they do not fit.
-    """
-
-    def __init__(self, file: int) -> None:
-        self._map = mmap.mmap(file, PROGRESS_BYTES)
-        self._batch = self._count = self._bytes = 0
-
-    # -- a home's side ------------------------------------------------------------------------------------------------
-    def begin(self, batch: int) -> None:
-        self._batch, self._count, self._bytes = batch, 0, 0
-        _WRITTEN.pack_into(self._map, _WRITTEN_AT, batch, 0, 0)
-
-    def add(self, result: bytes) -> bool:
-        """False: there is no room."""
-        at = _RESULTS_AT + self._bytes
-        end = at + len(result)
-        if end > PROGRESS_BYTES:
-            return False
-        self._map[at:end] = result
-        self._count += 1
-        self._bytes += len(result)
-        _WRITTEN.pack_into(self._map, _WRITTEN_AT, self._batch, self._count, self._bytes)
-        return True
-
-    def withdrawn(self) -> int:
-        """The batch of which nothing more is to be begun."""
-        number: int = _WITHDRAWN.unpack_from(self._map, 0)[0]
-        return number
-
-    def readings(self) -> int:
-        """Of output, by the worker: odd while it is at one."""
-        count: int = _READ.unpack_from(self._map, _READ_AT)[0]
-        return count
-
-    # -- a worker's side ----------------------------------------------------------------------------------------------
-    def withdraw(self, batch: int) -> None:
-        _WITHDRAWN.pack_into(self._map, 0, batch)
-        time.sleep(WITHDRAW_S)
-
-    def note_reading(self) -> None:
-        """Before and after output is read."""
-        _READ.pack_into(self._map, _READ_AT, self.readings() + 1)
-
-    def read(self, batch: int) -> list[RunResult]:
-        """Results of a batch so far."""
-        found, count, size = _WRITTEN.unpack_from(self._map, _WRITTEN_AT)
-        data = self._map[_RESULTS_AT : _RESULTS_AT + size]
-        if found != batch or not count or _WRITTEN.unpack_from(self._map, _WRITTEN_AT)[0] != batch:
-            return []
-        try:
-            return _decode_list(_array_head(count) + data)
-        except msgspec.DecodeError:  # the home was just writing down how many there are: the next look finds them
-            return []
-
-    def close(self) -> None:
-        self._map.close()
-
-
-def _array_head(count: int) -> bytes:
-    """Of a MessagePack array; its items follow as they are."""
-    return b"\xdd" + count.to_bytes(4, "big")
+"""Whether this process is a runner. A task that waits for a subtask may have to run it; see `client.futures`."""
 
 
 class Borrower:
-    """The client that the worker is lent to, as its home sees it. `last`: the result that it was sent last."""
+    """The runner's side of a loan. `last_answer`: the latest result, if it was sent straight to the client."""
 
-    def __init__(self, loan: Batch, descriptor: int, link: socket.socket) -> None:
+    def __init__(self, loan: Batch, descriptor: int, connection: socket.socket) -> None:
         self.number = loan.number
-        (kind,) = loan.tasks
-        self.client, self.function, self.context = kind.id.client, kind.function, kind.context
+        (placeholder,) = loan.tasks
+        self.client, self.function, self.context = placeholder.id.client, placeholder.function, placeholder.context
         self.socket = socket.socket(fileno=descriptor)
-        self.last: list[RunResult] = []
-        self._link = link.fileno()
+        self.last_answer: list[RunResult] = []
+        self._connection = connection.fileno()
         self._poll = select.poll()
-        self._poll.register(link, select.POLLIN)
+        self._poll.register(connection, select.POLLIN)
         self._poll.register(descriptor, select.POLLIN)
 
     def is_next(self) -> bool:
-        """Wait for a task, or the end of the loan. False: the worker has something, which goes first."""
-        return all(descriptor != self._link for descriptor, _ in self._poll.poll())
+        """Wait for a loaned task or the end of the loan. Return False if the worker has a message, which goes first."""
+        return all(descriptor != self._connection for descriptor, _ in self._poll.poll())
 
 
 class Runner:
-    """The loop of the process."""
+    """The main loop of a runner process."""
 
     def __init__(
         self,
-        link: socket.socket,
+        connection: socket.socket,
         cache: int,
         progress: BatchProgress,
         record: RunningTask,
@@ -299,20 +93,18 @@ class Runner:
         answers: Answers | None,
         files: RunnerFiles,
     ) -> None:
-        self._link = link
-        self._cache = cache
+        self._connection = connection
+        self._cache = rp.CacheReader(cache)
         self._progress = progress
         self._record = record
         self._namespace = namespace
         namespace.on_prepare, namespace.on_ready = self._on_prepare, self._on_ready
         self._answers = answers
         self._files = files
-        self._generation = 0
-        self._read = 0  # of the cache
         self._borrower: Borrower | None = None
 
     def _on_prepare(self) -> None:
-        """Imports and the initializer are no part of the task: it begins after them, at the latest after PREPARE_NS."""
+        """Stop the task's clock during imports and the initializer, for at most PREPARE_NS."""
         liveness.pool_task = None
         self._record.set_began(time.monotonic_ns() + PREPARE_NS)
 
@@ -321,89 +113,102 @@ class Runner:
         self._record.set_began(began)
 
     def run(self, keep: bool = False) -> bool:
-        """Until the worker says so or is gone, or the program's pool wants a new process.
+        """Run tasks until the worker sends LEAVE or is gone, or the program needs a new runner.
 
-        Returns: whether the process is to wait for the threads and processes that tasks have started.
+        Returns: whether the process must wait for the threads and processes that tasks have started.
         """
-        self._link.send(NOTICE + encode(Started(os.getpid(), os.getppid(), keep)))
+        self._connection.send(rp.NOTICE + encode(rp.Started(os.getpid(), os.getppid(), keep)))
         join_threads = True
         while not self._namespace.finished:
             if self._borrower is not None and self._borrower.is_next():
                 self._run_loaned(self._borrower)
                 continue
-            kind, body, buffers = receive(self._link)
-            if kind not in (PLAIN, LOAN):
-                join_threads = body == JOIN
+            kind, body, buffers = rp.receive(self._connection)
+            if kind not in (rp.PLAIN, rp.LOAN):
+                join_threads = body == rp.JOIN
                 break
-            batch = decode_batch(body)
-            if batch.cache_bytes != self._read or batch.generation != self._generation:
-                self._learn(batch)
-            if kind == LOAN and buffers:
-                self._borrower = Borrower(batch, buffers[0], self._link)
+            batch = rp.decode_batch(body)
+            if batch.cache_bytes != self._cache.offset or batch.generation != self._cache.generation:
+                self._read_cache(batch)
+            if kind == rp.LOAN and buffers:
+                self._borrower = Borrower(batch, buffers[0], self._connection)
             elif len(batch.tasks) > 1:
                 self._run_all(batch)
             else:
                 self._run_one(batch, buffers)
-            if self._borrower is not None:  # then the worker leaves the record alone
+            if self._borrower is not None:  # the worker does not clear the record during a loan
                 self._record.clear()
         if self._borrower is not None:
             self._end_loan(self._borrower)
         return join_threads
 
     def _run_one(self, batch: Batch, buffers: Buffers) -> None:
-        result, parts = self._run(batch.tasks[0], buffers)
-        send(self._link, encode(Results(batch.number, True, self._namespace.finished, [result])), parts)
+        result, result_buffers = self._run(batch.tasks[0], buffers)
+        send(
+            self._connection,
+            encode(BatchResults(batch.number, True, self._namespace.finished, [result])),
+            result_buffers,
+        )
 
     def _run_loaned(self, borrower: Borrower) -> None:
-        """One task that the client has sent, or the end of the loan."""
-        message = borrower.socket.recv(MESSAGE_BYTES_MAX)
+        """Run one task from the borrower, or end the loan if its socket has been shut."""
+        message = borrower.socket.recv(rp.LOANED_TASK_BYTES_MAX)
         if not message:
             self._end_loan(borrower)
             return
-        loaned = decode_task(message)
+        loaned = rp.decode_loaned_task(message)
         if loaned.id.client != borrower.client:
             return  # the sender's own loan has ended; it will register the task with the router
         task = Assignment(loaned.id, borrower.function, borrower.context, loaned.arguments, loaned.flags)
-        result, parts = self._run(task, None)
+        result, result_buffers = self._run(task, None)
         if result.status & ANSWERED:
-            borrower.last = [result]
+            borrower.last_answer = [result]
             self._record.count_loaned(1, result.status != ANSWERED | RETURNED, result.duration_ns)
             self._record.clear()
             return
-        borrower.last = []
-        send(self._link, encode(Results(borrower.number, False, False, [result])), parts)
+        borrower.last_answer = []
+        send(self._connection, encode(BatchResults(borrower.number, False, False, [result])), result_buffers)
         assert self._answers is not None
         self._answers.tell(borrower.client, pack(REGISTER, Register(loaned.id.number)))
 
     def _end_loan(self, borrower: Borrower) -> None:
-        """The last answer may have been lost, or be registered at this moment."""
+        """Confirm the end of a loan. Include the last answer: it may be lost, or the client may be registering it."""
         self._borrower = None
         borrower.socket.close()
         with suppress(OSError):  # the worker is gone
-            send(self._link, encode(Results(borrower.number, True, self._namespace.finished, borrower.last)), None)
+            send(
+                self._connection,
+                encode(BatchResults(borrower.number, True, self._namespace.finished, borrower.last_answer)),
+                None,
+            )
 
     def _run(self, task: Assignment, buffers: Buffers) -> tuple[RunResult, Buffers]:
         client, number, flags = task.id.client, task.id.number, task.flags
         namespace, began = self._namespace, time.monotonic_ns()
-        readings = self._progress.readings()
+        output_reads = self._progress.output_reads()
         self._record.set(client, number, flags, began)
         files = self._files.of(client, number) if flags & SHARED_FILES else None
         liveness.pool_task = began
-        status, payload, parts = namespace.run(task.function, task.context, task.arguments, buffers, flags, files)
+        status, payload, result_buffers = namespace.run(
+            task.function, task.context, task.arguments, buffers, flags, files
+        )
         del buffers
         _after_task()
-        took_ns = time.monotonic_ns() - began
+        duration_ns = time.monotonic_ns() - began
         if status != RETURNED or namespace.chunk_failures:
             self._report_failure(task.id, status, payload)
-        if flags & DIRECT and parts is None and self._answers is not None:
-            # Before anything else: somebody waits for it. But what a task has written must not come after its result.
-            quiet = not (readings % 2 or _unread(1) or _unread(2)) and self._progress.readings() == readings
+        if flags & DIRECT and result_buffers is None and self._answers is not None:
+            # Answer first, because the client is waiting; but never ahead of output that the task has written.
+            quiet = (
+                not (output_reads % 2 or _unread_bytes(1) or _unread_bytes(2))
+                and self._progress.output_reads() == output_reads
+            )
             if quiet and self._answers.send(client, number, status, payload):
                 status |= ANSWERED
-        return RunResult(task.id, status, payload, took_ns, len(parts or ())), parts
+        return RunResult(task.id, status, payload, duration_ns, len(result_buffers or ())), result_buffers
 
     def _run_all(self, batch: Batch) -> None:
-        """Short tasks, without buffers. Their results leave together, unless they are large."""
+        """Run a batch of tasks without buffers. Their results are sent together, unless they are large."""
         record, progress, namespace, now_ns = self._record, self._progress, self._namespace, time.monotonic_ns
         progress.begin(batch.number)
         results: list[bytes] = []
@@ -415,17 +220,19 @@ class Runner:
                 break
             files = self._files.of(client, number) if flags & SHARED_FILES else None
             liveness.pool_task = began
-            status, payload, parts = namespace.run(task.function, task.context, task.arguments, None, flags, files)
+            status, payload, result_buffers = namespace.run(
+                task.function, task.context, task.arguments, None, flags, files
+            )
             _after_task()
             if status != RETURNED or namespace.chunk_failures:
                 self._report_failure(task.id, status, payload)
-            result = encode(RunResult(task.id, status, payload, now_ns() - began, len(parts or ())))
-            if parts is None and progress.add(result):
+            result = encode(RunResult(task.id, status, payload, now_ns() - began, len(result_buffers or ())))
+            if result_buffers is None and progress.add(result):
                 results.append(result)
             else:
                 self._send_results(batch, False, results)
                 results = []
-                send(self._link, _results(batch.number, False, False, [result]), parts)
+                send(self._connection, rp.join_results(batch.number, False, False, [result]), result_buffers)
             if namespace.finished:
                 break
         self._send_results(batch, True, results)
@@ -443,26 +250,19 @@ class Runner:
         else:
             run = failed_run(client, number, payload.decode(errors="replace"))
         failed_calls.clear()
-        self._link.send(FAILED + encode(run))
+        self._connection.send(rp.FAILED + encode(run))
 
     def _send_results(self, batch: Batch, ended: bool, results: list[bytes]) -> None:
         if results or ended:
-            send(self._link, _results(batch.number, ended, ended and self._namespace.finished, results), None)
+            send(
+                self._connection,
+                rp.join_results(batch.number, ended, ended and self._namespace.finished, results),
+                None,
+            )
 
-    def _learn(self, batch: Batch) -> None:
-        """Read what was appended to the library before the batch was sent."""
-        if batch.generation != self._generation:
-            self._generation, self._read = batch.generation, 0
-        while self._read < batch.cache_bytes:
-            head = os.pread(self._cache, 8, self._read)
-            size = int.from_bytes(head, "little")
-            data = bytearray(size)
-            view = memoryview(data)
-            done = 0
-            while done < size:
-                done += os.preadv(self._cache, [view[done:]], self._read + 8 + done)
-            self._read += 8 + size
-            entry = _decode_entry(data)
+    def _read_cache(self, batch: Batch) -> None:
+        """Load the definitions and contexts that the worker has appended before sending `batch`."""
+        for entry in self._cache.read(batch):
             for definition in entry.definitions:
                 self._namespace.learn(definition)
             for context in entry.contexts:
@@ -471,13 +271,8 @@ class Runner:
                 self._namespace.forget(key)
 
 
-def _results(batch: int, ended: bool, last: bool, results: list[bytes]) -> bytes:
-    """`Results`, of results that are encoded already."""
-    return b"\x94" + encode(batch) + encode(ended) + encode(last) + _array_head(len(results)) + b"".join(results)
-
-
-def _unread(stream: int) -> int:
-    """Bytes of output that the worker has not read."""
+def _unread_bytes(stream: int) -> int:
+    """Return the number of bytes in an output pipe that the worker has not read."""
     count = bytearray(4)
     fcntl.ioctl(stream, termios.FIONREAD, count)
     return int.from_bytes(count, "little")
@@ -489,11 +284,11 @@ _c_stdout: Final = ctypes.c_void_p.in_dll(_libc, "stdout")
 _LINE_BUFFERED: Final = 1  # _IOLBF
 _C_BUFFER_BYTES: Final = 8192
 _replaced_streams: Final[list[object]] = []
-"""Kept, since closing one of them may close its descriptor."""
+"""Kept alive, because finalizing one of them could close its descriptor."""
 
 
 def _after_task() -> None:
-    """Send a task's output and records ahead of its result. Raises: Interrupted, if it was; it has no result then."""
+    """Flush a task's output and log records. Raises: Interrupted if the task was interrupted; it then has no result."""
     if interrupt.requested:
         raise interrupt.Interrupted
     liveness.pool_task = None
@@ -508,12 +303,12 @@ def flush_output() -> None:
         try:
             stream.flush()
         except (OSError, ValueError, AttributeError):
-            pass  # closed, or replaced by something else: the task's own business
+            pass  # the task has closed or replaced the stream
     _c_flush(_c_stdout)
 
 
 def _open_streams() -> None:
-    """Buffer the standard streams by lines: the parent's were for a file, say, and now there is a pipe."""
+    """Make the standard streams line-buffered. The inherited ones may be block-buffered, for a file."""
     for number, name in ((1, "stdout"), (2, "stderr")):
         _replaced_streams.extend((getattr(sys, name), getattr(sys, f"__{name}__")))
         stream = os.fdopen(number, "w", buffering=1, encoding="utf-8", errors="backslashreplace", closefd=False)
@@ -526,36 +321,37 @@ def _open_streams() -> None:
 
 
 def main(
-    link: socket.socket,
+    connection: socket.socket,
     cache: int,
     progress: int,
     record: int,
     program: bytes,
-    marks: dict[str, str],
-    sockets: str,
+    environment: dict[str, str],
+    socket_directory: str,
 ) -> None:
-    """Be a home, until it ends.
+    """Run this process as a runner. Never returns.
 
     Args:
-        program: what the program told about itself; see `namespace`.
-        marks: of the cluster that the process belongs to, for the environment.
-        sockets: the cluster's directory of sockets, for answers; empty: there are none.
+        program: the program's description; see `shipping.description`.
+        environment: variables that name the cluster.
+        socket_directory: the cluster's, for direct answers; empty if there are none.
     """
+    from zcluster.tasks.shipping import description
+
     global inside
     inside = True
-    settings = startup.read(program)
+    settings = description.read(program).startup
     if not settings.fork_address:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     _open_streams()
     from zcluster.tasks.shipping.namespace import Namespace
 
     namespace = Namespace(program)
-    os.environ.update(marks)
-    directory = marks["ZCLUSTER_DIRECTORY"]
-    answers = Answers(sockets) if sockets else None
-    runner = Runner(
-        link, cache, BatchProgress(progress), RunningTask(record), namespace, answers, RunnerFiles(directory, sockets)
-    )
+    os.environ.update(environment)
+    directory = environment["ZCLUSTER_DIRECTORY"]
+    answers = Answers(socket_directory) if socket_directory else None
+    files = RunnerFiles(directory, socket_directory)
+    runner = Runner(connection, cache, BatchProgress(progress), RunningTask(record), namespace, answers, files)
 
     def loop() -> None:
         join_threads = False
@@ -563,7 +359,7 @@ def main(
             interrupt.install()
             join_threads = runner.run(settings.keep)
         if not join_threads:
-            vars(process)["_children"].clear()  # not joined either: they die with the process group
+            vars(process)["_children"].clear()  # do not join them: they die with the process group
             _exit(0)
 
     _exit(startup.run_as_worker_process(loop, settings, worker_of(record), directory))

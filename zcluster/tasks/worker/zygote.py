@@ -1,22 +1,22 @@
-"""`python -m zcluster.tasks.worker.zygote`: the process of a node that homes are forked from, in a millisecond or two
-each.
+"""`python -m zcluster.tasks.worker.zygote`: the process from which a node's runners are forked, in 1 to 2 ms each.
 
-    zygote    clean and single-threaded: only what every home needs is imported
-      `- template     one a program: it has imported the third-party modules that the program uses
-           `- home    one a worker and program; see `home`
+    zygote            clean and single-threaded; has imported only what every runner needs
+      `- template     one for each program; has imported the third-party modules that the program uses
+           `- runner  one for each worker and program
 
-The homes of a program that has a fork server are forked there (see `forked`); its template passes the requests on.
+If a program has a fork server, its runners are forked there and its template only forwards the requests.
 
-A worker starts the zygote when it first needs a home (`connect`), and hands it a listening socket; the other workers of
-the node find that one. It ends with the last worker, or when it was not needed for IDLE_S.
+The first worker that needs a runner starts the zygote and hands it a listening socket (`connect`); the node's other
+workers connect to that socket. The zygote exits with the last worker, or after IDLE_S without a template.
 
-Modules that leave threads running cannot be forked safely, unless they end those by themselves before a fork, as
-numerical libraries do: that is tried. Where it fails a template begins anew without the module, and homes import it.
+A process cannot be forked safely once a module has started threads, unless the module stops them before a fork, as
+numerical libraries do. A template tests this after each import. If the test fails, a new template starts without that
+module, and each runner imports the module itself.
 
-Who ends whom: a home dies with its worker's end of the link, a template with the zygote; the kernel sees to it even if
-all are killed. Before a home is collected, whatever it has started in its process group is killed too.
+A runner is killed when its worker closes the connection, and the kernel kills every child here when its parent dies.
+Before a runner is reaped, the rest of its process group is killed.
 
-Threads: one, in every process here. Not here: anything of a task.
+Every process here has one thread, and none of them sees a task.
 """
 
 from __future__ import annotations
@@ -35,55 +35,71 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from zcluster import syscalls
+from zcluster.config import ClusterSpec, ipc_endpoint
 from zcluster.tasks import peers
-from zcluster.tasks.worker import runner, startup
+from zcluster.tasks.protocol import PROTOCOL
+from zcluster.tasks.worker import runner
+from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.transport.limits import restore_open_files
 
 IDLE_S: Final = 60.0
 TEMPLATE_IDLE_S: Final = 5.0
-"""A template without a home for so long ends, with all that it has imported: its program has gone, for workers keep the
-homes of those that are there."""
+"""A template exits after this time without a runner. Workers keep the runners of connected programs, so its program
+has gone."""
 REQUEST_MAX: Final = 4096
-DESCRIPTORS: Final = 7
-_FD_BYTES: Final = socket.CMSG_SPACE(DESCRIPTORS * array.array("i").itemsize)
 _PR_SET_PDEATHSIG: Final = 1
 
 
 class Request(msgspec.Struct, array_like=True, frozen=True):
-    """A worker wants a home. Along come, as descriptors: the program (a file in memory), the home's end of the link,
-    the library, the board, the running-task record, and where its standard output and error go."""
+    """A worker's request for a runner. `Descriptors` are attached."""
 
     program: bytes  # its key
-    marks: dict[str, str]
-    sockets: str
+    environment: dict[str, str]  # variables that name the cluster
+    socket_directory: str  # empty if there are no direct answers
 
 
-_encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(Request).decode
+class Descriptors(NamedTuple):
+    """The files that a new runner gets; see `runner_protocol`."""
+
+    program: int  # an in-memory file with the program's description
+    connection: int
+    cache: int
+    progress: int
+    record: int
+    stdout: int
+    stderr: int
+
+    def close(self) -> None:
+        for descriptor in self:
+            os.close(descriptor)
 
 
-def ask(zygote: socket.socket, request: Request, descriptors: list[int]) -> None:
-    """From a worker: ask for a home. Raises: OSError (the zygote is gone)."""
-    assert len(descriptors) == DESCRIPTORS
-    rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))
-    zygote.sendmsg([_encode(request)], [rights])
+_FD_BYTES: Final = socket.CMSG_SPACE(len(Descriptors._fields) * array.array("i").itemsize)
+_decode_request: Final = msgspec.msgpack.Decoder(Request).decode
 
 
-def _receive(link: socket.socket) -> tuple[bytes, list[int]]:
-    """(message, descriptors); an empty one when nobody is there any more."""
-    message, ancillary, _, _ = link.recvmsg(REQUEST_MAX, _FD_BYTES, socket.MSG_CMSG_CLOEXEC)
+def request_runner(connection: socket.socket, request: Request, descriptors: Descriptors) -> None:
+    """Send a request to a zygote, a template or a fork server. Raises: OSError if that process is gone."""
+    rp.send_with_descriptors(connection, rp.encode(request), list(descriptors))
+
+
+def _receive_request(connection: socket.socket) -> tuple[Request, Descriptors] | None:
+    """Return the next request, or None if the peer has closed the connection. Raises: OSError."""
+    message, ancillary, _, _ = connection.recvmsg(REQUEST_MAX, _FD_BYTES, socket.MSG_CMSG_CLOEXEC)
+    if not message:
+        return None
     descriptors = array.array("i")
     for _, _, data in ancillary:
         descriptors.frombytes(data[: len(data) - len(data) % descriptors.itemsize])
-    return message, list(descriptors)
+    return _decode_request(message), Descriptors(*descriptors)
 
 
-# -- what forks --------------------------------------------------------------------------------------------------------
+# -- forking -----------------------------------------------------------------------------------------------------------
 def _die_with_parent(parent: int) -> None:
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
@@ -91,7 +107,7 @@ def _die_with_parent(parent: int) -> None:
 
 
 def fork_child(run: Callable[[], None]) -> tuple[int, int]:
-    """Run something in a child, which ends with it. Returns: (pid, a pidfd)."""
+    """Call `run` in a child that exits afterwards, or when this process dies. Returns: (pid, a pidfd)."""
     parent = os.getpid()
     pid = os.fork()
     if pid:
@@ -114,68 +130,72 @@ def fork_child(run: Callable[[], None]) -> tuple[int, int]:
         os._exit(code)
 
 
-def _collect(pid: int) -> int:
-    """The exit code of a child that has exited, negative for a signal. What it has left in its group is killed first:
-    until it is collected nobody else can have that group."""
+def _reap(pid: int) -> int:
+    """Wait for a child and return its exit code, negative for a signal.
+
+    The rest of its process group is killed first: until the child is reaped, the group's id cannot be reused.
+    """
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-class Watch:
-    """Descriptors that a loop waits for, and what to do about them."""
+class Reactor:
+    """Waits for descriptors and calls their handlers. Uses poll, because forked children would share an epoll."""
 
     def __init__(self) -> None:
         self._poll = select.poll()
-        self._react: dict[int, Callable[[], None]] = {}
+        self._handlers: dict[int, Callable[[], None]] = {}
 
-    def add(self, descriptor: int, react: Callable[[], None], events: int = select.POLLIN) -> None:
-        self._react[descriptor] = react
+    def add(self, descriptor: int, handler: Callable[[], None], events: int = select.POLLIN) -> None:
+        self._handlers[descriptor] = handler
         self._poll.register(descriptor, events)
 
     def remove(self, descriptor: int) -> None:
-        if self._react.pop(descriptor, None) is not None:
+        if self._handlers.pop(descriptor, None) is not None:
             self._poll.unregister(descriptor)
 
     def wait(self, timeout_s: float) -> bool:
-        """Returns: whether anything happened."""
-        found = self._poll.poll(max(0.0, timeout_s) * 1000)
-        for descriptor, _ in found:
-            react = self._react.get(descriptor)
-            if react is not None:
-                react()
-        return bool(found)
+        """Handle the next events. Returns: False if there were none within the timeout."""
+        events = self._poll.poll(max(0.0, timeout_s) * 1000)
+        for descriptor, _ in events:
+            handler = self._handlers.get(descriptor)
+            if handler is not None:
+                handler()
+        return bool(events)
 
 
-# -- the node's process ------------------------------------------------------------------------------------------------
-class _TemplateOf:
-    """What the zygote knows about the template of a program. It keeps both ends of the link: what a template that has
-    ended did not read, the next one does."""
+# -- the zygote --------------------------------------------------------------------------------------------------------
+class _TemplateProcess:
+    """The zygote's handle of a program's template.
+
+    It keeps both ends of the connection, so requests that a template has not read when it exits go to the next one.
+    """
 
     def __init__(self, program: int) -> None:
-        self.program = program  # a file in memory
-        self.ours, self.theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.program = program  # an in-memory file
+        self.zygote_end, self.template_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.pid = 0
         self.pidfd = -1
         self.left_out: list[str] = []  # modules that leave threads running
-        self.imports = True  # whether it imports any
+        self.imports = True  # False after an import may have crashed the template
 
     def close(self) -> None:
         os.close(self.program)
-        self.ours.close()
-        self.theirs.close()
+        self.zygote_end.close()
+        self.template_end.close()
 
 
 class Zygote:
-    """Forks templates, and passes requests for homes on to them."""
+    """Forks templates, and forwards requests for runners to them."""
 
     def __init__(self, listener: socket.socket) -> None:
         self._listener = listener
-        self._watch = Watch()
+        self._reactor = Reactor()
         self._workers: dict[int, socket.socket] = {}
-        self._templates: dict[bytes, _TemplateOf] = {}
-        self._watch.add(listener.fileno(), self._accept)
+        self._templates: dict[bytes, _TemplateProcess] = {}
+        self._reactor.add(listener.fileno(), self._accept)
 
     def run(self) -> None:
         idle_since = time.monotonic()
@@ -183,43 +203,42 @@ class Zygote:
             if self._templates:
                 idle_since = time.monotonic()
             left_s = idle_since + IDLE_S - time.monotonic() if not self._templates else IDLE_S
-            if not self._watch.wait(left_s) and not self._templates and time.monotonic() >= idle_since + IDLE_S:
+            if not self._reactor.wait(left_s) and not self._templates and time.monotonic() >= idle_since + IDLE_S:
                 return
-            if not self._workers and not self._watch.wait(0):
+            if not self._workers and not self._reactor.wait(0):
                 return
 
     def _accept(self) -> None:
         worker, _ = self._listener.accept()
         self._workers[worker.fileno()] = worker
-        self._watch.add(worker.fileno(), lambda: self._request(worker))
+        self._reactor.add(worker.fileno(), lambda: self._request(worker))
 
     def _request(self, worker: socket.socket) -> None:
         try:
-            message, descriptors = _receive(worker)
+            received = _receive_request(worker)
         except OSError:
-            message, descriptors = b"", []
-        if not message:
-            self._watch.remove(worker.fileno())
+            received = None
+        if received is None:
+            self._reactor.remove(worker.fileno())
             del self._workers[worker.fileno()]
             worker.close()
             return
-        request = _decode(message)
+        request, descriptors = received
         template = self._templates.get(request.program)
         is_new = template is None
         if template is None:
-            template = self._templates[request.program] = _TemplateOf(os.dup(descriptors[0]))
-        ask(template.ours, request, descriptors)
-        for descriptor in descriptors:
-            os.close(descriptor)
-        if is_new:  # now that it does not inherit what belongs to its first home
+            template = self._templates[request.program] = _TemplateProcess(os.dup(descriptors.program))
+        request_runner(template.zygote_end, request, descriptors)
+        descriptors.close()
+        if is_new:  # fork after closing, or the template would inherit the descriptors of its first runner
             self._fork(request.program, template)
 
-    def _fork(self, key: bytes, template: _TemplateOf) -> None:
+    def _fork(self, key: bytes, template: _TemplateProcess) -> None:
         template.pid, template.pidfd = fork_child(lambda: self._become(template))
-        self._watch.add(template.pidfd, lambda: self._ended(key, template))
+        self._reactor.add(template.pidfd, lambda: self._on_exit(key, template))
 
-    def _become(self, template: _TemplateOf) -> None:
-        """In the child."""
+    def _become(self, template: _TemplateProcess) -> None:
+        """Run the template, in the child."""
         self._listener.close()
         for worker in self._workers.values():
             worker.close()
@@ -227,202 +246,218 @@ class Zygote:
             if other is not template:
                 other.close()
                 os.close(other.pidfd)
-        template.ours.close()
+        template.zygote_end.close()
         restore_open_files()  # the worker and the zygote need many: several for each program
         program = _read_all(template.program)
         os.close(template.program)
-        Template(template.theirs, program, template.left_out if template.imports else None).run()
+        Template(template.template_end, program, template.left_out if template.imports else None).run()
 
-    def _ended(self, key: bytes, template: _TemplateOf) -> None:
-        self._watch.remove(template.pidfd)
+    def _on_exit(self, key: bytes, template: _TemplateProcess) -> None:
+        self._reactor.remove(template.pidfd)
         os.close(template.pidfd)
-        code = _collect(template.pid)
+        code = _reap(template.pid)
         unread = select.poll()
-        unread.register(template.theirs, select.POLLIN)
+        unread.register(template.template_end, select.POLLIN)
         if code == EXIT_THREADS:
-            message, _ = _receive(template.ours)
-            template.left_out.append(message.decode())
+            template.left_out.append(template.zygote_end.recv(REQUEST_MAX).decode())
         elif not unread.poll(0) or not (template.imports or code == EXIT_IDLE):
-            # With the requests that it has not read their descriptors are closed: so the workers hear of it.
+            # This also closes the descriptors of unread requests, which tells their workers that no runner will come.
             del self._templates[key]
             template.close()
             return
         elif code != EXIT_IDLE:
-            template.imports = False  # perhaps one of them ends the process: the next template finds out which
+            template.imports = False  # an import may have crashed it; the next template finds out which
         self._fork(key, template)
 
 
-# -- a program's process -----------------------------------------------------------------------------------------------
+# -- templates ---------------------------------------------------------------------------------------------------------
 EXIT_THREADS: Final = 70
-"""A template has found a module that leaves threads running; it has said which."""
+"""Exit code of a template that has imported a module that leaves threads running. It has sent the module's name."""
 EXIT_IDLE: Final = 71
-"""It was not needed; what has been asked of it meanwhile is for the next one."""
+"""Exit code of an idle template. Requests that have arrived meanwhile go to the next template."""
 
 
 class Forker(ABC):
-    """Forks homes, and reports their ends to their workers."""
+    """Forks runners, and reports their exits to their workers."""
 
     def __init__(self) -> None:
-        self._watch = Watch()
-        self._runners: dict[socket.socket, int] = {}  # each home's end of its link -> its pid, 0 once it is collected
+        self._reactor = Reactor()
+        self._runners: dict[socket.socket, int] = {}  # the runner's connection -> its pid, or 0 once it is reaped
 
     @abstractmethod
     def _enter_child(self) -> None:
-        """In a new home: close what belongs to its parent."""
+        """Close the parent's descriptors, in a new runner."""
 
     def _fork_runner(self, requests: socket.socket) -> bool:
-        """Serve one request. False: the connection has ended."""
+        """Serve one request. Returns: False if the connection has ended."""
         try:
-            message, descriptors = _receive(requests)
+            received = _receive_request(requests)
         except ConnectionError:
             return False
-        if not message:
+        if received is None:
             return False
-        request, program = _decode(message), _read_all(descriptors[0])
-        os.close(descriptors[0])
-        end = socket.socket(fileno=descriptors[1])
+        request, descriptors = received
+        program = _read_all(descriptors.program)
+        os.close(descriptors.program)
+        end = socket.socket(fileno=descriptors.connection)
         end.setblocking(True)
         try:
-            pid, pidfd = fork_child(lambda: self._become(request, program, end, *descriptors[2:]))
+            pid, pidfd = fork_child(lambda: self._become(request, program, end, descriptors))
         except OSError as error:
-            _complain(descriptors, f"no process can be forked for a task: {error}")
+            _report_no_runner(descriptors, f"no process can be forked for a task: {error}")
             end.close()
             return True
         finally:
-            for descriptor in descriptors[2:]:
-                os.close(descriptor)
+            for file in (
+                descriptors.cache,
+                descriptors.progress,
+                descriptors.record,
+                descriptors.stdout,
+                descriptors.stderr,
+            ):
+                os.close(file)
         self._runners[end] = pid
-        # Readiness is the home's business; we are told only when the worker's end is gone.
-        self._watch.add(end.fileno(), lambda: self._abandoned(pid, end), 0)
-        self._watch.add(pidfd, lambda: self._ended(pid, pidfd, end))
+        # With an empty event mask, poll reports only that the worker has closed its end.
+        self._reactor.add(end.fileno(), lambda: self._on_worker_gone(pid, end), 0)
+        self._reactor.add(pidfd, lambda: self._on_exit(pid, pidfd, end))
         return True
 
     def _kill_runners(self) -> None:
-        """Kill all homes with what they have started, and collect them."""
+        """Kill and reap all runners, with their process groups."""
         running = [pid for pid in self._runners.values() if pid]
         for pid in running:
             os.kill(pid, signal.SIGKILL)
         for pid in running:
-            _collect(pid)
+            _reap(pid)
 
-    def _abandoned(self, pid: int, end: socket.socket) -> None:
-        """The worker has closed the link, or is dead."""
-        self._watch.remove(end.fileno())
+    def _on_worker_gone(self, pid: int, end: socket.socket) -> None:
+        """Kill a runner whose worker has closed the connection or died."""
+        self._reactor.remove(end.fileno())
         with suppress(ProcessLookupError):
             os.killpg(pid, signal.SIGKILL)
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)  # it may not lead its group yet
 
-    def _ended(self, pid: int, pidfd: int, end: socket.socket) -> None:
-        self._watch.remove(pidfd)
+    def _on_exit(self, pid: int, pidfd: int, end: socket.socket) -> None:
+        self._reactor.remove(pidfd)
         os.close(pidfd)
         self._runners[end] = 0
-        self._tell(end, runner.NOTICE + runner.encode(runner.Exited(_collect(pid))))
+        self._report_exit(end, rp.NOTICE + rp.encode(rp.Exited(_reap(pid))))
 
-    def _tell(self, end: socket.socket, message: bytes) -> None:
-        """The last word about a home, as soon as its worker has room for it."""
-        self._watch.remove(end.fileno())
+    def _report_exit(self, end: socket.socket, message: bytes) -> None:
+        """Send the exit notice as soon as the worker has room for it, then close the connection."""
+        self._reactor.remove(end.fileno())
         try:
             end.send(message, socket.MSG_DONTWAIT)
         except BlockingIOError:
-            self._watch.add(end.fileno(), lambda: self._tell(end, message), select.POLLOUT)
+            self._reactor.add(end.fileno(), lambda: self._report_exit(end, message), select.POLLOUT)
             return
         except OSError:
             pass  # the worker is gone
         del self._runners[end]
         end.close()
 
-    def _become(self, request: Request, program: bytes, end: socket.socket, *descriptors: int) -> None:
-        """In the child: a home."""
-        library, board, record, output, errors = descriptors
+    def _become(self, request: Request, program: bytes, end: socket.socket, descriptors: Descriptors) -> None:
+        """Run the runner, in the child."""
         os.setsid()
         self._enter_child()
         for other in self._runners:
             other.close()
-        os.dup2(output, 1)
-        os.dup2(errors, 2)
-        os.close(output)
-        os.close(errors)
-        runner.main(end, library, board, record, program, request.marks, request.sockets)
+        os.dup2(descriptors.stdout, 1)
+        os.dup2(descriptors.stderr, 2)
+        os.close(descriptors.stdout)
+        os.close(descriptors.stderr)
+        runner.main(
+            end,
+            descriptors.cache,
+            descriptors.progress,
+            descriptors.record,
+            program,
+            request.environment,
+            request.socket_directory,
+        )
 
 
 class Template(Forker):
-    """Imports what the program's homes will need, and forks them; or passes requests on to the program's fork server.
+    """Imports a program's modules and forks its runners, or forwards the requests to the program's fork server.
 
-    Templates of older versions call the constructor and `run`: see `startup`.
+    Args:
+        left_out: modules not to import. None: import nothing, and find out which import crashes the process.
     """
 
-    def __init__(self, link: socket.socket, program: bytes, left_out: list[str] | None) -> None:
+    def __init__(self, connection: socket.socket, program: bytes, left_out: list[str] | None) -> None:
+        from zcluster.tasks.shipping import description
+
         super().__init__()
-        self._link = link
+        self._connection = connection
         self._program = program
         self._left_out = left_out
-        self._fork_address = startup.read(program).fork_address
+        self._fork_address = description.read(program).startup.fork_address
         self._fork_server: socket.socket | None = None
 
     def run(self) -> None:
         if self._fork_address:
-            self._watch.add(self._link.fileno(), self._pass_on)
+            self._reactor.add(self._connection.fileno(), self._forward_request)
         else:
             self._import_modules()
             gc.collect()
-            gc.freeze()  # collections in a home do not touch, and so copy, what all share
-            self._watch.add(self._link.fileno(), self._request)
-        while self._watch.wait(TEMPLATE_IDLE_S) or self._runners or self._fork_server is not None:
+            gc.freeze()  # so that garbage collection in a runner does not touch, and thereby copy, shared pages
+            self._reactor.add(self._connection.fileno(), self._request)
+        while self._reactor.wait(TEMPLATE_IDLE_S) or self._runners or self._fork_server is not None:
             pass
         sys.exit(EXIT_IDLE)
 
     def _import_modules(self) -> None:
         from zcluster.tasks.shipping.namespace import modules_to_preload, use_path
-        from zcluster.tasks.shipping.preparation import fatal_imports
+        from zcluster.tasks.shipping.setup.preparation import fatal_imports
 
         use_path(self._program)
-        if self._left_out is None:  # an import has ended the template before this one
+        if self._left_out is None:  # an import has crashed the previous template
             fatal_imports.update(filter(_ends_its_importer, modules_to_preload(self._program)))
             return
         for name in modules_to_preload(self._program):
             if name in sys.modules or name in self._left_out:
                 continue
-            with suppress(BaseException):  # it will fail where it is used, and say so there
+            with suppress(BaseException):  # the import fails again in the task that needs it, which reports that
                 importlib.import_module(name)
-            if _threads() > 1 and not _threads_end_before_a_fork():
-                self._link.send(name.encode())
+            if _thread_count() > 1 and not _threads_end_before_a_fork():
+                self._connection.send(name.encode())
                 os._exit(EXIT_THREADS)
 
     def _request(self) -> None:
-        if not self._fork_runner(self._link):
-            os._exit(0)  # no zygote any more; the homes end with us
+        if not self._fork_runner(self._connection):
+            os._exit(0)  # the zygote is gone; the runners die with this process
 
     def _enter_child(self) -> None:
-        self._link.close()
+        self._connection.close()
 
-    def _pass_on(self) -> None:
-        message, descriptors = _receive(self._link)
-        if not message:
+    def _forward_request(self) -> None:
+        received = _receive_request(self._connection)
+        if received is None:
             os._exit(0)
+        request, descriptors = received
         try:
             if self._fork_server is None:
                 self._fork_server = peers.connect(self._fork_address)
-                self._watch.add(self._fork_server.fileno(), self._fork_server_gone)
-            ask(self._fork_server, _decode(message), descriptors)
+                self._reactor.add(self._fork_server.fileno(), self._fork_server_gone)
+            request_runner(self._fork_server, request, descriptors)
         except OSError as error:
-            _complain(
+            _report_no_runner(
                 descriptors,
                 f"the fork of the program that starts its workers' processes cannot be reached ({error}). If it was "
                 "killed, create a new executor; if the cluster runs in another container, leave out mp_context",
             )
-        for descriptor in descriptors:
-            os.close(descriptor)
+        descriptors.close()
 
     def _fork_server_gone(self) -> None:
         assert self._fork_server is not None
-        self._watch.remove(self._fork_server.fileno())
+        self._reactor.remove(self._fork_server.fileno())
         self._fork_server.close()
         self._fork_server = None
 
 
 def _ends_its_importer(module: str) -> bool:
-    """Try an import in a child process."""
+    """Return whether importing a module ends the process, by trying it in a child."""
 
     def attempt() -> None:
         with suppress(BaseException):
@@ -430,68 +465,74 @@ def _ends_its_importer(module: str) -> bool:
 
     pid, pidfd = fork_child(attempt)
     os.close(pidfd)
-    return _collect(pid) != 0
+    return _reap(pid) != 0
 
 
-def _complain(descriptors: list[int], text: str) -> None:
-    """Write to the standard error of a home that cannot be started. The worker logs it and sends it to the program."""
+def _report_no_runner(descriptors: Descriptors, text: str) -> None:
+    """Write to the stderr of a runner that cannot be started. The worker logs the text and sends it to the client."""
     with suppress(OSError):
-        os.write(descriptors[-1], f"zcluster: {text}\n".encode())
+        os.write(descriptors.stderr, f"zcluster: {text}\n".encode())
 
 
 def _read_all(file: int) -> bytes:
-    """What a file holds, without moving its position."""
+    """Return the content of a file, without moving its position."""
     size = os.fstat(file).st_size
-    found = b""
-    while len(found) < size:
-        found += os.pread(file, size - len(found), len(found))
-    return found
+    content = b""
+    while len(content) < size:
+        content += os.pread(file, size - len(content), len(content))
+    return content
 
 
-def _threads() -> int:
+def _thread_count() -> int:
     return len(os.listdir("/proc/self/task"))
 
 
 def _threads_end_before_a_fork() -> bool:
-    """Fork, and look whether the threads were ended for it."""
+    """Fork once, and return whether the other threads were stopped for the fork."""
     pid = os.fork()
     if not pid:
         os._exit(0)
     os.waitpid(pid, 0)
-    return _threads() == 1
+    return _thread_count() == 1
 
 
-# -- from a worker -----------------------------------------------------------------------------------------------------
+# -- the worker's side -------------------------------------------------------------------------------------------------
 LOCK_S: Final = 0.1
 
 
+def socket_path(spec: ClusterSpec, worker: str) -> str:
+    """Return where the zygote of a worker's node listens. The name keeps zygotes of other protocols apart."""
+    name = f"{worker.partition('.')[0]}.zygote{PROTOCOL}"
+    return ipc_endpoint(spec.socket_directory, name).removeprefix("ipc://")
+
+
 def connect(path: str) -> socket.socket:
-    """A connection to the node's zygote, which listens at `path` and is started if there is none.
+    """Connect to the zygote that listens at `path`, and start one if there is none.
 
     Raises: OSError.
     """
-    found = _try(path)
-    if found is not None:
-        return found
+    connection = _try_connect(path)
+    if connection is not None:
+        return connection
     with open(f"{path}.lock", "w") as file:
         locked = _lock(file.fileno())
         try:
-            found = _try(path)
-            if found is None:
+            connection = _try_connect(path)
+            if connection is None:
                 _start(path)
-                found = _try(path)
-            if found is None:
+                connection = _try_connect(path)
+            if connection is None:
                 raise ConnectionRefusedError(f"{path} is gone")
-            return found
+            return connection
         finally:
             if locked:
                 fcntl.flock(file, fcntl.LOCK_UN)
 
 
 def _lock(descriptor: int) -> bool:
-    """Who holds the lock is done in a millisecond, or stopped: then two zygotes do no harm."""
-    give_up = time.monotonic() + LOCK_S
-    while time.monotonic() < give_up:
+    """Try to lock a file for LOCK_S. A holder that takes longer is stopped, and a second zygote does no harm."""
+    give_up_at = time.monotonic() + LOCK_S
+    while time.monotonic() < give_up_at:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return True
@@ -500,7 +541,7 @@ def _lock(descriptor: int) -> bool:
     return False
 
 
-def _try(path: str) -> socket.socket | None:
+def _try_connect(path: str) -> socket.socket | None:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         connection.connect(path)
@@ -511,7 +552,7 @@ def _try(path: str) -> socket.socket | None:
 
 
 def _start(path: str) -> None:
-    """Start a zygote that serves `path`. Requests may be sent at once: they wait until it is there."""
+    """Start a zygote that serves `path`. Requests may be sent at once: they wait until it is running."""
     with _listen(path) as listener:
         syscalls.spawn_session(
             [sys.executable, "-P", "-m", "zcluster.tasks.worker.zygote"],
@@ -521,7 +562,7 @@ def _start(path: str) -> None:
 
 
 def _listen(path: str) -> socket.socket:
-    """In the place of a zygote that is gone, if there was one."""
+    """Listen at `path`, replacing the socket of a dead zygote if there is one."""
     temporary = f"{path}.{os.getpid()}"
     with suppress(FileNotFoundError):
         os.unlink(temporary)
@@ -533,12 +574,14 @@ def _listen(path: str) -> socket.socket:
 
 
 def fork_early(path: str) -> socket.socket:
-    """For a worker that will soon need homes, before it opens anything or has a thread: the zygote is a copy of it,
-    which saves starting Python. Returns: a connection to it. Raises: OSError."""
+    """Fork the zygote from this worker, which saves starting Python, and return a connection to it.
+
+    The worker must not have opened anything or started a thread yet. Raises: OSError.
+    """
     listener = _listen(path)
     if os.fork():
         listener.close()
-        connection = _try(path)
+        connection = _try_connect(path)
         if connection is None:
             raise ConnectionRefusedError(f"{path} is gone")
         return connection
@@ -548,7 +591,7 @@ def fork_early(path: str) -> socket.socket:
 
 
 def _serve(listener: socket.socket) -> None:
-    importlib.import_module("zcluster.tasks.shipping.namespace")  # once for all homes
+    importlib.import_module("zcluster.tasks.shipping.namespace")  # once for all runners
     Zygote(listener).run()
 
 

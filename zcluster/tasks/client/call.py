@@ -1,0 +1,99 @@
+"""A task as the client's connection sees it (`Call`), and the connection's unfinished calls (`CallTable`). No I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from zcluster.tasks.protocol import Buffers
+
+if TYPE_CHECKING:
+    from zcluster.tasks.shipping.definitions import PreparedCall
+
+NOT_READY: Final[Any] = None
+"""Replaces `Call.ready` when the call is done, to release the data of its context."""
+COMPACT_MIN: Final = 64
+"""The outbox is compacted when it has this many more removed calls than half its length."""
+
+
+class Call(Protocol):
+    """One task in flight. Futures and chunks implement this, and release the task's data when they are settled.
+
+    `started` and the `settle` methods are called with the channel's lock held.
+    """
+
+    number: int
+    ready: PreparedCall
+    payload: bytes
+    segments: Buffers
+    flags: int
+    sent: bool  # a router or a lent runner has the task, or had it
+    claim: Callable[[Any], None] | None  # called when the router has given the task back; see `Link.claim`
+
+    def started(self) -> None:
+        """Note that a worker is running the task."""
+
+    def settle(self, status: int, data: bytes, buffers: Buffers) -> None:
+        """Take the result."""
+
+    def settle_error(self, error: BaseException) -> None:
+        """Fail with `error`, because no result will come."""
+
+    def settle_cancelled(self) -> None:
+        """Note that the task was taken back and will not run."""
+
+    def done(self) -> bool:
+        """Return whether the call is settled. Cheap, and safe in any thread."""
+
+
+class CallTable:
+    """The unfinished calls of a connection. Needs the channel's lock; the two containers are never replaced.
+
+    Attributes:
+        unfinished: by number. Each keeps its payload until it has a result, so that it can be submitted again.
+        outbox: calls to be sent, in order. A removed call stays here until it is skipped or compacted away.
+    """
+
+    def __init__(self) -> None:
+        self.unfinished: dict[int, Call] = {}
+        self.outbox: deque[Call] = deque()
+        self._removed = 0  # calls in `outbox` that are not in `unfinished`
+
+    def count_unsent(self) -> int:
+        return len(self.outbox) - self._removed
+
+    def pop_batch(self, count: int) -> list[Call]:
+        """Take up to `count` calls from the front of the outbox."""
+        outbox = self.outbox
+        if not self._removed:
+            return [outbox.popleft() for _ in range(min(count, len(outbox)))]
+        batch: list[Call] = []
+        while outbox and len(batch) < count:
+            call = outbox.popleft()
+            if call.number in self.unfinished:
+                batch.append(call)
+            else:
+                self._removed -= 1
+        return batch
+
+    def remove_unsent(self, call: Call) -> None:
+        """Remove a call that is in the outbox, in amortized constant time."""
+        del self.unfinished[call.number]
+        self._removed += 1
+        outbox = self.outbox
+        if self._removed > COMPACT_MIN + len(outbox) // 2:
+            # Append before removing: waiters check without the lock whether the outbox is empty.
+            old_length = len(outbox)
+            outbox.extend([waiting for waiting in outbox if waiting.number in self.unfinished])
+            for _ in range(old_length):
+                outbox.popleft()
+            self._removed = 0
+
+    def pop_all(self) -> list[Call]:
+        """Remove and return all unfinished calls."""
+        calls = list(self.unfinished.values())
+        self.unfinished.clear()
+        self.outbox.clear()
+        self._removed = 0
+        return calls

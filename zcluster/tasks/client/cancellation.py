@@ -1,0 +1,224 @@
+"""Taking tasks back from the router: to cancel them, or to run them in the client (`reclaim`).
+
+    a call that is not sent yet      is removed at once
+    a call that the router has       CANCEL --> reply "cancelled": it has not started and never will
+                                                reply "not cancelled", or a result: too late
+
+Cancelling futures in a loop would cost a round trip each. So when single cancellations follow each other, the client
+asks for the next tasks too, twice as many each time. A task that comes back this way is *parked*: cancelling it needs
+no message, and if it is not cancelled soon, it is submitted again.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from zcluster.client.channel import Channel
+from zcluster.tasks import protocol as p
+from zcluster.tasks.client.call import Call, CallTable
+from zcluster.types import MS, NEVER, Nanoseconds
+
+AHEAD_MAX: Final = 4096
+"""Maximum number of tasks that are asked for ahead of their cancellation."""
+AHEAD_NS: Final = 50 * MS
+"""Cancellations within this time form a series. Parked calls wait at most this long; less if there are few."""
+
+
+class CancelRequest:
+    """One call of `Link.cancel`.
+
+    Attributes:
+        running: also end tasks that have started.
+        in_event_loop: the caller runs an event loop, and must not wait.
+        unanswered: number of replies that are still to come.
+        returned: the caller has stopped waiting.
+        taken: the calls that were taken back before that.
+    """
+
+    __slots__ = ("in_event_loop", "returned", "running", "taken", "unanswered")
+
+    def __init__(self, running: bool) -> None:
+        self.running = running
+        self.in_event_loop = _in_event_loop()
+        self.unanswered = 0
+        self.returned = False
+        self.taken: list[Call] = []
+
+    def is_abandoned(self) -> bool:
+        """Return whether the caller timed out and was told that the tasks go on, so a late reply must not cancel."""
+        return self.returned and not (self.in_event_loop or self.running)
+
+
+class Cancellations:
+    """The cancellations of one connection. All methods but `wait` need the channel's lock.
+
+    Args:
+        send: sends one frame to the router.
+        register_loaned: makes the router know those of the given tasks that were sent under a loan.
+
+    Attributes:
+        pending: tasks whose CANCEL has no reply yet -> the request; None if reclaimed or asked for ahead.
+        parked: calls that have come back but are not cancelled, by number.
+        unpark_at: when the connection must call `unpark`.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        table: CallTable,
+        send: Callable[[bytes], bool],
+        register_loaned: Callable[[list[int]], None],
+    ) -> None:
+        self.pending: dict[int, CancelRequest | None] = {}
+        self.parked: dict[int, Call] = {}
+        self.unpark_at: Nanoseconds = NEVER
+        self._channel = channel
+        self._table = table
+        self._calls = table.unfinished
+        self._send = send
+        self._register_loaned = register_loaned
+        self._ahead = 0  # tasks that were asked for together with the last cancelled one
+        self._series_until: Nanoseconds = 0
+        self._last_cancelled = 0
+
+    # -- asking -------------------------------------------------------------------------------------------------------
+    def reclaim(self, call: Call, then: Callable[[Call], None]) -> None:
+        """Take a call back unless it has started, and then call `then(call)`."""
+        if call.done() or call.number not in self._calls:
+            return
+        if self._take_unsent(call):
+            then(call)
+            return
+        call.claim = then
+        self._ask([call.number], None)
+
+    def cancel(self, calls: Iterable[Call], running: bool) -> CancelRequest:
+        """Take back the unsent calls, and ask the router for the others. Pass the result to `wait`."""
+        request = CancelRequest(running)
+        numbers = []
+        for call in calls:
+            if call.done() or call.number not in self._calls:
+                continue
+            if self._take_unsent(call):
+                request.taken.append(call)
+            else:
+                numbers.append(call.number)
+        self._ask(numbers, request)
+        if len(numbers) == 1:
+            self._ask_ahead(numbers[0])
+        elif self._ahead:
+            self._extend_series()
+        return request
+
+    def wait(self, request: CancelRequest, timeout_s: float) -> list[Call]:
+        """Wait for the replies, unless in an event loop, and return the calls taken back. Call it without the lock."""
+        if request.unanswered and not request.in_event_loop:
+            self._channel.wait(lambda: request.unanswered <= 0, timeout_s)
+        with self._channel.lock:
+            request.returned = True
+            return request.taken
+
+    def resend(self) -> None:
+        """Repeat the unanswered CANCELs for a new router."""
+        for running in (False, True):
+            numbers = [
+                number
+                for number, request in self.pending.items()
+                if running == (request is not None and request.running)
+            ]
+            if numbers:
+                self._send(p.pack(p.CANCEL, p.Cancel(numbers, running)))
+
+    def _take_unsent(self, call: Call) -> bool:
+        """Remove a call that is parked or in the outbox. Return False if it has been sent."""
+        if call.sent:
+            return False
+        if self.parked.pop(call.number, None) is not None:
+            del self._calls[call.number]
+        else:
+            self._table.remove_unsent(call)
+        return True
+
+    def _ask(self, numbers: list[int], request: CancelRequest | None) -> None:
+        if not numbers:
+            return
+        self._register_loaned(numbers)
+        for number in numbers:
+            self.stop_waiting(number)  # the reply goes to the latest request; an earlier one need not wait
+            self.pending[number] = request
+        if request is not None:
+            request.unanswered += len(numbers)
+        self._send(p.pack(p.CANCEL, p.Cancel(numbers, request is not None and request.running)))
+
+    def _ask_ahead(self, number: int) -> None:
+        """If a single cancellation continues a series, ask for the tasks that are likely to be next."""
+        now = time.monotonic_ns()
+        step = 1 if number > self._last_cancelled else -1
+        self._last_cancelled = number
+        self._ahead = min(2 * self._ahead + 1, AHEAD_MAX) if now < self._series_until else 0
+        self._extend_series()
+        neighbours = (self._calls.get(number + step * distance) for distance in range(1, self._ahead + 1))
+        numbers = [
+            call.number
+            for call in neighbours
+            if call is not None and call.sent and call.claim is None and call.number not in self.pending
+        ]
+        self._ask(numbers, None)
+
+    def _extend_series(self) -> None:
+        """Keep the parked calls a little longer, because they may be cancelled next."""
+        now = time.monotonic_ns()
+        self._series_until = now + AHEAD_NS
+        self.unpark_at = now + min(AHEAD_NS, (self._ahead + 10) * MS // 10) if self.parked else NEVER
+
+    def unpark(self) -> None:
+        """Put the parked calls back at the front of the outbox."""
+        self.unpark_at = NEVER
+        self._table.outbox.extendleft(reversed(self.parked.values()))
+        self.parked.clear()
+
+    # -- replies ------------------------------------------------------------------------------------------------------
+    def stop_waiting(self, number: int) -> CancelRequest | None:
+        """Expect no reply for a task any longer, and return the request that was waiting for one."""
+        request = self.pending.pop(number, None)
+        if request is not None:
+            request.unanswered -= 1
+        return request
+
+    def on_reply(self, reply: p.CancelReply) -> None:
+        request = self.stop_waiting(reply.number)
+        call = self._calls.get(reply.number)
+        if call is None:
+            return
+        then, call.claim = call.claim, None
+        if not reply.cancelled:
+            return
+        call.sent = False
+        if then is None and (request is None or request.is_abandoned()):
+            self.parked[reply.number] = call
+            self._extend_series()
+            return
+        del self._calls[reply.number]
+        if then is not None:
+            then(call)
+        elif request is not None and not request.returned:
+            request.taken.append(call)
+        else:
+            call.settle_cancelled()
+            self._channel.kick(recheck=True)
+
+    def clear(self) -> None:
+        """Drop the parked calls and release all waiting requests, because every call has failed."""
+        self.parked.clear()
+        self.unpark_at = NEVER
+        for number in list(self.pending):
+            self.stop_waiting(number)
+
+
+def _in_event_loop() -> bool:
+    """Return whether an event loop is running in this thread, without importing asyncio."""
+    asyncio: Any = sys.modules.get("asyncio")
+    return asyncio is not None and asyncio._get_running_loop() is not None

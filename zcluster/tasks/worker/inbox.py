@@ -1,0 +1,95 @@
+"""The tasks that wait at a worker, and the definitions and contexts that they refer to. No I/O."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+import msgspec
+
+from zcluster.tasks import protocol as p
+from zcluster.types import Nanoseconds
+
+BATCH_MAX: Final = 64
+BATCH_BYTES: Final = 48 << 10
+TASK_OVERHEAD_BYTES: Final = 100
+"""Approximate size of a task in a message, without its arguments."""
+
+
+class Task(msgspec.Struct, frozen=True, gc=False):
+    """A task that this worker holds: the router's assignment, and its buffers."""
+
+    assignment: p.Assignment
+    buffers: p.Buffers = None
+
+
+class Inbox:
+    """Tasks that have not been given to a runner, in the order in which they are to run.
+
+    Attributes:
+        definitions, contexts: by key. They stay until the router says to forget them.
+        timed_contexts: keys of the contexts that have a timeout.
+    """
+
+    def __init__(self) -> None:
+        self.tasks: OrderedDict[p.TaskId, Task] = OrderedDict()
+        self.definitions: dict[bytes, p.Definition] = {}
+        self.contexts: dict[bytes, p.Context] = {}
+        self.timed_contexts: set[bytes] = set()
+
+    def learn(self, definitions: list[p.Definition], contexts: list[p.Context]) -> None:
+        for definition in definitions:
+            self.definitions[definition.key] = definition
+        for context in contexts:
+            self.contexts[context.key] = context
+            if context.options.timeout_ns:
+                self.timed_contexts.add(context.key)
+
+    def forget(self, keys: list[bytes]) -> None:
+        for key in keys:
+            self.definitions.pop(key, None)
+            self.contexts.pop(key, None)
+            self.timed_contexts.discard(key)
+
+    def timeout_ns(self, task: Task) -> Nanoseconds:
+        """Return the timeout of a task; 0 if it has none."""
+        context = self.contexts.get(task.assignment.context)
+        return 0 if context is None else context.options.timeout_ns
+
+    def display_name(self, task: Task) -> str:
+        """Return the task's `name` option, or else the name of its function."""
+        function = self.definitions.get(task.assignment.function)
+        context = self.contexts.get(task.assignment.context)
+        return (context.options.name if context else "") or (function.name if function else "")
+
+    def remove(self, task_id: p.TaskId) -> bool:
+        """Remove a task, and return whether it was waiting here."""
+        return self.tasks.pop(task_id, None) is not None
+
+    def put_back(self, tasks: list[Task]) -> None:
+        """Put tasks at the front, keeping their order."""
+        for task in reversed(tasks):
+            task_id = task.assignment.id
+            self.tasks[task_id] = task
+            self.tasks.move_to_end(task_id, last=False)
+
+    def next_batch(self, program: bytes) -> list[Task]:
+        """Return the tasks at the front that can go to the program's runner in one message, without removing them.
+
+        A task that has buffers or must not run twice travels alone.
+        """
+        batch: list[Task] = []
+        size = 0
+        for task in self.tasks.values():
+            assignment = task.assignment
+            size += len(assignment.arguments) + TASK_OVERHEAD_BYTES
+            alone = task.buffers is not None or assignment.flags & p.NO_RERUN
+            if batch and (alone or size > BATCH_BYTES or len(batch) >= BATCH_MAX):
+                break
+            context = self.contexts.get(assignment.context)
+            if context is None or context.program != program:
+                break
+            batch.append(task)
+            if alone:
+                break
+        return batch

@@ -1,0 +1,126 @@
+"""Ending a run early: when it exceeds its timeout or the worker's memory limit, or is cancelled.
+
+A run can only be ended together with its runner. A timeout or a cancellation interrupts the task, so that its `finally`
+blocks run (see `tasks.interrupt`); the memory limit kills at once. The loop reports the reason when the runner has
+exited.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+from zcluster.tasks import protocol as p
+from zcluster.tasks.running import RunningTask
+from zcluster.tasks.worker.inbox import Inbox
+from zcluster.tasks.worker.outbox import Outbox
+from zcluster.tasks.worker.runner_process import Ending, RunnerProcess
+from zcluster.tasks.worker.runners import Runners
+from zcluster.types import MS, NEVER, Nanoseconds
+
+START_POLL_NS: Final = 10 * MS
+"""Interval between checks whether a task that has a timeout, or is cancelled, has started."""
+MEMORY_POLL_NS: Final = 100 * MS
+
+
+class Limits:
+    """Watches the current runner. `memory_bytes_max`: 0 means no limit."""
+
+    def __init__(
+        self, memory_bytes_max: int, record: RunningTask, inbox: Inbox, outbox: Outbox, runners: Runners
+    ) -> None:
+        self._memory_bytes_max = memory_bytes_max
+        self._record = record
+        self._inbox = inbox
+        self._outbox = outbox
+        self._runners = runners
+        self._cancelled: set[p.TaskId] = set()  # their runs are still to be ended
+        self._cancel_at: Nanoseconds = NEVER
+        self._memory_at: Nanoseconds = NEVER
+
+    def next_deadline(self) -> Nanoseconds:
+        """Return when `check` must be called, and schedule a memory check if a task is running."""
+        runner = self._runners.current
+        if runner is None:
+            return min(self._memory_at, self._cancel_at)
+        if self._memory_bytes_max and self._memory_at == NEVER and runner.held:
+            self._memory_at = time.monotonic_ns() + MEMORY_POLL_NS
+        deadline = min(self._memory_at, self._cancel_at, runner.kill_at)
+        if self._inbox.timed_contexts and self._has_timed_task(runner):
+            deadline = min(deadline, self._timeout_at(runner, time.monotonic_ns()))
+        return deadline
+
+    def check(self, now: Nanoseconds) -> None:
+        """End the current run if a limit says so."""
+        runner = self._runners.current
+        if runner is not None:
+            if self._inbox.timed_contexts and self._has_timed_task(runner):
+                self._check_timeout(runner, now)
+            runner.kill_if_due(now)
+        if now >= self._cancel_at:
+            self._end_cancelled()
+        if now >= self._memory_at:
+            self._memory_at = NEVER
+            self._check_memory()
+
+    # -- timeouts -----------------------------------------------------------------------------------------------------
+    def _has_timed_task(self, runner: RunnerProcess) -> bool:
+        timed = self._inbox.timed_contexts
+        return runner.ending is None and any(task.assignment.context in timed for task in runner.held.values())
+
+    def _start_and_timeout(self, runner: RunnerProcess) -> tuple[Nanoseconds, Nanoseconds]:
+        """Return when the running task began, and its timeout or 0."""
+        running, began = self._record.running_since()
+        task = None if running is None else runner.held.get(running)
+        return began, 0 if task is None else self._inbox.timeout_ns(task)
+
+    def _timeout_at(self, runner: RunnerProcess, now: Nanoseconds) -> Nanoseconds:
+        """Return when the running task times out, or when to check again."""
+        began, timeout_ns = self._start_and_timeout(runner)
+        # While the runner prepares the task, `began` lies in the future and may move closer.
+        return min(began, now) + timeout_ns if timeout_ns else now + START_POLL_NS
+
+    def _exceeded_timeout(self, runner: RunnerProcess, now: Nanoseconds) -> Nanoseconds:
+        """Return the timeout of the running task if the task has exceeded it, or else 0."""
+        began, timeout_ns = self._start_and_timeout(runner)
+        return timeout_ns if now >= began + timeout_ns else 0
+
+    def _check_timeout(self, runner: RunnerProcess, now: Nanoseconds) -> None:
+        if self._exceeded_timeout(runner, now):
+            self._runners.take_back()  # so that the signal cannot hit the next task
+        if timeout_ns := self._exceeded_timeout(runner, now):
+            runner.interrupt(timed_out(timeout_ns))
+
+    # -- cancellation -------------------------------------------------------------------------------------------------
+    def cancel(self, task_ids: list[p.TaskId]) -> None:
+        """Handle END: return the tasks that have not started, and end the run of one that has."""
+        self._cancelled.update(task_ids)
+        self._end_cancelled()
+
+    def _end_cancelled(self) -> None:
+        self._cancel_at = NEVER
+        self._runners.take_back()
+        for task_id in self._cancelled:
+            if self._inbox.remove(task_id):
+                self._outbox.add_recall_reply(task_id, True)
+        runner = self._runners.current
+        self._cancelled.intersection_update(runner.held if runner is not None else ())
+        if runner is not None and runner.ending is None and self._record.running() in self._cancelled:
+            runner.interrupt(Ending(p.ENDED, "the task was cancelled while it ran"))
+        elif self._cancelled:  # the runner has read the task but not started it yet
+            self._cancel_at = time.monotonic_ns() + START_POLL_NS
+        self._outbox.flush()
+
+    # -- memory -------------------------------------------------------------------------------------------------------
+    def _check_memory(self) -> None:
+        limit, runner = self._memory_bytes_max, self._runners.current
+        if runner is None or not runner.held or runner.ending is not None:
+            return
+        used = runner.memory_bytes()
+        if used > limit:
+            text = f"the task was ended: it needed {used >> 20} MiB of memory, and a worker may have {limit >> 20} MiB"
+            runner.kill(Ending(p.OVER_MEMORY, f"{text}; the cluster's setting is worker_memory_bytes"))
+
+
+def timed_out(timeout_ns: Nanoseconds) -> Ending:
+    return Ending(p.TIMED_OUT, f"the task was ended after its timeout of {timeout_ns / 1e9:g} s")

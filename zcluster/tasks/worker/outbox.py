@@ -1,0 +1,114 @@
+"""Results, output, recall replies and failures on their way from a worker to the router.
+
+    add_... --> collected --flush--> one DONE message --> unacknowledged --acknowledge--> dropped
+
+A DONE message is kept until the router has acknowledged its sequence number, and a new router gets it again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from zcluster.tasks import protocol as p
+from zcluster.tasks.failures import Failure
+from zcluster.tasks.worker.runner_protocol import Buffers
+from zcluster.types import MS, NEVER, Nanoseconds
+
+RESULTS_PER_FRAME: Final = 32
+RESULT_DELAY_NS: Final = 1 * MS
+"""Maximum time that a result waits for further results to share its message."""
+OUTPUT_DELAY_NS: Final = 20 * MS
+
+Frames = list[bytes | memoryview]
+
+
+class Sent(msgspec.Struct, frozen=True, gc=False):
+    """A DONE message that the router has not acknowledged yet."""
+
+    sequence: int
+    frames: Frames
+
+
+class Outbox:
+    """Collects the content of DONE messages, sends them with `send`, and keeps them until they are acknowledged.
+
+    Attributes:
+        flush_at: when the loop must call `flush`.
+    """
+
+    def __init__(self, send: Callable[[Frames], None]) -> None:
+        self.flush_at: Nanoseconds = NEVER
+        self.unacknowledged: deque[Sent] = deque()
+        self._send = send
+        self._sequence = 0
+        self._results: list[p.RunResult] = []
+        self._buffers: Frames = []
+        self._output: list[p.ClientOutput] = []
+        self._recalled: list[p.RecallReply] = []
+        self._failures: list[Failure] = []
+
+    # -- collecting ---------------------------------------------------------------------------------------------------
+    def add_result(self, result: p.RunResult, buffers: Buffers) -> None:
+        """Add a runner's result. The caller decides when to flush."""
+        self._results.append(result)
+        if buffers:
+            self._buffers += buffers
+
+    def add_error(self, task_id: p.TaskId, status: int, text: str) -> None:
+        """Add a result that comes from the worker, because no runner has produced one."""
+        self._results.append(p.RunResult(task_id, status, text.encode()))
+        self.flush_within(0)
+
+    def add_recall_reply(self, task_id: p.TaskId, returned: bool) -> None:
+        """Add a reply to RECALL or END. The caller flushes."""
+        self._recalled.append(p.RecallReply(task_id, returned))
+
+    def add_output(self, client: int, output: p.Output) -> None:
+        self._output.append(p.ClientOutput(client, output))
+        self.flush_within(OUTPUT_DELAY_NS)
+
+    def add_failure(self, failure: Failure) -> None:
+        self._failures.append(failure)
+        self.flush_within(OUTPUT_DELAY_NS)
+
+    # -- sending ------------------------------------------------------------------------------------------------------
+    def flush_within(self, delay_ns: Nanoseconds) -> None:
+        self.flush_at = min(self.flush_at, time.monotonic_ns() + delay_ns)
+
+    def flush_soon(self) -> None:
+        """Wait a moment for further results, unless there are enough to fill a message."""
+        if len(self._results) < RESULTS_PER_FRAME:
+            self.flush_within(RESULT_DELAY_NS)
+        else:
+            self.flush()
+
+    def flush(self) -> None:
+        """Send everything that has been collected as one DONE message."""
+        self.flush_at = NEVER
+        if not self._results and not self._recalled and not self._output and not self._failures:
+            return
+        self._sequence += 1
+        done = p.Done(self._sequence, self._results, self._recalled, self._output, self._failures)
+        frames = [p.pack(p.DONE, done), *self._buffers]
+        self._results, self._buffers, self._recalled, self._output, self._failures = [], [], [], [], []
+        self.unacknowledged.append(Sent(self._sequence, frames))
+        self._send(frames)
+
+    def acknowledge(self, sequence: int) -> None:
+        """Drop the messages up to and including `sequence`."""
+        while self.unacknowledged and self.unacknowledged[0].sequence <= sequence:
+            self.unacknowledged.popleft()
+
+    def resend(self) -> None:
+        for sent in self.unacknowledged:
+            self._send(sent.frames)
+
+    def finished_ids(self) -> list[p.TaskId]:
+        """Return the tasks whose results are here, sent or not, oldest first."""
+        messages = (p.unpack(bytes(sent.frames[0]))[1] for sent in self.unacknowledged)
+        return [*(result.id for done in messages for result in done.results), *(result.id for result in self._results)]

@@ -1,0 +1,401 @@
+"""One runner as its worker sees it: start it, give it tasks, take them back, receive results, end it.
+
+    starting --Started--> ready --Exited--> ended         tasks given while it starts wait in the connection
+
+Not here: which runner gets a task (`runners`), and what happens to tasks and results afterwards (`loop`).
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import time
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack, suppress
+
+import msgspec
+
+from zcluster import syscalls
+from zcluster.tasks import interrupt
+from zcluster.tasks import protocol as p
+from zcluster.tasks.failures import FailedRun
+from zcluster.tasks.running import RunningTask
+from zcluster.tasks.worker import runner_protocol as rp
+from zcluster.tasks.worker import zygote
+from zcluster.tasks.worker.inbox import Task
+from zcluster.tasks.worker.output import STDERR, STDOUT, OutputPipes
+from zcluster.types import NEVER, Nanoseconds
+
+
+class Outcome(msgspec.Struct, frozen=True, gc=False):
+    """A result with its buffers."""
+
+    result: p.RunResult
+    buffers: rp.Buffers = None
+
+
+class Finished(msgspec.Struct, frozen=True, gc=False):
+    """A held task, and the result that its runner has sent."""
+
+    task: Task
+    result: p.RunResult
+    buffers: rp.Buffers
+
+
+class Ending(msgspec.Struct, frozen=True, gc=False):
+    """The reason why a run ended without a result: a status of `protocol`, and the text for the client."""
+
+    status: int
+    text: str
+
+
+class RunnerProcess:
+    """The worker's handle of a runner. Raises: OSError if the system is out of descriptors or memory.
+
+    Attributes:
+        held: tasks that the runner was given and that have no result yet, in order.
+        keep: the runner must not be ended to make room for another program's.
+        exiting: the runner has said that it takes no more tasks.
+        parent: a pidfd of the process that reports the runner's exit.
+        ending: set if the worker has ended the run on purpose.
+        kill_at: the end of the grace period of an interrupted task.
+        borrower: the client that has the runner on loan, until the runner confirms the end of the loan; or 0.
+        loaned_task: a placeholder for all tasks of the latest borrower, with their function and context.
+
+    `receive` appends to three lists, which the caller empties:
+        dropped: tasks that the runner has read but will not run.
+        failed: runs that failed, each with its task if that is known.
+        unregistered: results of loaned tasks that the router does not know.
+    """
+
+    def __init__(self, program: p.Definition, record: RunningTask) -> None:
+        self.program = program
+        self.held: OrderedDict[p.TaskId, Task] = OrderedDict()
+        self.pid = 0
+        self.keep = False
+        self.exiting = False
+        self.parent: int | None = None
+        self.exit_code: int | None = None
+        self.closed = False
+        self.ending: Ending | None = None
+        self.kill_at: Nanoseconds = NEVER
+        self.borrower = 0
+        self.loaned_task: Task | None = None
+        self.dropped: list[Task] = []
+        self.failed: list[tuple[Task | None, FailedRun]] = []
+        self.unregistered: list[Outcome] = []
+        self._record = record
+        self._open_batches: OrderedDict[int, list[p.TaskId]] = OrderedDict()  # by number
+        self._last_batch = 0
+        self._loan_socket: socket.socket | None = None
+        self._loan_batch = 0  # results of loaned tasks carry this batch number
+        self._registered: set[p.TaskId] = set()  # held tasks that the runner has from its borrower, if at all
+        with ExitStack() as opened:
+            self._cache = rp.CacheWriter(_memory_file("zcluster-definitions", opened))
+            self._progress_file = _memory_file("zcluster-progress", opened)
+            os.ftruncate(self._progress_file, rp.PROGRESS_BYTES)
+            self._progress = rp.BatchProgress(self._progress_file)
+            opened.callback(self._progress.close)
+            self._connection, self._runner_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self._connection.setblocking(False)
+            self._opened = opened.pop_all()
+        self.output = OutputPipes(self._progress)
+
+    def start(self, zygote_connection: socket.socket, environment: dict[str, str], socket_directory: str) -> None:
+        """Ask the zygote to fork the runner; see `zygote.Request`. Raises: OSError."""
+        with ExitStack() as opened:
+            program_file = _memory_file("zcluster-program", opened)
+            rp.write_all(program_file, self.program.blob, 0)
+            stdout = self.output.open(STDOUT)
+            opened.callback(os.close, stdout)
+            stderr = self.output.open(STDERR)
+            opened.callback(os.close, stderr)
+            descriptors = zygote.Descriptors(
+                program=program_file,
+                connection=self._runner_end.fileno(),
+                cache=self._cache.file,
+                progress=self._progress_file,
+                record=self._record.fd,
+                stdout=stdout,
+                stderr=stderr,
+            )
+            request = zygote.Request(self.program.key, environment, socket_directory)
+            zygote.request_runner(zygote_connection, request, descriptors)
+
+    @property
+    def busy(self) -> bool:
+        """Whether the runner has an open batch or a borrower, and so may write to the running-task record."""
+        return bool(self._open_batches) or self.borrower != 0
+
+    @property
+    def descriptors(self) -> list[int]:
+        """The descriptors that the caller must watch."""
+        return [self._connection.fileno(), *self.output.streams, *(() if self.parent is None else (self.parent,))]
+
+    # -- giving tasks -------------------------------------------------------------------------------------------------
+    def give(
+        self, tasks: list[Task], contexts: Mapping[bytes, p.Context], definitions: Mapping[bytes, p.Definition]
+    ) -> bool:
+        """Send one task, or several without buffers, to be run in this order.
+
+        Returns: False if the connection has no room. Raises: OSError if the runner has ended.
+        """
+        cache = self._cache
+        assignments = [task.assignment for task in tasks]
+        for task in assignments:
+            if not (task.context in cache.known and task.function in cache.known):
+                cache.add(contexts[task.context], task.function, definitions, self.busy)
+        number = self._last_batch + 1
+        batch = rp.Batch(number, cache.generation, cache.size, assignments)
+        try:
+            rp.send(self._connection, rp.encode(batch), tasks[0].buffers)
+        except BlockingIOError:
+            return False
+        self._last_batch = number
+        cache.mark_announced()
+        ids = [task.id for task in assignments]
+        self._open_batches[number] = ids
+        self.held.update(zip(ids, tasks, strict=True))
+        return True
+
+    def forget(self, keys: Iterable[bytes]) -> None:
+        """Tell the runner to drop definitions and contexts."""
+        self._cache.forget(keys, self.busy)
+
+    # -- the runner's part of a loan; `loans` decides when -------------------------------------------------------------
+    def lend(self, loan: p.Loan, path: str) -> bool:
+        """Give the runner a socket, bound to `path`, on which it accepts the borrower's tasks.
+
+        Returns: False if the runner is already lent, lacks the function or context, or has no room for the message.
+        Raises: OSError if the runner has ended or the socket cannot be bound.
+        """
+        cache = self._cache
+        if self.borrower or not {loan.function, loan.context} <= cache.known:
+            return False
+        with suppress(FileNotFoundError):
+            os.unlink(path)
+        number = self._last_batch + 1
+        placeholder = p.Assignment(p.TaskId(loan.client, 0), loan.function, loan.context, b"")
+        message = rp.LOAN + rp.encode(rp.Batch(number, cache.generation, cache.size, [placeholder]))
+        with ExitStack() as opened:
+            loan_socket = opened.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+            loan_socket.bind(path)
+            try:
+                rp.send_with_descriptors(self._connection, message, [loan_socket.fileno()])
+            except BlockingIOError:
+                return False
+            opened.pop_all()
+        self._last_batch = self._loan_batch = number
+        cache.mark_announced()
+        self.borrower, self._loan_socket, self.loaned_task = loan.client, loan_socket, Task(placeholder)
+        return True
+
+    def end_loan(self) -> None:
+        """Shut the loan socket. The runner finishes the tasks that have arrived, and then confirms the end."""
+        if self._loan_socket is not None:
+            with suppress(OSError):  # usually the borrower has removed the name
+                os.unlink(self._loan_socket.getsockname())
+            self._loan_socket.shutdown(socket.SHUT_RDWR)
+            self._loan_socket.close()
+            self._loan_socket = None
+
+    def register(self, task: Task) -> None:
+        """Hold a task that the runner may have received from its borrower. Call `end_loan` first."""
+        self.held[task.assignment.id] = task
+        self._registered.add(task.assignment.id)
+
+    def _receive_loaned(self, finished: list[Finished], message: rp.BatchResults, buffers: rp.Buffers) -> None:
+        for result in message.results:
+            self._registered.discard(result.id)
+            if result.id in self.held:
+                self._match(finished, [self._record.uncount_loaned(result)], buffers)
+            else:
+                self.unregistered.append(Outcome(result, buffers))
+        if message.ended:
+            self.end_loan()
+            self.borrower = 0
+            self.dropped += self._release(self._registered)
+            self._registered.clear()
+
+    # -- taking tasks back --------------------------------------------------------------------------------------------
+    def take_back(self) -> list[Task]:
+        """Return the tasks that the runner has not started; it will not start them. Works after its death too."""
+        tasks: list[Task] = []
+        if self.exit_code is not None and self._registered:
+            tasks += self._release(self._registered - {self._record.running()})
+        leave_body = None
+        while True:
+            try:
+                kind, body, attached = rp.receive(self._runner_end, socket.MSG_DONTWAIT)
+            except (BlockingIOError, ConnectionResetError):
+                break
+            if kind == rp.PLAIN:
+                tasks += self._release(self._open_batches.pop(rp.decode_batch(body).number))
+                self._cache.mark_unread()
+            elif kind == rp.LOAN and attached:
+                os.close(attached[0])
+                self.end_loan()
+                self.borrower = 0
+                tasks += self._release(self._registered)
+            elif kind == rp.LEAVE:
+                leave_body = bytes(body)
+        if leave_body is not None:
+            self.leave(leave_body == rp.JOIN)
+        if self._open_batches:  # the runner has read all of these, so it has reached the last one
+            number, ids = next(reversed(self._open_batches.items()))
+            if len(ids) > 1:
+                tasks = self._withdraw(number, ids) + tasks
+        return tasks
+
+    def _withdraw(self, number: int, ids: list[p.TaskId]) -> list[Task]:
+        """Return the tasks of a batch behind the one that is running, or that the runner died in."""
+        if self.exit_code is None:
+            self._progress.withdraw(number)
+        running = self._record.running()  # read first, or a task that finishes between the two reads is missed
+        finished = {result.id for result in self._progress.read(number)}
+        position = ids.index(running) if running is not None and running in ids else -1
+        return self._release(task_id for task_id in ids[position + 1 :] if task_id not in finished)
+
+    def _release(self, ids: Iterable[p.TaskId]) -> list[Task]:
+        return [self.held.pop(task_id) for task_id in ids if task_id in self.held]
+
+    # -- receiving ----------------------------------------------------------------------------------------------------
+    def receive(self) -> list[Finished]:
+        """Read the runner's messages and return the finished tasks. Updates `pid`, `exiting` and `exit_code`."""
+        finished: list[Finished] = []
+        while True:
+            try:
+                kind, body, buffers = rp.receive(self._connection)
+            except BlockingIOError:
+                return finished
+            if kind == rp.NOTICE:
+                self._on_notice(rp.decode_notice(body))
+            elif kind == rp.FAILED:
+                run = rp.decode_failed_run(body)
+                self.failed.append((self.held.get(p.TaskId(run.client, run.number), self.loaned_task), run))
+            elif kind == rp.PLAIN:
+                message = rp.decode_results(body)
+                self.exiting = message.exiting
+                if message.batch == self._loan_batch:
+                    self._receive_loaned(finished, message, buffers)
+                    continue
+                self._match(finished, message.results, buffers)
+                if message.ended:
+                    self.dropped += self._release(self._open_batches.pop(message.batch, ()))
+                    if not self._open_batches and not message.exiting:
+                        return finished  # no further message is expected, so save the system call
+
+    def _on_notice(self, notice: rp.Started | rp.Exited) -> None:
+        if isinstance(notice, rp.Exited):
+            self.exit_code = notice.code
+            return
+        self.pid, self.keep = notice.pid, notice.keep
+        with suppress(ProcessLookupError):
+            self.parent = syscalls.pidfd_open(notice.parent)
+        if self.ending is not None:  # the run was ended before the pid was known
+            self.kill(self.ending)
+
+    def poll_progress(self) -> list[Finished]:
+        """Return the tasks of the oldest open batch that have finished, without waiting for the batch to end."""
+        finished: list[Finished] = []
+        if self._open_batches:
+            self._match(finished, self._progress.read(next(iter(self._open_batches))), None)
+        return finished
+
+    def _match(self, finished: list[Finished], results: list[p.RunResult], buffers: rp.Buffers) -> None:
+        for result in results:
+            task = self.held.pop(result.id, None)
+            if task is not None:  # otherwise `poll_progress` has returned it already
+                finished.append(Finished(task, result, buffers))
+
+    def likely_writer(self) -> Task | None:
+        """Return the task that has probably written the latest output: the running one, or else the next one."""
+        running, loaned = self._record.running(), self.loaned_task
+        if running is not None:  # the record may still name a task that has finished
+            if running in self.held:
+                return self.held[running]
+            if loaned is not None and loaned.assignment.id.client == running.client:
+                return loaned
+        return next(iter(self.held.values()), None)
+
+    def memory_bytes(self) -> int:
+        """Return the resident memory of the runner and its descendants. Shared pages count once for each."""
+        import psutil
+
+        used = 0
+        with suppress(psutil.Error):
+            runner = psutil.Process(self.pid)
+            for process in (runner, *runner.children(recursive=True)):
+                with suppress(psutil.Error):
+                    used += process.memory_info().rss
+        return used
+
+    # -- ending -------------------------------------------------------------------------------------------------------
+    def failed_to_start(self) -> bool:
+        """Return whether the request for the runner was lost: no process holds its output pipes any longer."""
+        return not self.pid and not self.output.streams
+
+    def give_up(self) -> None:
+        """Kill the runner's process group and treat it as exited, without waiting for `Exited`.
+
+        For a runner whose parent is dead (its own children may survive), or that has ignored `leave`.
+        """
+        if self.exit_code is None:
+            self.exit_code = -signal.SIGKILL
+            if self.pid:
+                with suppress(ProcessLookupError, PermissionError):
+                    os.killpg(self.pid, signal.SIGKILL)
+
+    def kill(self, ending: Ending) -> None:
+        """End the current run by killing the runner's process group."""
+        self.ending, self.kill_at = ending, NEVER
+        if self.pid and self.exit_code is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self.pid, signal.SIGKILL)
+
+    def interrupt(self, ending: Ending) -> None:
+        """End the current run, with a grace period for its `finally` blocks. Call `kill_if_due` at `kill_at`."""
+        self.ending = ending
+        if self.pid and self.exit_code is None:
+            self.kill_at = time.monotonic_ns() + interrupt.GRACE_NS
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, interrupt.SIGNAL)
+
+    def kill_if_due(self, now: Nanoseconds) -> None:
+        """Kill the runner if its grace period is over."""
+        if now >= self.kill_at and self.ending is not None:
+            self.kill(self.ending)
+
+    def leave(self, join_threads: bool = False) -> None:
+        """Ask the runner to exit after the tasks that it holds."""
+        with suppress(OSError):
+            self._connection.send(rp.LEAVE + rp.JOIN if join_threads else rp.LEAVE)
+
+    def close(self) -> None:
+        """Release all descriptors. If the runner is still alive, its parent then kills it."""
+        self.closed = True
+        self.end_loan()
+        self._connection.close()
+        self._runner_end.close()
+        self._opened.close()
+        self.output.close()
+        if self.parent is not None:
+            os.close(self.parent)
+
+
+def describe_exit(code: int) -> str:
+    """Return an exit code, negative for a signal, in words."""
+    if code >= 0:
+        return f"exit code {code}"
+    try:
+        return signal.Signals(-code).name
+    except ValueError:  # a real-time signal
+        return f"signal {-code}"
+
+
+def _memory_file(name: str, opened: ExitStack) -> int:
+    file = syscalls.memfd_create(name)
+    opened.callback(os.close, file)
+    return file

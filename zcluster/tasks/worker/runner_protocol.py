@@ -1,0 +1,340 @@
+"""The channels between a worker and one of its runners: message formats and shared memory.
+
+    worker  --- connection: one batch of tasks a message ------------------->  runner
+            <-- connection: the batch's results, when all have finished -----
+            <-- batch progress: the results so far, in case a task is slow --
+            --- definition cache: definitions and contexts, in a shared file ->
+            <-- stdout, stderr (see `output`) -------------------------------
+    client  --- loan socket: small tasks, during a loan (see `loans`) ------->
+
+The connection is a socket pair that preserves message boundaries. The worker also holds a copy of the runner's end, so
+it can take back batches that the runner has not read: each message has exactly one reader.
+
+A batch that the runner has read is withdrawn through the batch progress. The runner first writes its next task into the
+running-task record, and then checks whether the batch is withdrawn. So WITHDRAW_S after withdrawing (time for the
+processors' store buffers), the worker knows that no task behind the recorded one will run.
+
+Large messages travel in an in-memory file that is sent along. They arrive writable, without another copy.
+"""
+
+from __future__ import annotations
+
+import array
+import mmap
+import os
+import socket
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from struct import Struct
+from typing import Any, Final
+
+import msgspec
+
+from zcluster import syscalls
+from zcluster.tasks.failures import FailedRun
+from zcluster.tasks.protocol import Assignment, Context, Definition, RunResult, TaskId
+from zcluster.tasks.shared_files import places, write_parts
+
+# -- messages on the connection: one byte for the kind, then the body --------------------------------------------------
+PLAIN: Final = b"p"  # Batch or BatchResults
+IN_FILE: Final = b"f"  # the sizes of such a body and of its buffers, which are in the attached file
+NOTICE: Final = b"n"  # Started or Exited
+FAILED: Final = b"x"  # a FailedRun, ahead of its result
+LOAN: Final = b"c"  # a Batch whose one task names the borrower, function and context; the loan socket is attached
+LEAVE: Final = b"l"  # to a runner: exit in order
+JOIN: Final = b"j"  # as the body of LEAVE: first wait for the threads and processes that tasks have started
+
+INLINE_MAX: Final = 72 << 10
+"""A longer message goes through a file, because a socket holds only about 200 KB."""
+MESSAGE_MAX: Final = INLINE_MAX + 4096
+_CLOEXEC: Final = int(socket.MSG_CMSG_CLOEXEC)  # combining enum members would take longer than the system call
+_FD_BYTES: Final = socket.CMSG_SPACE(array.array("i").itemsize)
+
+Buffers = list[Any] | None
+
+
+class Batch(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Tasks for a runner, and how far it must read the definition cache before it runs them."""
+
+    number: int
+    generation: int  # how often the cache has been emptied
+    cache_bytes: int
+    tasks: list[Assignment]
+
+
+class BatchResults(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Results from a runner. Once it has ended its last batch, it must not write to the running-task record."""
+
+    batch: int
+    ended: bool  # no more results of this batch: its other tasks were withdrawn, or are left to the next runner
+    exiting: bool  # the runner takes no more tasks
+    results: list[RunResult]
+
+
+class Started(msgspec.Struct, array_like=True, frozen=True, tag=True):
+    """A runner's first message. From then on it can be signalled."""
+
+    pid: int
+    parent: int  # reports the runner's exit; the runner dies with it
+    keep: bool = False  # see `shipping.description.Startup`
+
+
+class Exited(msgspec.Struct, array_like=True, frozen=True, tag=True):
+    """The last message on a connection, from the runner's parent."""
+
+    code: int  # negative for a signal
+
+
+encode: Final = msgspec.msgpack.Encoder().encode
+decode_batch: Final = msgspec.msgpack.Decoder(Batch).decode
+decode_results: Final = msgspec.msgpack.Decoder(BatchResults).decode
+decode_notice: Final = msgspec.msgpack.Decoder(Started | Exited).decode
+decode_failed_run: Final = msgspec.msgpack.Decoder(FailedRun).decode
+_decode_result_list: Final = msgspec.msgpack.Decoder(list[RunResult]).decode
+_decode_sizes: Final = msgspec.msgpack.Decoder(list[int]).decode
+
+
+def join_results(batch: int, ended: bool, exiting: bool, results: list[bytes]) -> bytes:
+    """Encode `BatchResults` from results that are already encoded."""
+    return b"\x94" + encode(batch) + encode(ended) + encode(exiting) + _array_header(len(results)) + b"".join(results)
+
+
+def _array_header(count: int) -> bytes:
+    """Return the header of a MessagePack array of `count` items."""
+    return b"\xdd" + count.to_bytes(4, "big")
+
+
+def send(connection: socket.socket, body: bytes, buffers: Sequence[bytes | memoryview] | None) -> None:
+    """Send a Batch or BatchResults. Raises: BlockingIOError if there is no room; OSError if the peer is gone."""
+    if buffers is None and len(body) <= INLINE_MAX:
+        connection.send(PLAIN + body)
+        return
+    file = syscalls.memfd_create("zcluster-task")
+    try:
+        sizes = write_parts(file, [body, *(buffers or ())])
+        os.ftruncate(file, places(sizes)[-1])
+        send_with_descriptors(connection, IN_FILE + encode(sizes), [file])
+    finally:
+        os.close(file)
+
+
+def send_with_descriptors(connection: socket.socket, message: bytes, descriptors: list[int]) -> None:
+    connection.sendmsg([message], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))])
+
+
+def receive(connection: socket.socket, flags: int = 0) -> tuple[bytes, bytes | memoryview, Buffers]:
+    """Return (kind, body, buffers). IN_FILE arrives as PLAIN; the one buffer of a LOAN is the socket's descriptor.
+
+    The kind is empty if the peer is gone. Raises: BlockingIOError, OSError.
+    """
+    message, ancillary, _, _ = connection.recvmsg(MESSAGE_MAX, _FD_BYTES, flags | _CLOEXEC)
+    kind = message[:1]
+    if kind == LOAN:
+        return kind, memoryview(message)[1:], [array.array("i", ancillary[0][2])[0]]
+    if kind != IN_FILE:
+        return kind, memoryview(message)[1:], None
+    file = array.array("i", ancillary[0][2])[0]
+    try:
+        sizes = _decode_sizes(memoryview(message)[1:])
+        offsets = places(sizes)
+        # A private mapping: changes that a task makes to its arguments do not reach the file.
+        whole = memoryview(mmap.mmap(file, offsets[-1], mmap.MAP_PRIVATE, mmap.PROT_READ | mmap.PROT_WRITE))
+    finally:
+        os.close(file)
+    parts = [whole[offset : offset + size] for offset, size in zip(offsets, sizes, strict=False)]
+    return PLAIN, parts[0], parts[1:] or None
+
+
+# -- the loan socket ---------------------------------------------------------------------------------------------------
+LOANED_ARGUMENT_BYTES_MAX: Final = 16 << 10
+LOANED_TASK_BYTES_MAX: Final = LOANED_ARGUMENT_BYTES_MAX + 64
+
+
+class LoanedTask(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The datagram from a borrower to a runner. The loan supplies the function and the context."""
+
+    id: TaskId
+    flags: int
+    arguments: bytes
+
+
+decode_loaned_task: Final = msgspec.msgpack.Decoder(LoanedTask).decode
+
+
+def loan_socket_path(socket_directory: str, worker: str) -> str:
+    """Return the name of a worker's loan socket. The borrower removes the name when it has connected."""
+    return f"{socket_directory}/{worker}.loan"
+
+
+# -- the definition cache: a file of entries, each a length (u64, little endian) and a CacheEntry ----------------------
+CACHE_BYTES_KEPT: Final = 1 << 20
+"""A larger cache is emptied before the next append, if the runner is idle and has read all of it."""
+_LENGTH_BYTES: Final = 8
+_NOTHING_READ: Final = (-1, 0)
+
+
+class CacheEntry(msgspec.Struct, array_like=True, frozen=True):
+    definitions: list[Definition]
+    contexts: list[Context]
+    forgotten: list[bytes]
+
+
+_decode_entry: Final = msgspec.msgpack.Decoder(CacheEntry).decode
+
+
+class CacheWriter:
+    """The worker's side of a definition cache. `runner_busy` tells a method that the runner may be reading.
+
+    Attributes:
+        known: keys that the runner has, or will have when it has read the whole file.
+    """
+
+    def __init__(self, file: int) -> None:
+        self.file = file
+        self.known: set[bytes] = set()
+        self.generation = 0
+        self.size = 0
+        self._announced = _NOTHING_READ  # (generation, size) in the last batch that the runner will read
+
+    def add(
+        self, context: Context, function: bytes, definitions: Mapping[bytes, Definition], runner_busy: bool
+    ) -> None:
+        """Append whatever the runner lacks to call `function` in `context`."""
+        new_keys = [key for key in dict.fromkeys((*context.needs, function)) if key not in self.known]
+        contexts = [] if context.key in self.known else [context]
+        self._append(
+            CacheEntry([definitions[key] for key in new_keys if key in definitions], contexts, []), runner_busy
+        )
+        self.known.update(new_keys, (context.key,))
+
+    def forget(self, keys: Iterable[bytes], runner_busy: bool) -> None:
+        forgotten = [key for key in keys if key in self.known]
+        if forgotten:
+            self._append(CacheEntry([], [], forgotten), runner_busy)
+            self.known.difference_update(forgotten)
+
+    def mark_announced(self) -> None:
+        """Note that a batch has told the runner to read up to the present end."""
+        self._announced = (self.generation, self.size)
+
+    def mark_unread(self) -> None:
+        """Note that such a batch was taken back."""
+        self._announced = _NOTHING_READ
+
+    def _append(self, entry: CacheEntry, runner_busy: bool) -> None:
+        all_read = not runner_busy and self._announced == (self.generation, self.size)
+        if all_read and self.size > CACHE_BYTES_KEPT:
+            os.ftruncate(self.file, 0)
+            self.generation += 1
+            self.size = 0
+        data = encode(entry)
+        write_all(self.file, len(data).to_bytes(_LENGTH_BYTES, "little") + data, self.size)
+        self.size += _LENGTH_BYTES + len(data)
+
+
+class CacheReader:
+    """The runner's side of a definition cache."""
+
+    def __init__(self, file: int) -> None:
+        self._file = file
+        self.generation = 0
+        self.offset = 0
+
+    def read(self, batch: Batch) -> Iterator[CacheEntry]:
+        """Yield the unread entries that were appended before `batch` was sent."""
+        if batch.generation != self.generation:
+            self.generation, self.offset = batch.generation, 0
+        while self.offset < batch.cache_bytes:
+            size = int.from_bytes(os.pread(self._file, _LENGTH_BYTES, self.offset), "little")
+            data = bytearray(size)
+            view = memoryview(data)
+            filled = 0
+            while filled < size:
+                filled += os.preadv(self._file, [view[filled:]], self.offset + _LENGTH_BYTES + filled)
+            self.offset += _LENGTH_BYTES + size
+            yield _decode_entry(data)
+
+
+def write_all(file: int, data: bytes, offset: int) -> None:
+    view = memoryview(data)
+    while view:
+        written = os.pwrite(file, view, offset)
+        view, offset = view[written:], offset + written
+
+
+# -- the batch progress ------------------------------------------------------------------------------------------------
+PROGRESS_BYTES: Final = 64 << 10
+WITHDRAW_S: Final = 0.0002
+_WITHDRAWN: Final = Struct("<Q")
+_WRITTEN: Final = Struct("<QII")
+_WRITTEN_AT: Final = _WITHDRAWN.size
+_OUTPUT_READS: Final = Struct("<Q")
+_OUTPUT_READS_AT: Final = 24
+_RESULTS_AT: Final = 32
+
+
+class BatchProgress:
+    """Memory that a worker and a runner share.
+
+        0           8        16       20       24             32
+        | withdrawn | batch  | count  | bytes  | output reads | encoded results ...
+          worker      runner   runner   runner   worker         runner
+
+    The runner writes a result before it counts it, and batch numbers are never reused. So a reader that sees the same
+    batch number before and after reading has results of that batch only. `count` and `bytes` may be from different
+    moments; the results then fail to decode.
+    """
+
+    def __init__(self, file: int) -> None:
+        self._map = mmap.mmap(file, PROGRESS_BYTES)
+        self._batch = self._count = self._bytes = 0
+
+    # -- the runner's side --------------------------------------------------------------------------------------------
+    def begin(self, batch: int) -> None:
+        self._batch, self._count, self._bytes = batch, 0, 0
+        _WRITTEN.pack_into(self._map, _WRITTEN_AT, batch, 0, 0)
+
+    def add(self, result: bytes) -> bool:
+        """Append an encoded result. Return False if there is no room."""
+        start = _RESULTS_AT + self._bytes
+        end = start + len(result)
+        if end > PROGRESS_BYTES:
+            return False
+        self._map[start:end] = result
+        self._count += 1
+        self._bytes += len(result)
+        _WRITTEN.pack_into(self._map, _WRITTEN_AT, self._batch, self._count, self._bytes)
+        return True
+
+    def withdrawn(self) -> int:
+        """Return the number of the batch of which no further task may start."""
+        number: int = _WITHDRAWN.unpack_from(self._map, 0)[0]
+        return number
+
+    def output_reads(self) -> int:
+        """Return a counter that is odd while the worker reads output, and has changed after each read."""
+        count: int = _OUTPUT_READS.unpack_from(self._map, _OUTPUT_READS_AT)[0]
+        return count
+
+    # -- the worker's side --------------------------------------------------------------------------------------------
+    def withdraw(self, batch: int) -> None:
+        _WITHDRAWN.pack_into(self._map, 0, batch)
+        time.sleep(WITHDRAW_S)
+
+    def count_output_read(self) -> None:
+        """Advance `output_reads`. Call this before and after reading output."""
+        _OUTPUT_READS.pack_into(self._map, _OUTPUT_READS_AT, self.output_reads() + 1)
+
+    def read(self, batch: int) -> list[RunResult]:
+        """Return the results that a batch has so far."""
+        written_batch, count, size = _WRITTEN.unpack_from(self._map, _WRITTEN_AT)
+        data = self._map[_RESULTS_AT : _RESULTS_AT + size]
+        if written_batch != batch or not count or _WRITTEN.unpack_from(self._map, _WRITTEN_AT)[0] != batch:
+            return []
+        try:
+            return _decode_result_list(_array_header(count) + data)
+        except msgspec.DecodeError:  # the runner was updating the counts; the next poll gets the results
+            return []
+
+    def close(self) -> None:
+        self._map.close()

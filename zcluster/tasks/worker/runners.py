@@ -1,0 +1,265 @@
+"""A worker's runners, one for each program: starting them, feeding them from the inbox, and ending them.
+
+    start --> active --dismiss--> leaving --remove--> gone         a runner that dies is removed from either state
+
+Only the `current` runner gets tasks. Another one becomes current only when that one is idle, because all of them write
+to the same running-task record.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol
+
+from zcluster.config import ClusterSpec, command
+from zcluster.tasks import protocol as p
+from zcluster.tasks.running import RunningTask
+from zcluster.tasks.worker import zygote
+from zcluster.tasks.worker.inbox import Inbox, Task
+from zcluster.tasks.worker.outbox import Outbox
+from zcluster.tasks.worker.runner_process import RunnerProcess
+from zcluster.types import MS, NEVER, Nanoseconds
+
+RUNNERS_MAX: Final = 32
+"""With this many runners, a worker ends the least recently used idle one before it starts another. It never ends one
+that an executor has set up (`RunnerProcess.keep`), so there may be more."""
+SHARED_KEPT_NS: Final = 60_000 * MS
+"""How long the runner of a shared program (`protocol.SHARED`) is kept after its last client has gone."""
+LEAVE_NS: Final = 2_000 * MS
+"""Time for the last task and the clean-up of a runner whose program has gone. Until then there is no limit."""
+
+
+class EventLoop(Protocol):
+    """The part of the worker's loop that `Runners` needs."""
+
+    def watch(self, descriptor: int, on_readable: Callable[[], None]) -> None: ...
+
+    def unwatch(self, descriptor: int) -> None: ...
+
+    def on_runner_event(self, runner: RunnerProcess) -> None: ...
+
+
+class Runners:
+    """All runners of one worker, and its connection to the zygote.
+
+    Attributes:
+        active: by program key, least recently used first.
+        leaving: runners that were asked to exit -> when they are killed.
+        current: the runner that was given tasks last.
+        socket_directory: the cluster's; empty with tcp, where there are no direct answers and no loans.
+    """
+
+    def __init__(
+        self,
+        spec: ClusterSpec,
+        worker: str,
+        record: RunningTask,
+        inbox: Inbox,
+        outbox: Outbox,
+        loop: EventLoop,
+        zygote_connection: socket.socket | None,
+    ) -> None:
+        self.active: OrderedDict[bytes, RunnerProcess] = OrderedDict()
+        self.leaving: dict[RunnerProcess, Nanoseconds] = {}
+        self.current: RunnerProcess | None = None
+        self.socket_directory = spec.socket_directory if spec.settings.transport == "ipc" else ""
+        self._spec = spec
+        self._worker = worker
+        self._record = record
+        self._inbox = inbox
+        self._outbox = outbox
+        self._loop = loop
+        self._unused: dict[RunnerProcess, Nanoseconds] = {}  # of shared programs without a client -> when dismissed
+        self._retiring: dict[int, bytes] = {}  # client -> the program whose runners it waits for
+        self._zygote_path = zygote.socket_path(spec, worker)
+        self._zygote = zygote_connection
+        if zygote_connection is not None:
+            loop.watch(zygote_connection.fileno(), self.disconnect_zygote)
+
+    def all(self) -> list[RunnerProcess]:
+        return [*self.active.values(), *self.leaving]
+
+    def held(self) -> list[Task]:
+        """Return the tasks that runners have been given and have not finished."""
+        return [task for runner in self.all() for task in runner.held.values()]
+
+    # -- tasks --------------------------------------------------------------------------------------------------------
+    def feed(self) -> None:
+        """Move tasks from the inbox to their runners, in order, until one has to wait."""
+        inbox = self._inbox
+        while inbox.tasks:
+            task_id, task = next(iter(inbox.tasks.items()))
+            context = inbox.contexts.get(task.assignment.context)
+            program = None if context is None else inbox.definitions.get(context.program)
+            if context is None or program is None:
+                del inbox.tasks[task_id]
+                self._outbox.add_error(task_id, p.LOST, "the task arrived without its definitions; submit it again")
+                continue
+            current, runner = self.current, self.active.get(program.key)
+            if current is not None and current.ending is not None:
+                return  # it is about to exit
+            if current is not None and current is not runner and current.busy:
+                current.end_loan()
+                return
+            if runner is None:
+                self.start(program)
+                continue
+            # The record names only the running task, so a task that must not run twice needs the runner to itself.
+            if runner.held:
+                previous = next(reversed(runner.held.values()))
+                if (task.assignment.flags | previous.assignment.flags) & p.NO_RERUN:
+                    return
+            self._unused.pop(runner, None)
+            if current is not runner:
+                self.current = runner
+                self.active.move_to_end(program.key)
+                self._record.set_runner(runner.pid)
+            if not runner.output.client:  # its first output may come after its tasks, from a clean-up handler
+                runner.output.client, runner.output.mode = task_id.client, context.options.output
+            batch = inbox.next_batch(program.key)
+            try:
+                if not runner.give(batch, inbox.contexts, inbox.definitions):
+                    return
+            except OSError as error:
+                self.refuse(batch, f"{self._worker} cannot send the task to its runner process: {error}")
+            for _ in batch:
+                inbox.tasks.popitem(last=False)
+
+    def take_back(self) -> None:
+        """Return to the inbox the tasks that the current runner has not started."""
+        if self.current is not None:
+            self._inbox.put_back(self.current.take_back())
+
+    def refuse(self, tasks: Iterable[Task], text: str) -> None:
+        """Report tasks as DIED because no runner can take them. The router decides whether they run again."""
+        for task in tasks:
+            self._outbox.add_error(task.assignment.id, p.DIED, text)
+
+    # -- starting -----------------------------------------------------------------------------------------------------
+    def start_early(self, program: p.Definition) -> None:
+        """Start a runner for a program that has no task yet, if there is room for one."""
+        if program.key not in self.active and len(self.active) < RUNNERS_MAX:
+            self.start(program)
+
+    def start(self, program: p.Definition) -> None:
+        """Start a runner, which can be given tasks at once. If that fails, refuse all waiting tasks."""
+        idle = [runner for runner in self.active.values() if runner.pid and not runner.busy and not runner.keep]
+        while len(self.active) >= RUNNERS_MAX and idle:
+            self.dismiss(idle.pop(0))
+        try:
+            try:
+                runner = self._request(program)
+            except ConnectionError:  # the zygote has died, and the loop has not noticed yet
+                self.disconnect_zygote()
+                runner = self._request(program)
+        except OSError as error:
+            self.take_back()
+            reason = str(error)
+            if not os.path.exists(sys.executable):
+                remedy = f"{command(self._spec.path)} status"
+                reason = f"its Python, {sys.executable}, is gone. To renew the workers, run: {remedy}"
+            self.refuse(self._inbox.tasks.values(), f"{self._worker} cannot start a process for the task: {reason}")
+            self._inbox.tasks.clear()
+            return
+        self.active[program.key] = runner
+        for descriptor in runner.descriptors:
+            self._loop.watch(descriptor, lambda: self._loop.on_runner_event(runner))
+
+    def _request(self, program: p.Definition) -> RunnerProcess:
+        """Ask the zygote for a runner. Raises: OSError."""
+        if self._zygote is None:
+            self._zygote = zygote.connect(self._zygote_path)
+            self._loop.watch(self._zygote.fileno(), self.disconnect_zygote)
+        runner = RunnerProcess(program, self._record)
+        try:
+            runner.start(self._zygote, cluster_environment(self._spec), self.socket_directory)
+        except OSError:
+            runner.close()
+            raise
+        return runner
+
+    def disconnect_zygote(self) -> None:
+        """Close the connection to a zygote that has exited. A runner that it had yet to fork `failed_to_start`."""
+        if self._zygote is not None:
+            self._loop.unwatch(self._zygote.fileno())
+            self._zygote.close()
+            self._zygote = None
+
+    # -- ending -------------------------------------------------------------------------------------------------------
+    def forget(self, keys: list[bytes]) -> None:
+        """Make the runners drop definitions and contexts, and end the runners of the programs among `keys`."""
+        for key in keys:
+            runner = self.active.get(key)
+            if runner is not None and runner.program.name == p.SHARED:
+                self._unused[runner] = time.monotonic_ns() + SHARED_KEPT_NS
+            elif runner is not None:
+                self.dismiss(runner)
+        for runner in self.active.values():
+            runner.forget(keys)
+        for runner, kill_at in self.leaving.items():
+            if runner.program.key in keys:
+                self.leaving[runner] = min(kill_at, time.monotonic_ns() + LEAVE_NS)
+
+    def dismiss(self, runner: RunnerProcess, *, wait: bool = False, join_threads: bool = False) -> None:
+        """Ask a runner to exit. `wait`: its clean-up has no time limit while its program is connected."""
+        self._unused.pop(runner, None)
+        self.active.pop(runner.program.key, None)
+        unlimited = wait and runner.program.key in self._inbox.definitions
+        self.leaving[runner] = NEVER if unlimited else time.monotonic_ns() + LEAVE_NS
+        runner.leave(join_threads)
+
+    def retire(self, client: int, program: bytes, join_threads: bool) -> None:
+        """End the runner of a client's program, and tell the client when it has exited; see `client.retirement`."""
+        runner = self.active.get(program)
+        # The client's own tasks may be held only because their results are unread. Another client's task may be slow.
+        if runner is not None and all(task_id.client == client for task_id in runner.held):
+            self.dismiss(runner, wait=True, join_threads=join_threads)
+        for leaving in self.leaving:
+            if leaving.program.key == program:
+                leaving.output.client = client
+        self._retiring[client] = program
+        self._report_retired()
+
+    def _report_retired(self) -> None:
+        for client, program in list(self._retiring.items()):
+            if not any(runner.program.key == program for runner in self.leaving):
+                del self._retiring[client]
+                self._outbox.add_output(client, p.Output(self._worker, p.RETIRED, b""))
+
+    def next_deadline(self) -> Nanoseconds:
+        """Return when `expire` has something to do."""
+        return min((NEVER, *self.leaving.values(), *self._unused.values()))
+
+    def expire(self, now: Nanoseconds) -> list[RunnerProcess]:
+        """Dismiss the runners that have been unused for too long, and return those that are overdue to exit."""
+        if not self._unused and not self.leaving:
+            return []
+        for runner, dismiss_at in list(self._unused.items()):
+            if now >= dismiss_at:
+                self.dismiss(runner)
+        return [runner for runner, kill_at in self.leaving.items() if now >= kill_at]
+
+    def remove(self, runner: RunnerProcess) -> None:
+        """Forget and close a runner that has exited."""
+        if self.active.get(runner.program.key) is runner:
+            del self.active[runner.program.key]
+        self.leaving.pop(runner, None)
+        self._unused.pop(runner, None)
+        if self.current is runner:
+            self.current = None
+            self._record.clear()
+            self._record.set_runner(0)
+        for descriptor in runner.descriptors:
+            self._loop.unwatch(descriptor)
+        runner.close()
+        self._report_retired()
+
+
+def cluster_environment(spec: ClusterSpec) -> dict[str, str]:
+    """Return the environment variables that tell a runner's tasks which cluster they run on."""
+    return {"ZCLUSTER_DIRECTORY": spec.directory, "ZCLUSTER_NAME": spec.name}
