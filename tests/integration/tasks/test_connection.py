@@ -23,7 +23,7 @@ from zcluster.tasks import protocol as p
 from zcluster.tasks.client.connection import LARGE_BYTES, Link
 from zcluster.tasks.client.sent_definitions import SentDefinitions
 from zcluster.tasks.running import RunningTask, record_path
-from zcluster.tasks.shipping.definitions import UNNAMED, Kind, pack
+from zcluster.tasks.shipping.definitions import UNNAMED, GlobalName, Kind, pack
 
 DATA = p.Definition(b"data", b"x" * 100)
 
@@ -105,7 +105,7 @@ def test_what_was_used_the_longest_ago_is_forgotten_but_never_what_is_needed(mon
     monkeypatch.setattr(SentDefinitions, "KEYS_MAX", 20)
     known, gone = SentDefinitions(), []
     unfinished = [HandCall(make_ready(b"first", DATA))]
-    known.use(unfinished[0].ready, [], [])
+    known.use(unfinished[0].prepared, [], [])
     for number in range(100):
         definitions: list[p.Definition] = []
         known.use(make_ready(b"f%d" % number), definitions, [])
@@ -257,11 +257,11 @@ def test_a_client_that_does_not_read_loses_the_oldest_output_but_no_result(link:
 
 
 def test_finished_calls_leave_no_arguments_behind(link: Link, worker: HandWorker) -> None:
-    payload, segment = bytes(1000), bytes(1 << 20)
+    payload, buffer = bytes(1000), bytes(1 << 20)
     with worker.echoing():
-        run(link, *(HandCall(payload=payload, segments=[segment]) for _ in range(50)))
-    link.channel.wait(lambda: sys.getrefcount(segment) == 2, 5)  # the library gives them back in its own time
-    assert (sys.getrefcount(payload), sys.getrefcount(segment)) == (2, 2)
+        run(link, *(HandCall(payload=payload, buffers=[buffer]) for _ in range(50)))
+    link.channel.wait(lambda: sys.getrefcount(buffer) == 2, 5)  # the library gives them back in its own time
+    assert (sys.getrefcount(payload), sys.getrefcount(buffer)) == (2, 2)
 
 
 def test_the_next_router_gets_to_know_all_that_is_needed(
@@ -275,7 +275,7 @@ def test_the_next_router_gets_to_know_all_that_is_needed(
     processes.start_router()
     with HandWorker(processes.spec) as worker:
         worker.receive_until(lambda: len(worker.tasks) == 1)
-        assert set(worker.known) == {PROGRAM.key, DATA.key, b"f", call.ready.context.wire.key}
+        assert set(worker.known) == {PROGRAM.key, DATA.key, b"f", call.prepared.context.wire.key}
         finish(worker)
         wait(link, call.done)
     assert caplog.messages == ["the router was replaced; unfinished tasks, told again: 1"]
@@ -283,7 +283,7 @@ def test_the_next_router_gets_to_know_all_that_is_needed(
 
 def test_large_data_behind_a_function_is_worth_a_warning(link: Link, caplog: pytest.LogCaptureFixture) -> None:
     large = bytes(LARGE_BYTES)
-    table = p.Definition(b"table", pack(Kind.GLOBAL, ("=m", "table"), large), "m:table")
+    table = p.Definition(b"table", pack(Kind.GLOBAL, GlobalName("=m", "table"), large), "m:table")
     sent_ahead = p.Definition(b"ahead", pack(Kind.SCATTERED, UNNAMED, large), "bytes")
     calls = [HandCall(make_ready(b"f", table, sent_ahead)) for _ in range(2)]
     put(link, *calls)

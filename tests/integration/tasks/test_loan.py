@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster.errors import WorkerDied
 from zcluster.tasks import protocol as p
@@ -56,7 +57,7 @@ def wait_for(holds: Callable[[], bool]) -> None:
 def borrow(pool: TaskPool) -> None:
     """Submit until a worker is lent to this pool. In the test itself: before, the environment is another one."""
     until = time.monotonic() + TIMEOUT_S
-    while pool._link is None or not pool._link._loans.by_worker:
+    while not link_of(pool)._loans.by_worker:
         pool.submit(act, "quick").result(TIMEOUT_S)
         assert time.monotonic() < until
 
@@ -90,7 +91,7 @@ def stopped(processes: Processes) -> Iterator[None]:
 def test_a_client_with_a_task_for_each_worker_borrows_them_all(shared: Processes, tmp_path: Path) -> None:
     until, notes = time.monotonic() + TIMEOUT_S, tmp_path / "notes"
     with TaskPool(shared.spec) as pool:
-        while pool._link is None or len(pool._link._loans.by_worker) < 2:
+        while len(link_of(pool)._loans.by_worker) < 2:
             for future in [pool.submit(act, "quick") for _ in range(2)]:
                 future.result(TIMEOUT_S)
             assert time.monotonic() < until
@@ -140,8 +141,7 @@ def test_task_that_is_cancelled_at_once_does_not_run_on(pool: TaskPool, tmp_path
 def test_large_results_and_output_arrive(pool: TaskPool) -> None:
     borrow(pool)
     printed: list[bytes] = []
-    assert pool._link is not None
-    pool._link.on_output = lambda worker, stream, lines: printed.append(lines)
+    link_of(pool).on_output = lambda worker, stream, lines: printed.append(lines)
     assert pool.submit(act, "large").result(TIMEOUT_S) == bytes(LARGE)
     borrow(pool)
     assert pool.submit(act, "print").result(TIMEOUT_S)
@@ -214,8 +214,7 @@ def test_nothing_is_left_when_the_client_goes(processes: Processes, pool: TaskPo
 
 def test_a_loan_that_comes_too_late_is_not_taken(processes: Processes, pool: TaskPool) -> None:
     borrow(pool)
-    link = pool._link
-    assert link is not None
+    link = link_of(pool)
     pool.close()
     runner = DatagramReceiver(loan_socket_path(processes.spec.socket_directory, "late"))
     link._on_message(0, [p.pack(p.LOAN, p.LoanOffer("late", b"", b""))], 0)

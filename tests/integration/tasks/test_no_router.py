@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import zcluster.tasks.client.connection as links
+from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import Processes
 from zcluster.errors import Timeout
 from zcluster.tasks.client.aio import AsyncTasks
@@ -68,7 +69,7 @@ def test_a_full_queue_is_waited_for_while_there_is_a_router_and_not_for_ever_wit
         pool = TaskPool(processes.spec)
         assert pool.submit(pow, 2, 3).result(20) == 8
         monkeypatch.setattr(links, "ROUTER_S", 0.2)
-        link = pool._open()
+        link = link_of(pool)
         for worker in processes.workers.values():
             worker.kill()
             worker.wait()

@@ -141,7 +141,7 @@ def router(processes: Processes) -> Iterator[FakeRouter]:
     found.close()
 
 
-# -- runners ------------------------------------------------------------------------------------------------------------
+# -- runners -----------------------------------------------------------------------------------------------------------
 def test_tasks_of_one_program_share_a_process_and_others_have_their_own(router: FakeRouter) -> None:
     router.give(1, os.getpid)
     router.give(2, os.getpid)

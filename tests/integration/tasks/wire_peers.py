@@ -33,18 +33,18 @@ def make_ready(function: bytes = b"f", *needs: p.Definition, blob: bytes = b"cod
 class HandCall:
     """A call that remembers what became of it."""
 
-    def __init__(self, ready: Any = None, payload: bytes = b"", segments: Any = None, flags: int = 0) -> None:
+    def __init__(self, prepared: Any = None, payload: bytes = b"", buffers: Any = None, flags: int = 0) -> None:
         self.number = 0
-        self.ready = ready if ready is not None else make_ready()
-        self.payload, self.segments, self.flags = payload, segments, flags
+        self.prepared = prepared if prepared is not None else make_ready()
+        self.payload, self.buffers, self.flags = payload, buffers, flags
         self.sent = False
-        self.claim: Any = None
+        self.on_reclaimed: Any = None
         self.results: list[Any] = []
         self.starts = 0
 
-    def settle(self, status: int, data: bytes, segments: Any) -> None:
-        self.results.append((status, data, segments))
-        self.payload, self.segments = b"", None
+    def settle(self, status: int, data: bytes, buffers: Any) -> None:
+        self.results.append((status, data, buffers))
+        self.payload, self.buffers = b"", None
 
     def settle_error(self, error: BaseException) -> None:
         self.results.append(error)

@@ -32,7 +32,7 @@ class FakeLink:
         link: Any = self
         self.future: ClusterFuture[int] = ClusterFuture(link, *Program.current().prepare_call(pow, (2, 3), {}), 0)
 
-    def claim(self, call: Any, then: Callable[[Any], None]) -> None:
+    def reclaim(self, call: Any, then: Callable[[Any], None]) -> None:
         self.claims += 1
         if not self.begun:
             then(call)

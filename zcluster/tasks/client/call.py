@@ -11,8 +11,8 @@ from zcluster.tasks.protocol import Buffers
 if TYPE_CHECKING:
     from zcluster.tasks.shipping.definitions import PreparedCall
 
-NOT_READY: Final[Any] = None
-"""Replaces `Call.ready` when the call is done, to release the data of its context."""
+NOT_PREPARED: Final[Any] = None
+"""Replaces `Call.prepared` when the call is done, to release the data of its context."""
 COMPACT_MIN: Final = 64
 """The outbox is compacted when it has this many more removed calls than half its length."""
 
@@ -24,12 +24,12 @@ class Call(Protocol):
     """
 
     number: int
-    ready: PreparedCall
+    prepared: PreparedCall
     payload: bytes
-    segments: Buffers
+    buffers: Buffers
     flags: int
     sent: bool  # a router or a lent runner has the task, or had it
-    claim: Callable[[Any], None] | None  # called when the router has given the task back; see `Link.claim`
+    on_reclaimed: Callable[[Any], None] | None  # called when the router has given the task back; see `Link.reclaim`
 
     def started(self) -> None:
         """Note that a worker is running the task."""

@@ -92,7 +92,7 @@ class Cancellations:
         if self._take_unsent(call):
             then(call)
             return
-        call.claim = then
+        call.on_reclaimed = then
         self._ask([call.number], None)
 
     def cancel(self, calls: Iterable[Call], running: bool) -> CancelRequest:
@@ -164,7 +164,7 @@ class Cancellations:
         numbers = [
             call.number
             for call in neighbours
-            if call is not None and call.sent and call.claim is None and call.number not in self.pending
+            if call is not None and call.sent and call.on_reclaimed is None and call.number not in self.pending
         ]
         self._ask(numbers, None)
 
@@ -193,7 +193,7 @@ class Cancellations:
         call = self._calls.get(reply.number)
         if call is None:
             return
-        then, call.claim = call.claim, None
+        then, call.on_reclaimed = call.on_reclaimed, None
         if not reply.cancelled:
             return
         call.sent = False

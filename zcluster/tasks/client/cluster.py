@@ -10,7 +10,8 @@ from typing import Any, TypeVar
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed
 from zcluster.tasks.client.backend import MapRequest
-from zcluster.tasks.client.connection import NOT_READY, ROUTER_S, Link
+from zcluster.tasks.client.call import NOT_PREPARED
+from zcluster.tasks.client.connection import ROUTER_S, Link
 from zcluster.tasks.client.futures import ClusterFuture, cancel_calls, wait_for_memory
 from zcluster.tasks.client.map import Chunk, Map
 from zcluster.tasks.client.printing import show_output
@@ -110,7 +111,7 @@ class ClusterTaskBackend:
         return future
 
     def failed_future(self, error: Exception) -> ClusterFuture[Any]:
-        future: ClusterFuture[Any] = ClusterFuture(self.open(), NOT_READY, b"", None, 0)
+        future: ClusterFuture[Any] = ClusterFuture(self.open(), NOT_PREPARED, b"", None, 0)
         future.settle_error(error)
         return future
 

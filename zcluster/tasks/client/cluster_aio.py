@@ -12,8 +12,9 @@ from concurrent.futures import CancelledError
 from typing import Any, Final, Protocol, TypeVar
 
 from zcluster.tasks.client.backend import MapRequest
+from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.cluster import ClusterTaskBackend
-from zcluster.tasks.client.connection import NOT_READY, Link
+from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.futures import reclaim_in_thread
 from zcluster.tasks.client.map import Chunk, Map
 from zcluster.tasks.protocol import KEYWORDS, Buffers, Options
@@ -31,12 +32,12 @@ class AsyncCall:
 
     number = 0
     sent = False
-    claim: Callable[[Any], None] | None = None
+    on_reclaimed: Callable[[Any], None] | None = None
 
-    def __init__(self, inbox: LoopInbox, ready: PreparedCall, data: bytes, segments: Buffers, flags: int) -> None:
-        self.ready = ready
+    def __init__(self, inbox: LoopInbox, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int) -> None:
+        self.prepared = prepared
         self.payload = data
-        self.segments = segments
+        self.buffers = buffers
         self.flags = flags
         self.inbox = inbox
         self.future: asyncio.Future[Any] = inbox.loop.create_future()
@@ -45,8 +46,8 @@ class AsyncCall:
     def done(self) -> bool:
         return self._outcome is not None
 
-    def settle(self, status: int, data: bytes, segments: Buffers) -> None:
-        self._finished((status, data, segments))
+    def settle(self, status: int, data: bytes, buffers: Buffers) -> None:
+        self._finished((status, data, buffers))
 
     def settle_error(self, error: BaseException) -> None:
         self._finished(error)
@@ -60,7 +61,7 @@ class AsyncCall:
     def _finished(self, outcome: tuple[int, bytes, Buffers] | BaseException) -> None:
         if self._outcome is None:
             self._outcome = outcome
-            self.ready, self.payload, self.segments = NOT_READY, b"", None
+            self.prepared, self.payload, self.buffers = NOT_PREPARED, b"", None
             self.inbox.add(self)
 
     def deliver(self) -> None:
@@ -173,7 +174,7 @@ class AsyncClusterTaskBackend(ClusterTaskBackend):
         try:
             result: T = await call.future
         except asyncio.CancelledError:
-            link.claim(call, lambda _: None)
+            link.reclaim(call, lambda _: None)
             raise
         return result
 

@@ -32,7 +32,7 @@ from zcluster.client.lookup import find_successor, why_silent
 from zcluster.config import CLIENT, ClusterSpec, command
 from zcluster.errors import Closed, Conflict, Error, Timeout
 from zcluster.tasks import protocol as p
-from zcluster.tasks.client.call import NOT_READY, Call, CallTable
+from zcluster.tasks.client.call import Call, CallTable
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.cancellation import Cancellations
 from zcluster.tasks.client.loan import Loans, is_loanable
@@ -49,8 +49,6 @@ from zcluster.transport.limits import prepare_client
 from zcluster.transport.liveness import start_ticks
 from zcluster.transport.sockets import Security
 from zcluster.types import MS, NEVER, Nanoseconds
-
-__all__ = ["NOT_READY", "ROUTER_S", "Call", "Link"]
 
 ROUTER: Final = 0
 ANSWERS: Final = 1
@@ -276,13 +274,13 @@ class Link:
         buffers: list[bytes] = []
         prepared, function, context, added_flags = None, b"", b"", 0
         for call in batch:
-            if call.ready is not prepared:
-                prepared = call.ready
+            if call.prepared is not prepared:
+                prepared = call.prepared
                 function, context = prepared.function.key, prepared.context.wire.key
                 self._definitions.use(prepared, definitions, contexts)
                 # No direct answer for a task with retries: only the router knows whether a failure is final.
                 added_flags = flag & ~p.DIRECT if prepared.context.wire.options.retries else flag
-            call_buffers = call.segments
+            call_buffers = call.buffers
             if call_buffers is None:
                 tasks.append(p.Submission(call.number, function, context, call.payload, call.flags | added_flags))
             else:
@@ -486,8 +484,8 @@ class Link:
             self._definitions.add(previous.program, definitions)
             self._send_frame(p.pack(p.SUBMIT, p.Submit(definitions)))
         for call in self.calls.values():
-            if call.segments is not None:
-                call.payload, call.segments = self.files.renew(call.payload, call.segments)
+            if call.buffers is not None:
+                call.payload, call.buffers = self.files.renew(call.payload, call.buffers)
         if self._accepted:
             self._log(logging.INFO, "the router was replaced; unfinished tasks, told again: %d", len(self.calls))
         if not self._resubmit():
@@ -536,7 +534,7 @@ class Link:
         self._flush_gathered()
 
     # -- taking tasks back --------------------------------------------------------------------------------------------
-    def claim(self, call: Call, then: Callable[[Call], None]) -> None:
+    def reclaim(self, call: Call, then: Callable[[Call], None]) -> None:
         """Take a task back from the router unless it has started. If that works, call `then(call)` with the lock."""
         with self.channel.lock:
             self._cancellations.reclaim(call, then)

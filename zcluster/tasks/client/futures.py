@@ -20,7 +20,8 @@ from typing import Any, Final, TypeVar
 
 from zcluster.errors import Closed
 from zcluster.tasks.client.backend import TaskBackend, TaskFuture
-from zcluster.tasks.client.connection import NOT_READY, ROUTER_S, Call, Link
+from zcluster.tasks.client.call import NOT_PREPARED, Call
+from zcluster.tasks.client.connection import ROUTER_S, Link
 from zcluster.tasks.protocol import ENDED, RETURNED, Buffers
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.definitions import PreparedCall
@@ -48,7 +49,7 @@ class ClusterFuture(TaskFuture[T]):
     """Kept alive until the task ends, as in `concurrent.futures`: they may own a socket, a file or a proxy."""
     number = 0
     sent = False
-    claim: Callable[[Any], None] | None = None
+    on_reclaimed: Callable[[Any], None] | None = None
 
     # Class-level defaults for the attributes that the standard constructor would set.
     _state = PENDING
@@ -60,12 +61,12 @@ class ClusterFuture(TaskFuture[T]):
     _outcome: tuple[int, bytes, Buffers] | None = None
     _made_condition: threading.Condition | None = None
 
-    def __init__(self, link: Link, ready: PreparedCall, data: bytes, segments: Buffers, flags: int) -> None:
+    def __init__(self, link: Link, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int) -> None:
         # The standard constructor is left out on purpose.
         self._link = link
-        self.ready = ready
+        self.prepared = prepared
         self.payload = data
-        self.segments = segments
+        self.buffers = buffers
         self.flags = flags
 
     @property
@@ -83,11 +84,11 @@ class ClusterFuture(TaskFuture[T]):
         return condition
 
     # -- completion, with the channel's lock held ---------------------------------------------------------------------
-    def settle(self, status: int, data: bytes, segments: Buffers) -> None:
+    def settle(self, status: int, data: bytes, buffers: Buffers) -> None:
         if status == ENDED:
             self.settle_cancelled()
         elif self._state is PENDING:
-            self._outcome = (status, data, segments)
+            self._outcome = (status, data, buffers)
             self._finished(FINISHED, failed=status != RETURNED)
 
     def settle_error(self, error: BaseException) -> None:
@@ -103,7 +104,7 @@ class ClusterFuture(TaskFuture[T]):
             self._finished(CANCELLED)
 
     def _finished(self, state: str, failed: bool = False) -> None:
-        self.ready, self.payload, self.segments = NOT_READY, b"", None
+        self.prepared, self.payload, self.buffers = NOT_PREPARED, b"", None
         self.arguments = None
         with _state_lock:
             condition = self._made_condition
@@ -193,10 +194,10 @@ class ClusterFuture(TaskFuture[T]):
     def _repr_html_(self) -> str:
         from zcluster.notebook import future_form
 
-        ready = self.ready  # another thread clears the attribute when the task ends
+        prepared = self.prepared  # another thread clears the attribute when the task ends
         if self._state is not FINISHED:
             state = "running" if self.running() else self._state.lower().split("_")[0]
-            return future_form(state, ready.function.name if ready is not NOT_READY else "", "", None)
+            return future_form(state, prepared.function.name if prepared is not NOT_PREPARED else "", "", None)
         error = self.exception()
         if error is not None:
             return future_form("raised", "", "", error)
@@ -266,7 +267,7 @@ def wait_for(link: Link, call: Call, timeout_s: float | None) -> bool:
     reclaimed: list[Call] = []
     while not call.done():
         for part in getattr(call, "parts", ()) or (call,):
-            link.claim(part, reclaimed.append)
+            link.reclaim(part, reclaimed.append)
         left_s = (deadline - time.monotonic_ns()) / 1e9
         link.channel.wait(lambda: bool(reclaimed) or call.done(), max(0.0, min(RECLAIM_INTERVAL_S, left_s)))
         if reclaimed and timeout_s is None:
@@ -298,7 +299,7 @@ def wait_for_memory(link: Link) -> None:
 def reclaim_in_thread(link: Link, call: Call) -> None:
     """Reclaim a nested task and run it on a new thread, for waiters that do not go through `wait_for`."""
     if _may_block_workers(link):
-        link.claim(call, lambda reclaimed: _run_in_thread(link, reclaimed))
+        link.reclaim(call, lambda reclaimed: _run_in_thread(link, reclaimed))
 
 
 def _run_in_thread(link: Link, call: Call) -> None:
@@ -309,7 +310,7 @@ def _run_here(link: Link, call: Call) -> None:
     """Run a reclaimed task in this thread as a worker would, and settle it."""
     from zcluster.tasks.worker import nested  # only tasks need it
 
-    outcome = nested.run(link.spec, call.ready, call.payload, call.segments, call.flags)
+    outcome = nested.run(link.spec, call.prepared, call.payload, call.buffers, call.flags)
     with link.channel.lock:
         call.settle(*outcome)
         link.channel.kick(recheck=True)

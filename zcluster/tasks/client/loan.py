@@ -54,9 +54,9 @@ REGISTER_NS: Final = 5 * MS
 
 def is_loanable(call: Call) -> bool:
     """Return whether a call may run without the router's knowledge: it is small and needs no supervision."""
-    options = call.ready.context.wire.options
+    options = call.prepared.context.wire.options
     supervised = call.flags & (p.NO_RERUN | p.CHUNK) or options.timeout_ns or options.retries or options.extra
-    return not supervised and call.segments is None and len(call.payload) <= LOANED_ARGUMENT_BYTES_MAX
+    return not supervised and call.buffers is None and len(call.payload) <= LOANED_ARGUMENT_BYTES_MAX
 
 
 class Loan:
@@ -146,7 +146,7 @@ class Loans:
             flags: added to the call's own.
             known_keys: the definitions and contexts that the router keeps. A worker may have forgotten any other.
         """
-        function, context = call.ready.function.key, call.ready.context.wire.key
+        function, context = call.prepared.function.key, call.prepared.context.wire.key
         for loan in self.by_worker.values():
             if loan.call is None and function == loan.function and context == loan.context:
                 break

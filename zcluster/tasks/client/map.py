@@ -19,7 +19,8 @@ from typing import Any, Final, cast
 
 from zcluster.errors import Error, Unpicklable
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
-from zcluster.tasks.client.connection import NOT_READY, Link
+from zcluster.tasks.client.call import NOT_PREPARED
+from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.futures import cancel_calls, wait_for
 from zcluster.tasks.protocol import CHUNK, LOST, OVER_MEMORY, RETURNED, Buffers
 from zcluster.tasks.shipping import payload
@@ -63,10 +64,10 @@ class Chunk:
 
     number = 0
     sent = False
-    claim: Callable[[Any], None] | None = None
+    on_reclaimed: Callable[[Any], None] | None = None
 
     def __init__(self, owner: Map, items: list[Any], whole: Chunk | None = None) -> None:
-        self.ready = owner.ready
+        self.prepared = owner.prepared
         self.flags = CHUNK if owner.batched else 0
         self.items = items  # until it is done
         self.count = len(items)
@@ -77,11 +78,11 @@ class Chunk:
         self._state: tuple[int, bytes, Buffers] | BaseException | None = None
         self._decoded: Results | None = None
         self.payload: bytes = b""
-        self.segments: Buffers = None
+        self.buffers: Buffers = None
         try:
             arguments = owner.arguments_for(items)
-            self.ready, self.payload, self.segments = owner.program.add_arguments(
-                owner.ready, arguments, {}, owner.files
+            self.prepared, self.payload, self.buffers = owner.program.add_arguments(
+                owner.prepared, arguments, {}, owner.files
             )
             if arguments and type(arguments[0]) is payload.Separate:
                 self.count = arguments[0].count
@@ -95,14 +96,14 @@ class Chunk:
         return self._state is not None
 
     # -- completion, with the channel's lock held---------------------------------------------------------------------
-    def settle(self, status: int, data: bytes, segments: Buffers) -> None:
+    def settle(self, status: int, data: bytes, buffers: Buffers) -> None:
         if status in (LOST, OVER_MEMORY) and self.count > 1:
-            self.ready, self.payload, self.segments = NOT_READY, b"", None
+            self.prepared, self.payload, self.buffers = NOT_PREPARED, b"", None
             self.parts = [Chunk(self.owner, [item], self) for item in self.items]
             self._parts_open = len(self.parts)
             self.owner.put_parts(self.parts)
         else:
-            self._end((status, data, segments))
+            self._end((status, data, buffers))
 
     def settle_error(self, error: BaseException) -> None:
         self._end(error)
@@ -117,7 +118,7 @@ class Chunk:
         if self._state is not None:
             return
         self._state = state
-        self.ready, self.items, self.payload, self.segments = NOT_READY, [], b"", None
+        self.prepared, self.items, self.payload, self.buffers = NOT_PREPARED, [], b"", None
         whole = self._whole
         if whole is None:
             self.owner.chunk_done(self)
@@ -170,7 +171,7 @@ class Map:
     ) -> None:
         iterables, options, buffersize = request.iterables, request.options, request.buffersize
         self.program = program
-        self.ready = program.prepare(request.function, options)
+        self.prepared = program.prepare(request.function, options)
         self.batched = not (options.timeout_ns or options.retries)
         self.single = self.batched and len(iterables) == 1
         self._on_chunk_done = on_chunk_done
@@ -369,5 +370,5 @@ class Map:
             with self._link.channel.lock:
                 for chunk in self._chunks:
                     for part in chunk.parts or (chunk,):
-                        self._link.claim(part, lambda _: None)  # take it back and drop it
+                        self._link.reclaim(part, lambda _: None)  # take it back and drop it
             self._chunks.clear()

@@ -31,7 +31,7 @@ class SentDefinitions:
         self._keys_max = self.KEYS_MAX
         self._bytes_max = self.BYTES_MAX
 
-    def __contains__(self, key: bytes) -> bool:
+    def __contains__(self, key: object) -> bool:
         return key in self._sizes
 
     def __iter__(self) -> Iterator[bytes]:
@@ -75,7 +75,7 @@ class SentDefinitions:
         At most half of each bound stays in use. If the calls need more, the bound rises to twice their need.
         """
         kept: set[bytes] = set() if self.program is None else {self.program.key}
-        for prepared in {id(call.ready): call.ready for call in calls}.values():
+        for prepared in {id(call.prepared): call.prepared for call in calls}.values():
             kept.update((prepared.function.key, prepared.context.wire.key))
         for key in list(kept):
             kept.update(self._needs.get(key, ()))

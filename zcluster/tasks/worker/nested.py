@@ -17,11 +17,11 @@ from zcluster import syscalls
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
+from zcluster.tasks.protocol import Buffers
 from zcluster.tasks.running import SIZE_BYTES, SUFFIX, RunningTask
 from zcluster.tasks.shared_files import Lent
 from zcluster.tasks.shipping.calls import Outcome
 from zcluster.tasks.shipping.definitions import Kind, PreparedCall
-from zcluster.tasks.shipping.payload import Buffers
 from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import startup, zygote
 from zcluster.tasks.worker.inbox import Task
