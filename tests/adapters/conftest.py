@@ -17,7 +17,7 @@ PACKAGES = {"zcluster": "zmq", "dask": "distributed", "ray": "ray", "etcd": "grp
 
 
 def missing(backend: str) -> str | None:
-    """What of a backend is not installed."""
+    """Return what must be installed for a backend, or None if it is complete."""
     if importlib.util.find_spec(PACKAGES[backend]) is None:
         return f"{backend} is not installed: bin/test --adapters"
     return "etcd-server is not installed: bin/test --adapters" if backend == "etcd" and ETCD is None else None

@@ -1,7 +1,7 @@
-"""What a program may rely on, whatever carries out its calls. One check a row of the table in docs/adapters.md.
+"""The promises that hold on every backend. Each check is one row of a table in docs/adapters.md.
 
-A check gets a client, and passes or fails. Where `refused` names a backend, the check must end with `NotSupported`
-there: so the table says what is, and no difference is a quiet one.
+A check receives a client. On a backend that `refused` names, the check must end with `NotSupported`. So the tables
+state what is true, and no difference goes unnoticed.
 """
 
 from __future__ import annotations
@@ -121,10 +121,10 @@ def list_keys(client: zcluster.Client) -> None:
         with kv.pipeline() as pipeline:
             for name in names[start : start + 100]:
                 pipeline.put(prefix + name, name.encode())
-    found = kv.list(prefix)
-    assert list(found) == [prefix + name for name in names]
-    assert found[prefix + "0042"] == b"0042"
-    assert kv.list(prefix + "00") == {key: value for key, value in found.items() if key.startswith(prefix + "00")}
+    listed = kv.list(prefix)
+    assert list(listed) == [prefix + name for name in names]
+    assert listed[prefix + "0042"] == b"0042"
+    assert kv.list(prefix + "00") == {key: value for key, value in listed.items() if key.startswith(prefix + "00")}
     assert kv.list(fresh()) == {}
 
 
@@ -192,9 +192,9 @@ def transaction(client: zcluster.Client) -> None:
     again = kv.transaction()
     again.compare(prefix + "order", None)
     again.delete(prefix + "stock")
-    found = again.otherwise.get(prefix + "stock", meta=True)
+    stock = again.otherwise.get(prefix + "stock", meta=True)
     assert not again.commit()
-    assert found.result() == (b"5", revision)
+    assert stock.result() == (b"5", revision)
 
 
 @promise("`kv.transaction` with `append`, `increment`", STORES, notes={"etcd": "two round trips, again if disturbed"})
@@ -486,7 +486,7 @@ def services(client: zcluster.Client) -> None:
 
 
 def together(work: Callable[[], object], count: int) -> None:
-    """In so many threads. Raises: the first error."""
+    """Run in several threads at once, and raise the first error."""
     errors: list[BaseException] = []
 
     def run() -> None:
@@ -724,7 +724,7 @@ def ask_again(client: zcluster.Client) -> int:
 
 # -- the documentation ------------------------------------------------------------------------------------------------
 def table(backends: tuple[str, ...]) -> str:
-    """What docs/adapters.md says about these."""
+    """Return the table that docs/adapters.md shows for these backends."""
     rows = [["call", *(TITLES[backend] for backend in backends)], ["---"] * (len(backends) + 1)]
     for each in PROMISES:
         if set(each.backends) <= set(backends):

@@ -11,10 +11,10 @@ from zcluster.adapters.etcd.attempts import READ, REPEATABLE, WRITE, Attempts
 
 
 def test_etcd_address_has_nodes_login_and_files() -> None:
-    found = parse("etcd://ada:p%40ss@one:1,two,[::1]:3?ca=ca.pem")
-    assert found.targets == ("one:1", "two:2379", "[::1]:3")
-    assert (found.name, found.password, found.files) == ("ada", "p@ss", {"ca": "ca.pem"})
-    assert "p@ss" not in found.shown
+    address = parse("etcd://ada:p%40ss@one:1,two,[::1]:3?ca=ca.pem")
+    assert address.targets == ("one:1", "two:2379", "[::1]:3")
+    assert (address.name, address.password, address.files) == ("ada", "p@ss", {"ca": "ca.pem"})
+    assert "p@ss" not in address.shown
 
 
 @pytest.mark.parametrize(

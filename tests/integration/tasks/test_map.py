@@ -84,9 +84,9 @@ def test_large_items_end_a_chunk_early_and_none_is_lost(monkeypatch: pytest.Monk
 # -- coroutines -------------------------------------------------------------------------------------------------------
 @pytest.fixture
 def tasks(shared: Processes) -> Iterator[AsyncTasks]:
-    found = AsyncTasks(shared.spec)
-    yield found
-    found.close()
+    facade = AsyncTasks(shared.spec)
+    yield facade
+    facade.close()
 
 
 def run(main: Awaitable[None]) -> None:
@@ -101,11 +101,11 @@ def test_an_async_map_gives_results_in_order_and_stops_at_the_first_failure(task
         assert [value async for value in tasks.map(square, range(3_000))] == [n * n for n in range(3_000)]
         assert [value async for value in tasks.map(pow, [2, 3, 4], iter([5, 6]), chunksize=1)] == [32, 729]
         assert [value async for value in tasks.map(square, [])] == []
-        found = []
+        received = []
         with pytest.raises(ZeroDivisionError):
             async for value in tasks.map(lambda n: 10 // (2 - n), itertools.count()):
-                found.append(value)
-        assert found == [5, 10]
+                received.append(value)
+        assert received == [5, 10]
 
     run(main())
 
