@@ -59,7 +59,7 @@ def test_sockets_are_made_in_one_place() -> None:
         "tasks/worker/runner.py",
         "tasks/peers.py",
         "tasks/shipping/pickling/multiprocessing.py",
-        "tasks/worker/loop.py",
+        "tasks/worker/runner_process.py",
         "tasks/worker/zygote.py",
     }  # not ZeroMQ's
     assert makers == {"transport/sockets.py"} | plain
