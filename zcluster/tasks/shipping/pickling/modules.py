@@ -26,8 +26,9 @@ from zcluster.tasks.shipping.pickling import cloudpickle_internals
 MAIN_MODULES: Final = ("__main__", "__mp_main__")
 BOUND_METHODS: Final = (types.MethodType, types.BuiltinMethodType)
 _received_namespaces: dict[str, dict[str, Any]] = {}
-"""Globals that belong to no module in `sys.modules`, by name: those of other processes, and below them our own."""
+"""Globals that belong to no module in `sys.modules`, and that came from other processes, by name."""
 _own_namespaces: dict[str, dict[str, Any]] = {}
+"""The same for those that this process has created."""
 OWN_MADE_MAX: Final = 64
 _numbers = itertools.count(1)
 _MADE_HERE: Final = "__zcluster_made__"
