@@ -211,3 +211,17 @@ def test_a_fork_gets_only_what_changes_after_it(tmp_path: Path) -> None:
         assert forked(later)[0] == ((2, 2, 2, 2, 2), "a", "c")
         """,
     )
+
+
+def test_a_subclass_keeps_an_attribute_that_equals_its_bases(tmp_path: Path) -> None:
+    script(
+        tmp_path,
+        """
+        class Parent: level = __version__ = 1
+        class Child(Parent): level = __version__ = 1
+        def read(): return Child.level, Child.__version__
+        assert run(read) == (1, 1)
+        Parent.level = Parent.__version__ = 2
+        assert run(read) == (1, 1)
+        """,
+    )

@@ -72,7 +72,11 @@ def take_apart(cls: type) -> Parts:
 
 def _overrides(cls: type) -> dict[str, Any]:
     """Return the attributes that repeat a base's value. cloudpickle omits them, but the base's may change later."""
-    return {name: value for name, value in vars(cls).items() if name[-1:] != "_" and name != "_abc_impl"}
+    return {
+        name: value
+        for name, value in vars(cls).items()
+        if (name[-1:] != "_" and name != "_abc_impl") or (name[:2] == "__" and type(value) in PLAIN)
+    }
 
 
 def _enum_parts(cls: Any, attributes: dict[str, Any]) -> Parts:
