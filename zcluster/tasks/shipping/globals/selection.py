@@ -67,7 +67,7 @@ class Selection:
 
     def eager(self) -> list[GlobalName]:
         """Return the globals that tasks may find without naming them, in the order of their definition."""
-        names = [GlobalName(MAIN, name) for name in globals_of(MAIN).copy() if GlobalName(MAIN, name) in self.variables]
+        names = [GlobalName(MAIN, name) for name in globals_of(MAIN).copy() if (MAIN, name) in self.variables]
         return names if self.reflective else [name for name in names if _extends_a_library(self.variables[name].value)]
 
 
