@@ -1,57 +1,52 @@
-"""Python functions on other processes: a pool for callers, a router in the middle, workers that run one task each.
+"""Run Python functions in other processes: a pool in the user's program, a router in the middle, and workers.
 
-Purpose: run calls in parallel and in spite of crashes, with little cost per call, so that many small tasks are worth
-sending. Not the purpose: durability over a full restart (a task lives as long as its client), scheduling by resources,
-or streaming of results. Consensus is not touched.
+Purpose: run calls in parallel and despite crashes, at so little cost per call that many small tasks are worth sending.
+Not the purpose: durability across a full restart (a task lives as long as its client), scheduling by resources, or
+streaming of results. Tasks do not use consensus.
 
-    client program               router                  worker                        home: one a worker and program
+    client                  router                      worker                   runner: one for each worker and program
     pool.submit --SUBMIT--> queue, dispatcher --WORK--> inbox, limits --batch--> the call, in the program's own modules
-       future  <--NEWS-----                  <--DONE---                <--results, output--
+       future  <--UPDATE---                  <--DONE---              <--results, output--
 
-Read in this order:
+There is one package for each process, and one for shipping code. Each opens with its own manual. Read in this order:
 
-    a program    pool, aio        for threads and coroutines; futures, chunks: single calls, `map`; progress: what
-                                  people see
-                 program          preparing submits: what a call needs is pickled once, then only what has changed
-                 variables        the program's globals; watch, pages: their changes; exports, aliases: which
-                                  are imported or shared; inherited: which a fork has; script: its source
-                 link             its side of the protocol, and callbacks; retirement: waiting for its homes to end
-                 forked           a fork of the program, as the parent of its homes
-    both ends    protocol         the messages
-                 byvalue          functions, classes and data of a program as definitions; sharing: its locks and queues
-                 classes, by_type classes, and objects that pickle cannot write; cloud: cloudpickle's private names;
-                                  unavailable: what cannot travel
-                 preparation      the program's set-up: own_modules, module_state, replay, settings
-                 surroundings     working directory, environment; logs, log_channel: logging
-                 payload          arguments, results, exceptions; running one call
-    the middle   router           the loop and its two sockets; dispatcher: what becomes of a task; failures: as text
-                 policy           which worker; worker_death, router_recovery: after a crash
-    a worker     worker           the place where tasks run, and its homes as it sees them; running: the record
-                 home, zygote     the process that runs them, and where it is forked from
-                 startup          its start as a child of `multiprocessing`; interrupt: timeouts and cancelling
-                 namespace        the program's modules there; merging: their changes with the program's
-                 nested           a task that its waiter runs; coroutines: `async def` tasks
+    protocol      the messages, and the records of tasks and results
+    router/       what happens to a task: its states, the queue, retries, recovery
+    client/       pools, futures and `map`; the client's side of the protocol
+    worker/       the worker, its runners, and the zygote that forks them
+    shipping/     how functions, globals and set-up reach a runner, including how a changed global does
 
-The path of one submit, from `Client.submit` to the socket:
+Imports go from `client` to `worker` to `shipping`; the router imports none of the three. All may use these modules:
 
-    api --> pool.submit_call --> program.prepare_call --> payload.dump --> link.put, flush --> client.channel
-                                 the function, and what   the arguments
-                                 has changed since
+    options       the task options, each declared once; `router.gates` lets an option hold a task back
+    queries       questions to the router from the CLI, the dashboard and metrics
+    running       the running-task record, which tells what a worker ran even after its death
+    direct        small results that go straight from the runner to the client
+    shared_files  large arguments and results in shared memory
+    failures      failed runs as text, for logs and the dashboard
+    interrupt     ending a running task for a timeout or a cancel
+    peers         sockets between a program and its runners, each end checking the user of the other
 
-A small answer that somebody waits for is also sent from the worker to the client at once (`direct`). Who submits one
-small task after the other is lent a worker, and goes straight to its home (`loan`).
+The path of one task:
+
+    client   TaskPool.submit --> Program.prepare_call --> Link.put, Link.flush
+    router   Frontend.handle --> Dispatcher.submit --> Queue.hand_out --> Backend.deliver
+    worker   Inbox --> Runners.feed --> RunnerProcess.give
+    runner   Runner.run --> Namespace.run
+    back     Outbox.flush --> Dispatcher.done --> Frontend.deliver --> Link --> Call.settle
+
+A client that submits one short task after another is lent a worker, and sends those tasks straight to its runner
+(`client.loan`).
 
 Guarantees:
-  * A task runs at least once. It runs again only when the process that ran it is proven dead (a silent worker just gets
-    nothing new; what it has not started is given to others), when a result was lost together with the router, or if
-    its program asked for `retries`.
-    With `rerun=False` it runs at most once, and a loss is an error (`WorkerDied`).
-  * Every submitted task ends: with its result, what it raised, or an error that says why there is none. One under
-    which `attempts_max` processes died is given up; workers that are killed on purpose do not count.
-  * The router may die at any time. Its successor asks everybody; what runs is joined, not started again, what was
-    queued is submitted again, by the clients that keep every payload until its result is in hand.
-  * Each call of a `map` fails for itself alone, although many travel together.
-  * `submit` blocks while the queue is full. A dead client's queued tasks are dropped.
-  * A task may wait for tasks: what nobody has started is then run by the one who waits, so that even a single worker
-    never deadlocks.
+  * A task runs at least once. It runs again only if the process that ran it is proven dead, if its result was lost
+    together with the router, or if `retries` asks for it. A silent worker only gets no new tasks, and those that it has
+    not started go to other workers. With `rerun=False` a task runs at most once, and a loss raises `WorkerDied`.
+  * Every submitted task ends, with its result, its exception, or an error that explains why there is neither. A task is
+    given up when `attempts_max` processes have died under it; workers that are killed on purpose do not count.
+  * The router may die at any time. Its successor adopts the running tasks instead of starting them again. Clients keep
+    each task's arguments until its result arrives, and resubmit the rest.
+  * Each call of a `map` fails on its own, although many calls travel in one task.
+  * `submit` blocks while the queue is full. The queued tasks of a dead client are dropped.
+  * A task may wait for other tasks. It runs those that have not started itself, so even one worker never deadlocks.
 """

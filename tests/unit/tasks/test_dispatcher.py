@@ -40,12 +40,13 @@ from zcluster.tasks.protocol import (
 from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.invariants import check_invariants
-from zcluster.tasks.router.loans import Loans, LoanTotals
+from zcluster.tasks.router.loans import Loans
 from zcluster.tasks.router.outgoing import Outgoing
 from zcluster.tasks.router.placement import Placement
 from zcluster.tasks.router.policy import make_policy
 from zcluster.tasks.router.queue import Queue
 from zcluster.tasks.router.recovery import REPORT_WAIT_NS
+from zcluster.tasks.running import LoanTotals
 from zcluster.types import MS, NEVER
 
 P = Definition(b"program", b"where it lies")
@@ -304,8 +305,8 @@ def test_nobody_waits_behind_a_long_task_that_is_not_registered(bench: Bench) ->
 
 
 def test_loaned_tasks_are_counted(bench: Bench) -> None:
-    bench.d.loans.count(1, LoanTotals(5, 1))  # from before this router
-    bench.d.loans.count(1, LoanTotals(15, 4))
+    bench.d.loans.count(1, LoanTotals(5, 1, 0))  # from before this router
+    bench.d.loans.count(1, LoanTotals(15, 4, 0))
     actual = bench.d.describe()
     assert (actual["done_total"], actual["failed_total"], bench.d.workers[1].done) == (10, 3, 10)
 

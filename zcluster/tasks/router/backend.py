@@ -20,7 +20,6 @@ from zcluster.tasks import protocol as p
 from zcluster.tasks import shared_files
 from zcluster.tasks.failures import RecentFailures
 from zcluster.tasks.router.actions import ToWorker
-from zcluster.tasks.router.loans import LoanTotals
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
 from zcluster.tasks.router.timeline import Timeline
 from zcluster.tasks.running import SUFFIX, RunningTaskReader, read_record
@@ -234,7 +233,7 @@ class Backend(PeerSocket):
     def count_loaned(self, peer: WorkerPeer) -> None:
         """Pass a worker's counters of loaned tasks to the dispatcher."""
         if peer.record is not None and peer.key in self.dispatcher.workers:
-            self.dispatcher.loans.count(peer.key, LoanTotals(*peer.record.loaned()))
+            self.dispatcher.loans.count(peer.key, peer.record.loaned())
 
     def poll_running(self, now: Nanoseconds) -> None:
         """Tell the dispatcher which tasks are running on the workers that it asks about."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -25,15 +25,10 @@ from zcluster.tasks.router.outgoing import Outgoing
 from zcluster.tasks.router.placement import Durations, Placement
 from zcluster.tasks.router.queue import Queue
 from zcluster.tasks.router.task import Task, Worker
+from zcluster.tasks.running import LoanTotals
 from zcluster.types import Nanoseconds
 
-
-class LoanTotals(NamedTuple):
-    """A worker's counters of unregistered loaned tasks, from its running-task record."""
-
-    ended: int = 0
-    failed: int = 0
-    duration_ns: Nanoseconds = 0
+_NO_TOTALS: Final = LoanTotals(0, 0, 0)
 
 
 class _Ledger(msgspec.Struct):
@@ -120,7 +115,7 @@ class Loans:
     def count(self, key: int, totals: LoanTotals) -> None:
         """Add a worker's loaned tasks since the last call to the statistics. The first call sets the baseline."""
         ledger = self._ledgers.setdefault(key, _Ledger(totals))
-        ended = totals.ended - ledger.counted.ended
+        ended = totals.finished - ledger.counted.finished
         self._workers[key].done += ended
         self._out.done_total += ended
         self._out.failed_total += totals.failed - ledger.counted.failed
@@ -130,9 +125,9 @@ class Loans:
 
     def attribute(self, key: int, loan: Loan) -> None:
         """Attribute a worker's further loaned tasks to the function of this loan. Call `count` first."""
-        self._ledgers.setdefault(key, _Ledger(LoanTotals())).function = self._accounts.name_of(loan.function)
+        self._ledgers.setdefault(key, _Ledger(_NO_TOTALS)).function = self._accounts.name_of(loan.function)
 
     def describe(self, key: int) -> tuple[str, int, int]:
         """Return a worker's entry of `loaned` in the timeline: (function, tasks ended, tasks failed)."""
-        ledger = self._ledgers.get(key) or _Ledger(LoanTotals())
-        return ledger.function, ledger.counted.ended, ledger.counted.failed
+        ledger = self._ledgers.get(key) or _Ledger(_NO_TOTALS)
+        return ledger.function, ledger.counted.finished, ledger.counted.failed
