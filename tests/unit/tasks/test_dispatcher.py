@@ -482,6 +482,20 @@ def test_cancelled_tasks_behind_waiting_ones_take_no_room(bench: Bench) -> None:
     assert bench.take() == Actions()
 
 
+def test_a_task_that_was_cancelled_and_submitted_again_takes_the_late_result_of_its_first_worker() -> None:
+    bench = Bench()
+    bench.client()
+    bench.worker(1)
+    bench.submit(1)
+    bench.d.worker_silent(1, None, bench.now)
+    bench.d.cancel(A, [1])
+    assert bench.take().clients == [ToClient(A, 50, cancelled=[CancelReply(1, True)])]
+    bench.submit(1)
+    assert bench.worker(2) == Actions(workers=[work(2, 1, first=True)])
+    assert bench.done(1, 1) == Actions([ToWorker(2, recall=[TaskId(A, 1)])], [ToClient(A, 50, [result(1)])])
+    assert bench.done(2, 1) == Actions()
+
+
 def test_a_cancelled_task_of_a_dead_worker_is_cancelled(bench: Bench) -> None:
     bench.submit(1)
     bench.d.cancel(A, [1])
