@@ -44,9 +44,6 @@ class ProgramDescription(NamedTuple):
     def __repr__(self) -> str:
         return "<ProgramDescription>"
 
-    def get(self, name: str, default: object) -> Any:  # for `worker.startup.read`
-        return getattr(self, name, default)
-
 
 def describe(
     environment: EnvironmentDescription, tasks_max: int | None, *, fork_address: str, keep: bool

@@ -12,14 +12,13 @@ Not here: the function and its globals (`program`), running the call (`calls`), 
 
 from __future__ import annotations
 
-import importlib
 import io
 import operator
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -33,10 +32,9 @@ from zcluster.tasks.protocol import (
     RETURNED,
     TIMED_OUT,
     UNPREPARED,
+    Buffers,
 )
-from zcluster.tasks.protocol import Buffers as Buffers  # noqa: PLC0414
-from zcluster.tasks.shipping.pickling.plain import Keep as Keep  # noqa: PLC0414
-from zcluster.tasks.shipping.pickling.plain import dump_plain
+from zcluster.tasks.shipping.pickling.plain import Keep, dump_plain
 
 _loads = pickle.loads
 _dumps = pickle.dumps
@@ -378,18 +376,3 @@ def outcome(status: int, data: bytes, buffers: Buffers) -> tuple[Any, BaseExcept
     if status == ENDED:
         return None, CancelledError(text)
     return None, getattr(errors, _ERRORS.get(status, "WorkerDied"))(text)
-
-
-# Previous names.
-Segments = Buffers
-
-if TYPE_CHECKING:
-    from zcluster.tasks.shipping.calls import failed_call as failed_call  # noqa: PLC0414
-    from zcluster.tasks.shipping.calls import run_call as run_call  # noqa: PLC0414
-    from zcluster.tasks.shipping.calls import run_chunk as run_chunk  # noqa: PLC0414
-else:
-
-    def __getattr__(name: str) -> Any:
-        if name not in ("failed_call", "run_call", "run_chunk"):
-            raise AttributeError(name)
-        return getattr(importlib.import_module("zcluster.tasks.shipping.calls"), name)

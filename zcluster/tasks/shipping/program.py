@@ -642,7 +642,3 @@ def _display_name(function: Any) -> str:
     """Return `module:name`, as `zcluster submit` takes it. A callable object is named after its type."""
     named = function if isinstance(getattr(function, "__qualname__", None), str) else type(function)
     return f"{getattr(named, '__module__', None) or 'builtins'}:{named.__qualname__}"[:NAME_MAX]
-
-
-# Previous names.
-Ready = PreparedCall
