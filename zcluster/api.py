@@ -14,7 +14,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from concurrent.futures import Future
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, cast, overload
 
 from zcluster.config import ClusterSpec, cluster_directory, command, load_spec
 from zcluster.errors import Closed, InvalidInput, NotRunning
@@ -171,6 +171,19 @@ class Client:
             function, *iterables, timeout=timeout, chunksize=chunksize, buffersize=buffersize, progress=progress
         )
 
+    @overload
+    def options(self, **options: Unpack[TaskOptions]) -> Client: ...
+    @overload  # only for editors that cannot expand `Unpack`, such as Jedi; a new option works without a line here
+    def options(  # type: ignore[overload-cannot-match]
+        self,
+        *,
+        timeout: float | None = None,
+        retries: int | None = None,
+        backoff: float | None = None,
+        priority: int | None = None,
+        name: str | None = None,
+        output: Literal["lines", "prefix", "log"] | None = None,
+    ) -> Client: ...
     @lists_options
     def options(self, **options: Unpack[TaskOptions]) -> Client:
         """Return a view of this client with other task options: `client.options(timeout=5, retries=2).submit(...)`.

@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import get_overloads, get_type_hints
 
 import pytest
 
@@ -58,3 +59,10 @@ def test_local_cluster_has_a_typed_keyword_for_every_setting() -> None:
 )
 def test_typed_keywords_are_those_of_the_method(typed: type, method: object) -> None:
     assert set(typed.__annotations__) == set(inspect.getfullargspec(method).kwonlyargs)
+
+
+def test_options_spelled_out_for_editors_have_their_declared_types() -> None:
+    spelled_out = get_type_hints(get_overloads(zcluster.Client.options)[1])
+    del spelled_out["return"]
+    assert spelled_out
+    assert spelled_out.items() <= get_type_hints(TaskOptions).items()
