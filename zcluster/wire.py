@@ -1,7 +1,7 @@
 """Bytes on the wire and in the log: entry payloads, client frames, message heads.
 
-One encoding everywhere: MessagePack through msgspec, arrays rather than maps. What a client sends is a *frame*: opaque
-to consensus and storage, encoded once by the client, decoded once where it is applied.
+Everything is MessagePack, encoded by msgspec, with arrays rather than maps. A client sends *frames*. A frame is opaque
+to consensus and storage: the client encodes it once, and it is decoded once where it is applied.
 
     log entry (KIND_FRAMES)   [group, log_time_ms, [frame, frame, ...]]      group FRAMES, or VERSION: one number
     client frame              [session, id, floor, [op, op, ...]]            op = [code, arguments ...]
@@ -9,7 +9,9 @@ to consensus and storage, encoded once by the client, decoded once where it is a
     node -> client            [head][body]      the same head; `request` echoes the client's
 
 A result body is either an array (one result per op) or a map {"code", "text"} (the whole frame was refused). A single
-op's error stands in the array as [code, text].
+op's error appears in the array as [code, text].
+
+The operation codes below are those of the host and the store. Other services declare theirs in `zcluster.operations`.
 """
 
 from __future__ import annotations
@@ -23,17 +25,17 @@ PROTOCOL: Final = 1
 """Version of everything in this module; peers and clients exchange it in their first message."""
 
 VERSION: Final = 4
-"""The newest *cluster version* that this code knows: what its replicas apply and store.
+"""The newest *cluster version* that this code knows. The version fixes what replicas apply and store.
 
     1   put, get, delete, cas, append, list
     2   increment
     3   revisions of values, transactions, leases, watches
     4   listings of one revision, count, delete_prefix, ttls that outlast leaders and can be renewed, the quota
 
-A cluster begins at 1. Its leader raises the version by an entry of the log once every member has said that it knows the
-new one; older code stops at that entry instead of applying what it does not understand. Whatever changes what replicas
-make of the log, or write into checkpoints, needs a new version here, and must do as before while an older one is in
-force (`machines.host`)."""
+A cluster begins at version 1. Its leader raises the version through a log entry once every member has reported that
+it knows the new one. Older code stops at that entry instead of applying what it does not understand. Any change to the
+effect of the log or the contents of checkpoints needs a new version here, and must keep the old behaviour while an
+older version is in force (`machines.host`)."""
 
 # -- what clients ask, what nodes answer: the `kind` of a head --------------------------------------------------------
 HELLO: Final = 1  # body: [protocol, cluster_id]; answered by LEADER, and again at every change of leader
@@ -43,16 +45,16 @@ STATUS: Final = 4  # body: empty, METRICS, or LOG_QUESTION; answered by RESULT w
 CHECKPOINT: Final = 5  # body: empty, or [index to cover]; RESULT [index] once a checkpoint that covers it is on disk
 TRANSFER: Final = 6  # body: [replica id]; RESULT [true] when asked for
 MEMBERSHIP: Final = 7  # body: [action, replica id] (node.requests); RESULT [index, voters, learners] once committed
-KEEP_ALIVE: Final = 8  # body: [lease, ...]; RESULT [bool, ...]: alive, its ttl begins anew; false: it is gone
+KEEP_ALIVE: Final = 8  # body: [lease, ...]; RESULT [bool, ...]: alive, its ttl restarts; false: it is gone
 WATCH: Final = 9  # body: [number, prefix, revision]; see `node.kv.watches`
-DATAGRAMS: Final = 10  # body: the client's name for `transport.datagrams`; RESULT [true]: they may be used from now on
+DATAGRAMS: Final = 10  # body: the client's name for `transport.datagrams`; RESULT [true]: they may be used
 WATCH_PREVIOUS: Final = 11  # as WATCH, and the answer has the previous values too; since cluster version 4
 UNWATCH: Final = 12  # body: [[number, its last request], ...]: these watches are closed; not answered
 FAULTS: Final = 16  # body: an order for the replica's network (transport.faults); RESULT: the rules in force
 VERIFY: Final = 20  # body: [index of a mark]; RESULT [index, digest of the state there, or nil: none was made]
 
 METRICS: Final = b"metrics"
-"""The body of a STATUS that asks for `metrics` too (`node.meter`); who does not know it answers as without."""
+"""The body of a STATUS request that also asks for metrics (`node.meter`). Older nodes ignore it."""
 
 RESULT: Final = 33  # body: see above
 NOT_LEADER: Final = 34  # body: [leader replica id or 0, term]; the request was certainly not applied
@@ -68,10 +70,8 @@ BOUNDED: Final = 2
 EVENTUAL: Final = 3
 
 # -- op codes ---------------------------------------------------------------------------------------------------------
-OP_REGISTER: Final = (
-    1  # [1]                       -> session id, for the frames that follow; in a frame of its own with
-)
-#                                                      id 0, whose session field is a random number (the same: a retry)
+OP_REGISTER: Final = 1  # [1]                       -> session id for later frames. Sent alone in a frame with id 0,
+#                                                      whose session field is a random nonce (the same one in a retry)
 OP_PUT: Final = 10  # [10, key, value]              -> revision
 OP_GET: Final = 11  # [11, key]                     -> bytes | None
 OP_DELETE: Final = 12  # [12, key]                  -> bool: existed
@@ -90,8 +90,8 @@ OP_PUT_TTL: Final = 23  # [23, key, value, ttl_ms]  -> revision
 OP_EXPIRE: Final = 24  # [24, lease | key, serial]  -> bool: existed. `serial`: see `machines.kv.leases`
 OP_SCAN: Final = 25  # [25, prefix, after, limit, id, revision, values?] -> [[key, value, ...] or their number, cursor,
 #                                                      revision]. A page of the keys at one revision
-# (`machines.kv.scans`):
-#                                                      nil in the first request, which pins it on the answering replica.
+#                                                      (`machines.kv.scans`), which is nil in the first request;
+#                                                      that request pins it on the answering replica.
 #                                                      The next page is the one after `cursor`; nil: there is none
 OP_COUNT: Final = 26  # [26, prefix]                -> int, at most PREFIX_KEYS_MAX
 OP_DELETE_PREFIX: Final = 27  # [27, prefix]        -> int: keys deleted; PREFIX_KEYS_MAX unless alone in its frame
@@ -113,11 +113,11 @@ E_TOO_LARGE: Final = 2
 E_UNKNOWN_SESSION: Final = 3  # outcome of an earlier attempt is unknown; this attempt was not applied
 E_WINDOW: Final = 4  # the id lies beyond the session's window; not applied
 E_FULL: Final = 5  # a bound of the state machine; not applied
-E_NOT_A_NUMBER: Final = 6  # the value, or what would become of it, is no number to count with; nothing was changed
-E_NO_LEASE: Final = 7  # there is no such lease, or no longer; nothing was changed
+E_NOT_A_NUMBER: Final = 6  # the value is not a counter, or the result is out of range; nothing was changed
+E_NO_LEASE: Final = 7  # the lease does not exist, or has ended; nothing was changed
 E_BAD_ARGUMENTS: Final = 9  # of an operation of version 3 or later; E_BAD_REQUEST says that it is not known at all
 E_LIMIT: Final = 8  # a limit that is a setting, named in the text; nothing was changed
-E_NO_SCAN: Final = 10  # this replica does not have the revision of that listing, or no longer; start again
+E_NO_SCAN: Final = 10  # this replica does not hold the revision of that listing; start again
 
 TTL_MS_MIN: Final = 100
 TTL_MS_MAX: Final = 30 * 24 * 3600 * 1000
@@ -129,7 +129,7 @@ OPS_MAX: Final = 16_384
 """No frame may hold more operations; a machine refuses it as a whole."""
 
 WINDOW: Final = 4_096
-"""Ids from the floor of a session on that the exactly-once table takes."""
+"""The number of ids, from a session's floor on, that the exactly-once table accepts."""
 
 LIST_COUNT_MAX: Final = 10_000
 """Keys in one page of a listing."""
@@ -138,7 +138,7 @@ PREFIX_KEYS_MAX: Final = 10_000
 """Keys that one operation of a pipeline or transaction counts or deletes."""
 
 COUNTER_MAX: Final = (1 << 63) - 1
-"""Counters lie between minus this and this."""
+"""The largest absolute value of a counter."""
 
 BOUND_MS_MAX: Final = 24 * 3600 * 1000
 """The oldest state that a BOUNDED read may ask for."""
@@ -147,13 +147,13 @@ HEAD: Final = struct.Struct("<BQ")
 HEAD_BYTES: Final = HEAD.size
 
 LOG_QUESTION: Final = struct.Struct("<H")
-"""Of a STATUS: how many of the last entries of the log to tell of, beside the rest. Who does not know it ignores it."""
+"""The body of a STATUS request that also asks about this many of the last log entries. Older nodes ignore it."""
 
 _encode = msgspec.msgpack.Encoder().encode
 encode = _encode
 decode = msgspec.msgpack.decode
 DecodeError: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-"""What decoding garbage may raise; for `except`."""
+"""The exceptions that decoding garbage may raise."""
 
 
 class Frame(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -187,18 +187,18 @@ decode_payload = msgspec.msgpack.Decoder(Payload).decode
 
 
 def encode_payload(group: int, log_time_ms: int, frames: list[bytes]) -> bytes:
-    """Data of a KIND_FRAMES entry; the frames' bytes are carried as they are."""
-    # Copied, since the log keeps it: what the encoder returns occupies half as much again as its length.
+    """Encode the data of a KIND_FRAMES entry. The frames' bytes are carried unchanged."""
+    # The log keeps this, so copy it: the encoder's result occupies one and a half times its length.
     return bytes(memoryview(_encode((group, log_time_ms, frames))))
 
 
 def encode_version(log_time_ms: int, version: int) -> bytes:
-    """Data of the entry that raises the cluster version."""
+    """Encode the data of the entry that raises the cluster version."""
     return _encode((GROUP_VERSION, log_time_ms, [_encode(version)]))
 
 
 MARK_FRAME: Final = _encode((1, 0, 0, [[OP_MARK]]))
-"""A frame that marks; it needs no session, and applying it twice does no harm."""
+"""A frame with OP_MARK. It needs no session, and applying it twice is harmless."""
 
 
 def leader_frame(ops: list[Any]) -> bytes:
@@ -207,5 +207,5 @@ def leader_frame(ops: list[Any]) -> bytes:
 
 
 def pack_head(kind: int, request: int) -> bytes:
-    """The nine bytes in front of every message between clients and nodes."""
+    """Pack the nine bytes that precede every message between clients and nodes."""
     return HEAD.pack(kind, request)

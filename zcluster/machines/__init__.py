@@ -1,10 +1,14 @@
-"""Replicated state machines: what the log's entries do to the state. Pure and deterministic.
+"""Replicated state machines: the effect of log entries on the state. Pure and deterministic.
 
-    api             the contract: apply / query / capture / restore
-    state_machine   ClusterMachine: frames in, result bodies out; the snapshot format
-    sessions        the exactly-once table
-    kv              keys and values, revision, overlay for captures, all keys in order for listings
-    plain           a machine made of somebody's plain object
+Read in this order:
 
-Not here: when to capture, where a snapshot lies on disk, who may ask (see zcluster.node and zcluster.storage).
+    api        the `Machine` contract that a replica relies on: apply, query, capture, restore
+    service    the `Service` contract that a feature implements
+    host       applies each frame exactly once and routes its operations to the services
+    sessions   the exactly-once table
+    snapshot   the format of checkpoints
+    kv         the first service: the key-value store
+    plain      a machine made from a plain object, for the simulator
+
+When to capture, where a checkpoint is stored and which replica may answer is decided in `node` and `storage`.
 """

@@ -1,7 +1,7 @@
-"""The contract of replicated state machines: pure and deterministic.
+"""The contract between a replica and its state machine.
 
-Every replica applies the same frames in the same order and must reach the same state. So: no clock (time is
-`log_time_ms`, from the log), no randomness, no iteration over sets, no dependence on hash seeds.
+Every replica applies the same frames in the same order and must reach the same state. A machine therefore uses no clock
+(its time is `log_time_ms`, from the log) and no randomness, and depends neither on the order of sets nor on hash seeds.
 """
 
 from __future__ import annotations
@@ -13,20 +13,30 @@ from zcluster.machines.service import Service
 
 
 class Snapshot(Protocol):
-    """A frozen view of a machine, taken in O(1), read out in bounded slices while the machine goes on."""
+    """A frozen view of a machine. It is taken quickly and read in bounded slices while the machine goes on."""
 
     def chunks(self) -> Iterator[bytes]:
-        """The state as self-contained chunks of at most ~64 KiB (one big value may exceed it), each made in well
-        under a millisecond. Exhausting or closing the iterator ends the view."""
+        """Yield the state as self-contained chunks of up to about 64 KiB; one large value may exceed that.
+
+        Each chunk takes well under a millisecond. Exhausting or closing the iterator ends the view.
+        """
 
     def digest(self) -> Iterator[str | None]:
-        """None after each slice of work, well under a millisecond long, then the digest of the state: the same on all
-        replicas at equal index, whatever order their keys came in. In place of `chunks`; ends the view."""
+        """Yield None after each short slice of work, and finally the digest of the state.
+
+        The digest is equal on all replicas at the same index, in whatever order their keys were inserted. Call either
+        this or `chunks`; both end the view.
+        """
 
 
 class Figures(NamedTuple):
-    """Operations that were applied and queried since the machine was made, by their codes; the keys that it has (while
-    its state is frozen: that it had then), and sessions."""
+    """Counts for metrics.
+
+    Attributes:
+        applied, queried: Operations since the machine was created or restored, by code.
+        keys: The number of keys. While a capture is open, the number at the time of the capture.
+        sessions: The number of sessions.
+    """
 
     applied: Mapping[int, int]
     queried: Mapping[int, int]
@@ -36,43 +46,49 @@ class Figures(NamedTuple):
 
 class Machine(Protocol):
     def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
-        """Apply one log entry. Returns one encoded result body per frame (see zcluster.wire). Never raises for bad
-        input: that is a result. MemoryError and RecursionError stop the node. Raises: Unfinished."""
+        """Apply one log entry, and return one encoded result body for each frame (see `zcluster.wire`).
+
+        Bad input gives an error result, never an exception. MemoryError and RecursionError stop the node.
+
+        Raises:
+            Unfinished: Only a slice of the entry is done. Call again with the same entry.
+        """
 
     @property
     def version(self) -> int:
-        """The cluster version in force (`wire.VERSION`); 1 at first, later part of the state."""
+        """The cluster version in force (see `wire.VERSION`). It starts at 1 and is part of the state."""
 
     def upgrade(self, version: int) -> None:
-        """Apply what that version knows from now on; with an older one than that in force, nothing changes."""
+        """Raise the cluster version in force. A version that is not newer changes nothing."""
 
     @property
     def services(self) -> Mapping[str, Service]:
         """The hosted services by name. `restore` replaces them with new objects."""
 
     def query(self, ops: list[Any]) -> bytes | None:
-        """Encoded result body of read-only operations on the applied state. None: that would take too long now; ask
-        again after `maintain`."""
+        """Run read-only operations on the applied state, and return the encoded result body.
+
+        Return None if that would take too long at the moment; ask again after `maintain`.
+        """
 
     def figures(self) -> Figures:
-        """For people; no part of the state."""
+        """Return counts for metrics. They are not part of the state."""
 
     def capture(self) -> Snapshot:
-        """Freeze the state after the last applied entry, in O(1). At most one capture at a time."""
+        """Freeze the state after the last applied entry. At most one capture may be open at a time."""
 
     @property
     def is_merging(self) -> bool:
-        """Whether `capture` would take long before `maintain` has done more: much was written during the last one."""
+        """Whether `capture` would be slow until `maintain` has merged the writes made during the last capture."""
 
     def take_mark(self) -> bool:
-        """Whether an OP_MARK was applied since this was last asked."""
+        """Return whether an OP_MARK was applied since the last call."""
 
     def maintain(self) -> bool:
-        """One bounded slice of background work: merging the overlay back, keeping the keys in order for listings. True
-        while there is more to do."""
+        """Do one bounded slice of background work, and return whether more remains."""
 
     def restore(self, chunks: Iterator[bytes]) -> None:
-        """Replace the whole state by what `Snapshot.chunks` gave. Raises: FormatTooNew, ValueError (damaged)."""
+        """Replace the whole state with the output of `Snapshot.chunks`. Raises: FormatTooNew, ValueError (damaged)."""
 
     def state_hash(self) -> str:
-        """Hash over the logical state, equal on all replicas at equal index; O(n), for checks only."""
+        """Hash the logical state, equally on all replicas at the same index. This is O(n), for checks only."""

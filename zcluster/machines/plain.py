@@ -1,22 +1,22 @@
-"""A replicated machine made of a plain object: adds sessions and exactly-once to ten lines of code.
+"""Turn a plain object into a replicated machine, with sessions and exactly-once.
 
     class Tickets:
         def __init__(self): self.given = 0
         def apply(self, op): self.given += 1; return self.given      # one operation; may change the state
-        def query(self, op): return self.given                       # one that only reads
+        def query(self, op): return self.given                       # one read-only operation
         def dump(self): return self.given                            # the whole state as plain data ..
         def load(self, state): self.given = state                    # .. and back
 
     machine = PlainMachine(Tickets)
 
-An operation is a list of text, bytes, whole numbers, booleans or nothing; a result is whatever MessagePack can hold,
-but not a list of a whole number and a text, which stands for an error. The object must be deterministic: no clock, no
-randomness, no iteration over a set. It must not raise for bad input: that is a result.
+An operation is a list of str, bytes, int, bool or None. A result is anything that MessagePack can hold, except a list
+of an int and a str, which means an error. The object must be deterministic: no clock, no randomness, no iteration over
+a set. For bad input it must return a result instead of raising.
 
-A capture copies the whole state, unlike that of `ClusterMachine`. The snapshot:
+Unlike `ClusterMachine`, this machine copies the whole state for a capture. The snapshot format is:
 
     chunk 0    [version, index, log time in ms, registrations, bytes of the state]
-    then       slices of the encoded state, as bytes; then lists of session rows (`Sessions.load`); then nothing (nil)
+    then       slices of the encoded state, as bytes; then lists of session rows (`Sessions.load`); then nil
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SESSIONS_MAX: Final = 10_000
 
 
 class Plain(Protocol):
-    """What is to be replicated; see the module's example."""
+    """The object to replicate. The module's docstring has an example."""
 
     def apply(self, op: list[Any], /) -> Any: ...
 
@@ -47,7 +47,12 @@ class Plain(Protocol):
 
 
 class PlainMachine(SessionMachine):
-    """Implements zcluster.machines.api.Machine around objects that `new` makes."""
+    """A `zcluster.machines.api.Machine` around a plain object.
+
+    Args:
+        new: Creates an empty object. It is called at the start and for each restore.
+        sessions_max: The number of client sessions to remember.
+    """
 
     def __init__(self, new: Callable[[], Plain], sessions_max: int = SESSIONS_MAX) -> None:
         super().__init__(lambda ops: [self._plain.apply(op) for op in ops], sessions_max)
@@ -75,7 +80,7 @@ class PlainMachine(SessionMachine):
         return PlainSnapshot(header, encode(self._plain.dump()), sessions.capture())
 
     def restore(self, chunks: Iterator[bytes]) -> None:
-        """See Machine.restore. On an error the state is what it was before."""
+        """See Machine.restore. After an error the state is unchanged."""
         contents = map(decode, chunks)
         version, index, now_ms, registrations, size_bytes = next(contents)
         if version > VERSION:

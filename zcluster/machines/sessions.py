@@ -9,14 +9,14 @@ floor are kept:
     refused │ answered: same answer    │ refused: not applied (E_WINDOW)
             │ unseen: applied once     │
 
-Sessions are registered through the log. They leave through the log too: the least recently used one when the table
-(or its memory) is full, and any that was idle for an hour of *log* time. A frame of an unknown session is refused.
-The log gives each session its id, and no id twice: if clients chose them, a registration that arrives late would
+Sessions are registered through the log, and evicted by the log too: the least recently used one when the table
+(or its memory) is full, and any session that was idle for an hour of *log* time. A frame of an unknown session is
+refused. The log assigns session ids and never reuses one. If clients chose them, a registration that arrives late would
 bring an evicted session back, empty, and old frames that arrive after it would be applied again. The client's own
 random number (nonce) only makes a retried registration find the session it has already made.
 
-Deterministic: order of use is the order of the log. `capture` copies one list of references; a session changed
-later is copied first (once a capture), so a frozen view never changes.
+The order of use is the order of the log, so it is deterministic. `capture` copies one list of references. A session
+that changes later is copied first, once for each capture, so a frozen view never changes.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from zcluster.machines.service import CHUNK_BYTES
 from zcluster.wire import E_BAD_REQUEST, E_FULL, E_UNKNOWN_SESSION, E_WINDOW, WINDOW, encode
 
 RESULT_BYTES_MAX: Final = 64 << 20
-"""Unforgotten results of one session, in bytes, beyond which its next frame is refused."""
+"""When the remembered results of one session exceed this size, its next frame is refused."""
 TABLE_BYTES_MAX: Final = 256 << 20
-"""Unforgotten results of all sessions, beyond which the least recently used sessions are evicted."""
+"""When the remembered results of all sessions exceed this size, the least recently used sessions are evicted."""
 IDLE_MS_MAX: Final = 3_600_000
 
 
 def refusal(code: int, text: str) -> bytes:
-    """Result body that refuses a whole frame."""
+    """Encode the result body that refuses a whole frame."""
     return encode({"code": code, "text": text})
 
 
@@ -90,7 +90,7 @@ class Sessions:
             self._evict()
 
     def register(self, nonce: int) -> int:
-        """The id of a new session, or of the one that this nonce has made before, if it still exists."""
+        """Return the id of a new session, or of the existing session that this nonce created."""
         session_id = self._by_nonce.get(nonce)
         if session_id is not None:
             self._touch(session_id, self._table[session_id])
@@ -105,7 +105,7 @@ class Sessions:
         return session_id
 
     def admit(self, session_id: int, frame_id: int, floor: int) -> Session | bytes:
-        """The session to apply a frame under (then `record` its result), or the body to answer without applying."""
+        """Return the session under which to apply a frame (then `record` its result), or the body to answer with."""
         session = self._table.get(session_id)
         if session is None:
             return _UNKNOWN
@@ -168,7 +168,7 @@ class Sessions:
         self._table_bytes -= forgotten
 
     def items(self) -> Iterator[tuple[int, Session]]:
-        """Sessions with their ids, least recently used first."""
+        """Iterate over the ids and sessions, least recently used first."""
         return iter(self._table.items())
 
     def hash_into(self, digest: blake2b) -> None:
@@ -179,7 +179,7 @@ class Sessions:
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
     def capture(self) -> list[tuple[int, Session]]:
-        """All sessions, least recently used first; from now on each is copied before it changes."""
+        """Return all sessions, least recently used first. From here on each is copied before it changes."""
         self._era += 1
         return list(self._table.items())
 
@@ -209,7 +209,7 @@ class Sessions:
 
 
 def session_rows(sessions: list[tuple[int, Session]]) -> Iterator[list[Any]]:
-    """Rows for Sessions.load, in lists of about CHUNK_BYTES; a session with many results spans several rows."""
+    """Yield rows for `Sessions.load` in lists of about CHUNK_BYTES. A session with many results spans several rows."""
     rows: list[Any] = []
     size_bytes = 0
     for session_id, session in sessions:

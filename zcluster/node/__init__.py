@@ -5,18 +5,20 @@
                      |
                   storage (log writer, checkpoint thread)
 
-    replica             consensus, the state and who waits for what; pure: what a simulator runs
-      requests          what clients ask for, and where it waits
+    replica             consensus, the machine and waiting requests; pure, so the simulator runs it too
+      requests          the requests of clients, and the queues in which they wait
+      duty              `LeaderDuty`: a leader's work for a service; `kv` holds the store's duties
       snapshots         checkpoints and digests of a frozen state
-      handover          when a leader gives up
+      handover          when a leader gives its leadership away
     server              the only event loop
       watchdog          runs it while a sync of the disk takes long
       connections       all its sockets
       snapshot_transfer moves a checkpoint to a replica that is too far behind
-      peers             where the others are, who has died, faults of the network
+      peers             addresses and deaths of peers, network faults
       observe           log lines, events, status
     start               from a data directory to a replica
-    backup              the state taken out of a cluster, and a new cluster that begins with it
+    features            the registered services and their duties
+    backup              takes the state out of a cluster, and seeds a new cluster with it
 
 Not here: starting processes, and tasks.
 """

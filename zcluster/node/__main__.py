@@ -81,16 +81,16 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     disk: Disk = PosixDisk()
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     store = start.open_node_store(disk, spec, node, create=create, boot_id=boot_id)
-    found, locked_at = store.recovered, time.monotonic_ns()
+    recovered, locked_at = store.recovered, time.monotonic_ns()
     start.check_usable(store, spec, node)
     wakeup = Wakeup()
     writer = Writer(store.wal, spec.settings.durability, wakeup.set)
-    incarnation = start.take_incarnation(writer, wakeup.wait, found)
+    incarnation = start.take_incarnation(writer, wakeup.wait, recovered)
     wakeup.clear()
     new_machine = partial(start.new_machine, spec)
-    start.drop_covered(found, start.core_settings(spec).retained_bytes_max)
+    start.drop_covered(recovered, start.core_settings(spec).retained_bytes_max)
     gc.disable()  # a quarter of the time that a large checkpoint takes
-    machine = start.restore_machine(disk, new_machine(), found)
+    machine = start.restore_machine(disk, new_machine(), recovered)
 
     def make_replica(verify_death: Callable[[int, int], bool], name_of: NameOf, now: Nanoseconds) -> Replica:
         return start.new_replica(
@@ -132,8 +132,8 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     gc.freeze()
     gc.enable()
     gc.set_threshold(50_000, 20, 50)
-    log(node, f"incarnation {incarnation} started, pid {pid}, log up to {start.last_index(found)}")
-    found.entries.clear()  # the core has them, and lets them go after the next checkpoint
+    log(node, f"incarnation {incarnation} started, pid {pid}, log up to {start.last_index(recovered)}")
+    recovered.entries.clear()  # the core has them, and lets them go after the next checkpoint
     return server
 
 

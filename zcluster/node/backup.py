@@ -1,4 +1,4 @@
-"""A state that outlives its cluster: how it is taken from a node, and how a new cluster begins with it.
+"""Take the state out of a cluster, and seed a new cluster with it.
 
     BARRIER, asked of the leader  ->  index I covers every acknowledged write
     the node writes a checkpoint at I or later (`wire.CHECKPOINT`)
@@ -6,9 +6,8 @@
 
     a backup file (`from_backup`) or one replica's data (`rebuild`)  ->  SeedState  ->  the same store on every node
 
-Whatever the old cluster was, the new one is another: its clients' sessions end, and its log starts in FIRST_EPOCH. A
-running replica does none of this. Who is asked, when, and what is done about a refusal is decided by the caller
-(`admin.backup`).
+The new cluster is a different one: the old clients' sessions end, and its log starts in FIRST_EPOCH. A running replica
+does none of this. The caller (`admin.backup`) decides which node to ask, when, and how to handle a refusal.
 """
 
 from __future__ import annotations
@@ -37,10 +36,9 @@ from zcluster.types import Configuration, Identity, Index, SnapshotMeta, Term
 BARRIER: Final = wire.encode([wire.LINEARIZABLE, 0, [[wire.OP_INDEX]]])
 """Body of the read whose answer, [[index, revision]], covers every write that was acknowledged before it was asked."""
 _LOOKS: Final = 5
-"""A checkpoint may be pruned between its listing and its opening, by two newer ones; not this often in a row."""
+"""Attempts to open a checkpoint, which two newer ones may push out between listing and opening it."""
 FIRST_EPOCH: Final = 1
-"""The new log starts in this epoch, whatever the old one had reached: to the old cluster it owes nothing. As a ballot
-it is below all that anybody makes."""
+"""The epoch in which the new log starts, whatever the old one had reached. It is below every ballot of a proposer."""
 
 
 def open_covering(disk: Disk, checkpoints: Path, node: str, covering: Index) -> CheckpointReader:
@@ -65,7 +63,7 @@ def manifest_of(
     spec: ClusterSpec, node: str, checkpoint: CheckpointReader, *, zcluster: str, created_ms: int
 ) -> Manifest:
     """The manifest of a backup that `node` gives. zcluster: version of the program. Raises: StorageError."""
-    meta, found = checkpoint.meta, _summary(checkpoint)
+    meta, summary = checkpoint.meta, _summary(checkpoint)
     return Manifest(
         zcluster=zcluster,
         cluster=spec.name,
@@ -75,15 +73,15 @@ def manifest_of(
         created_ms=created_ms,
         index=meta.index,
         epoch=meta.epoch,
-        revision=found.revision,
-        keys=found.keys,
+        revision=summary.revision,
+        keys=summary.keys,
         log_time_ms=meta.log_time_ms,
         settings=msgspec.structs.asdict(spec.settings),
     )
 
 
 def _summary(checkpoint: CheckpointReader) -> SnapshotSummary:
-    """Of its first and its last chunk: the processor is needed elsewhere, and `inspect` reads everything."""
+    """Summarize a checkpoint from its first and last chunk, to save processor time. `inspect` reads all of it."""
     try:
         first, last = None, b""
         for last in checkpoint.chunks():
@@ -108,18 +106,18 @@ class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine | None = None) -> Rebuilt:
-    """The state that one replica's data hold, all of its log applied up to the first gap, whether committed or not.
+    """Rebuild the state from one replica's data, applying its log up to the first gap, committed or not.
 
-    Only for making a new cluster of it when the old one has lost its majority: what one replica's log holds may have
-    been committed and acknowledged, and nobody is left who knows better, so all of it counts.
+    Use this only to seed a new cluster after the old one has lost its majority. Any entry in the log may have been
+    committed and acknowledged, and no replica is left to tell, so all of them count.
 
     `machine`: a new one, to be filled. Raises: StorageError (nothing can be read), FormatTooNew.
     """
-    found = store.recovered
+    recovered = store.recovered
     settings = spec.settings
     machine = machine or machine_for(settings)
-    meta, path = found.checkpoint, found.checkpoint_path
-    if found.wiped:  # the log is lost as a whole; a checkpoint may be left
+    meta, path = recovered.checkpoint, recovered.checkpoint_path
+    if recovered.wiped:  # the log is lost as a whole; a checkpoint may be left
         for info in list_checkpoints(disk, store.checkpoints):
             try:
                 meta, path = verify(disk, info.path, spec.cluster_id), info.path
@@ -127,14 +125,14 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
             except Corrupt:
                 continue
         else:
-            raise StorageError(f"{store.directory}: neither the log nor a checkpoint can be read ({found.damage})")
+            raise StorageError(f"{store.directory}: neither the log nor a checkpoint can be read ({recovered.damage})")
     if path is not None:
         try:
             machine.restore(read_checkpoint(disk, path))
         except ValueError as error:
             raise StorageError(f"{path}: {error}") from None
     last = meta or SnapshotMeta(0, 0, Configuration())
-    entries = [] if found.wiped else [entry for entry in found.entries if entry.index > last.index]
+    entries = [] if recovered.wiped else [entry for entry in recovered.entries if entry.index > last.index]
     applied = Applied(machine, last)
     for entry in entries:
         if entry.index != applied.index + 1:
@@ -148,7 +146,7 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
         epoch=applied.epoch,
         log_time_ms=applied.meta.log_time_ms,
         checkpoint_index=last.index,
-        lost=str(found.damage) if found.damage is not None else None,
+        lost=str(recovered.damage) if recovered.damage is not None else None,
         left_out=sum(entry.index > applied.index for entry in entries),
     )
 
@@ -163,7 +161,7 @@ class SeedState(msgspec.Struct, frozen=True):
 
 
 def from_backup(backup: Backup, settings: Settings) -> SeedState:
-    """What a backup holds, for a cluster with these settings. Raises: DamagedBackup, FormatTooNew, ValueError."""
+    """Load a backup for a cluster with these settings. Raises: DamagedBackup, FormatTooNew, ValueError."""
     machine = machine_for(settings)
     machine.restore(backup.chunks())
     return SeedState(machine, backup.manifest.index, backup.manifest.log_time_ms)

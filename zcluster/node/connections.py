@@ -212,7 +212,7 @@ class SnapshotSender:
         self._sending: dict[ReplicaId, _Sending] = {}
 
     def start(self, to: ReplicaId, endpoint: str, envelope: Envelope, term: int, meta: SnapshotMeta, now: int) -> bool:
-        """Begin (anew). False: that checkpoint is not here any more, or nothing gets there."""
+        """Start or restart a transfer. Return False if the checkpoint is gone or the peer is unreachable."""
         self.stop(to)
         if self._is_cut(to):
             return False

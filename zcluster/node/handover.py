@@ -5,7 +5,7 @@
     lagging loop   three turns of half an election timeout or more within ten seconds
     preference     another replica is preferred, is heard, and has kept up for a while
 
-Why these. A stuck disk that stops everybody is no reason to move: then nothing commits, and nobody could elect anybody.
+A stuck disk that stops all replicas is no reason to hand over: nothing commits then, and no election could succeed.
 A loop that hangs for longer is replaced by its followers' timeouts; here it is about one that hangs again and again.
 A preferred leader that was given up for one of these reasons would be back, and be given up again, in a circle: each
 time that this replica hands back, it waits twice as long for the next.
@@ -34,7 +34,7 @@ class HandoverPolicy:
     """When one replica lets another one lead.
 
     Args:
-        preferred: who should lead if it can; 0: nobody in particular.
+        preferred: the replica that should lead if it can; 0: no preference.
         election_timeout: NEVER: no strain is a reason.
     Attributes:
         tolerance: how long a stuck disk, or one turn of the loop, may take before it counts.
@@ -94,7 +94,7 @@ class HandoverPolicy:
         self._preferred = preferred if preferred != self._me else NO_REPLICA
 
     def next_deadline(self, core: Consensus) -> Nanoseconds:
-        """When `maybe_hand_over` wants to be called; NEVER if somebody else leads, or nobody is preferred."""
+        """Return when to call `maybe_hand_over`; NEVER on a follower, or without a preferred leader."""
         return self._look_at if self._preferred and core.is_leader else NEVER
 
     def maybe_hand_over(self, core: Consensus, now: Nanoseconds) -> bool:

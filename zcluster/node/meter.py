@@ -1,10 +1,10 @@
-"""What a node counts for those who watch it from elsewhere (`zcluster.metrics`): since its start, and only upwards.
+"""A node's counters for `zcluster.metrics`. They start with the process and only increase.
 
-    _feed          --asked--> who asked when --answered--> how long it took, by the kind of request
+    _feed          --asked--> arrival times --answered--> durations, by the kind of request
     EventRecorder  --leads--> operations applied while this node led: each is counted by one node of the cluster
 
-All this together costs a write about a microsecond: what comes in one turn of the loop has come at one time, and
-buckets are fixed. It is told in a STATUS whose body is METRICS; older nodes answer that as any other STATUS.
+Counting costs a write about a microsecond, because the requests of one turn share a timestamp and the buckets are
+fixed. A STATUS request with the body METRICS returns the counters; older nodes answer it like any other STATUS.
 
 Threads: the event loop's.
 """
@@ -23,7 +23,7 @@ from zcluster.operations import TABLE
 from zcluster.types import Nanoseconds
 
 ASKED_MAX: Final = 20_000
-"""Requests whose answers are awaited here. Some never get one: they got lost with a leader."""
+"""The limit on requests that await an answer. Some never get one, because they were lost with a leader."""
 
 READS: Final = {
     bytes([wire.LINEARIZABLE]): "read",
@@ -38,7 +38,7 @@ _unpack: Final = wire.HEAD.unpack
 
 
 class Meter:
-    """See above."""
+    """Request durations, refusals and operation counts."""
 
     def __init__(self) -> None:
         self._asked: dict[tuple[bytes, int], tuple[Nanoseconds, Histogram]] = {}
@@ -50,7 +50,7 @@ class Meter:
         self._queried: tuple[Machine | None, Counter[int]] = None, Counter()  # as far as they are in `_served`
 
     def asked(self, requests: Iterable[tuple[bytes, int, int, bytes]], now: Nanoseconds) -> None:
-        """These have come: (client, kind, its number, body)."""
+        """Record the arrival of requests: (client, kind, request number, body)."""
         asked = self._asked
         for client, kind, request, body in requests:
             if kind == wire.WRITE:
@@ -65,7 +65,7 @@ class Meter:
             asked.clear()
 
     def answered(self, replies: Iterable[tuple[bytes, bytes, bytes]], now: Nanoseconds) -> None:
-        """These have left: (client, head, body)."""
+        """Record that replies were sent: (client, head, body)."""
         asked = self._asked
         for client, head, _ in replies:
             kind, request = _unpack(head)
@@ -81,8 +81,7 @@ class Meter:
                 self._refused[kind] += 1
 
     def leads(self, leading: bool, machine: Machine) -> None:
-        """This node begins to serve as the leader of a term, or ceases to. What it applied before, others have served,
-        or it was read from its own log."""
+        """Record that this node starts or stops leading. Operations applied as a follower are not counted."""
         applied = Counter(machine.figures().applied)
         if self._before is not None:
             self._served += applied - self._before
@@ -100,7 +99,7 @@ class Meter:
         for code, count in self._served.items():
             if code in TABLE and TABLE[code].in_metrics:
                 operations[TABLE[code].name] += count
-        requests = {READS[byte]: found.describe() for byte, found in self._reads.items()}
+        requests = {READS[byte]: histogram.describe() for byte, histogram in self._reads.items()}
         return {
             "requests": {"write": self._writes.describe(), "keep_alive": self._keep_alives.describe(), **requests},
             "refused": {REFUSALS[kind]: count for kind, count in self._refused.items()},

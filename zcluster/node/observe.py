@@ -1,6 +1,6 @@
-"""What a node says about itself: lines in its log, events in the cluster's event file, and its status.
+"""A node's reports about itself: its log lines, its events in the cluster's event file, and its status.
 
-Everything here only looks. Threads: that of the event loop; `log` may be called from any.
+This module only observes. It runs in the event loop's thread, except that any thread may call `log`.
 """
 
 from __future__ import annotations
@@ -47,18 +47,18 @@ class EventRecorder:
     """Looks at the replica after each turn and records in the cluster's event file (`zcluster.events`) what has
     changed: elections, leaders, members, slow syncs and so on. It decides nothing.
 
-    Time without service, as the leader sees it that serves after it. It begins when a leader was last *seen to serve*
-    from here: something was committed, or a majority confirmed a round of heartbeats; one that is only heard may be cut
-    off from the others. It ends, where somebody new leads, when the first entry of the new term is applied, and where
-    the same one goes on, when it is seen to serve again. One process measures with one clock, so it is an upper bound:
-    in an idle cluster it may be too long by two heartbeats. If the old leader is known to have exited, the time since
-    that was noticed is told beside it. Who was started meanwhile begins with what the event file says of the last
-    leader.
+    The leader that serves after an outage measures its length. The outage begins when this node last *saw a leader
+    serve*: an entry was committed, or a majority confirmed a round of heartbeats. Merely hearing a leader is not
+    enough, since it may be cut off from the others. Under a new leader the outage ends when the first entry of the new
+    term is applied; under the same leader, when it is seen to serve again. One process measures with one clock, so the
+    result is an upper bound; in an idle cluster it may be too long by two heartbeats. If the old leader is known to
+    have exited, the time since that was noticed is reported too. A process that started during the outage takes its
+    beginning from the event file.
 
     Args:
         name_of: replica id -> node name; None for one that is not known.
-        interruption: a leader that is not seen to serve for so long, and then is, did not serve meanwhile. More than
-            two heartbeats, so that one that was lost or late is none.
+        interruption: a gap of this length in a leader's service counts as an outage. It must exceed two heartbeats,
+            so that one lost or late heartbeat does not count.
         before: the last leader before this process, and when it ceased to serve; None: not known.
         on_lead: told when this node begins to serve as the leader of a term (True), and when it is none any more.
     """
@@ -106,8 +106,7 @@ class EventRecorder:
         self._events.record(event, self._node, **facts)
 
     def metrics(self) -> dict[str, Any]:
-        """Counts since the start: events by their names, how often this node took over, for how long nobody had served
-        whenever it began to (again), and how long the log's syncs took."""
+        """Return the totals since the start: events by name, takeovers, outage time, and durations of log syncs."""
         return {
             "events": self._counts,
             "leader_changes": self._leader_changes,
@@ -125,7 +124,7 @@ class EventRecorder:
         self.record("peer_exited", peer=self._name(peer))
 
     def observe(self, now: Nanoseconds, completion: Completion, stopped: Nanoseconds = 0) -> None:
-        """After a turn. Cheap as long as nothing has changed. `stopped`: so long this process did not run before it."""
+        """Record what the last turn changed. `stopped` is how long this process was suspended before it."""
         core = self._replica.core
         self._stopped = self._stopped or stopped > 0
         if self._seen != (core.term, core.leader):
@@ -134,7 +133,7 @@ class EventRecorder:
             if self._replica.applied.epoch == core.term:
                 self._serves(now, self._served, **self._taking_over)
         elif core.leader == self._me and len(self._replica.applied.configuration.voters) == 1:
-            if stopped:  # nobody else has to confirm anything
+            if stopped:  # a single voter needs no confirmation
                 self._serves(now, now - stopped, term=core.term, resumed=True)
             self._served = now
         elif core.leader and self._evidence != (core.commit_index, core.quorum_time):
@@ -158,7 +157,7 @@ class EventRecorder:
             self.record("repaired")
 
     def _serves(self, now: Nanoseconds, since: Nanoseconds | None, **facts: Any) -> None:
-        """This leader serves (again); nobody was seen to since then, if it is known."""
+        """Record that this leader serves, after an outage that began at `since`, if that is known."""
         times = {"without_service_ms": since, "since_exit_ms": self._exit_noticed}
         measured = {name: round((now - begin) / MS, 1) for name, begin in times.items() if begin is not None}
         self.record("leader", **facts, **measured)
@@ -276,7 +275,7 @@ LOG_MAX: Final = 500
 
 
 def describe_log(replica: Replica, completion: Completion, count: int) -> dict[str, Any]:
-    """The end of the log, for whoever draws it; with a status only if it is asked for.
+    """Describe the end of the log, for displays. A status includes this only on request.
 
     Returns: "log": {"first": first index that is still here, "last": last one, "durable": up to here it is on disk,
         "runs": [[first, last, term or ballot], ...] of the last `count` entries; slots that hold nothing are left out}.

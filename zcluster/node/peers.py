@@ -29,7 +29,7 @@ class AddressBook:
         configuration in force --expect--> all known: nothing to do
                                       \\-> a stranger --refresh, until it is known--> the description as it is by now
 
-    Whoever adds a member writes it into the description before it asks for the change (`supervisor.reconcile`). So a
+    The supervisor writes a new member into the description before it asks for the change (`supervisor.reconcile`). So a
     configuration that names a stranger means that the description has changed, or, on a slow disk, is about to.
 
     `spec`: the description. `refresh_at`: when `refresh` is due; NEVER: no member is a stranger.
@@ -109,14 +109,14 @@ class DeathWatch:
 
 
 class InjectedFaults(Generic[MessageT]):
-    """The faults that somebody has ordered for this replica's network. `faults` stands between it and its links.
+    """The faults injected into this replica's network. `faults` stands between it and its links.
 
     A rule about one peer ends with that peer's process. `DeathWatch` cannot tell: it knows only who has spoken to us.
 
     Args:
         send: hands a message to the link of a replica.
         name_of: the node that a replica is now; members come and go.
-        ended: told when rules end that nobody lifted: `code`, `why` in words, and how many are `left`.
+        ended: called when rules end by themselves, with `code`, `why` in words, and how many are `left`.
     """
 
     def __init__(
@@ -134,7 +134,7 @@ class InjectedFaults(Generic[MessageT]):
         self._watches: dict[ReplicaId, ProcessWatch] = {}  # the processes that rules are about
 
     def order(self, body: bytes, now: Nanoseconds) -> tuple[int, Any]:
-        """Do to our own network what somebody asks for. Returns: kind and content of the answer."""
+        """Apply a request to inject or lift network faults. Returns: kind and content of the answer."""
         try:
             order = decode_order(body)
         except wire.DecodeError as error:

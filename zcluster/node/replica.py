@@ -1,15 +1,16 @@
-"""The replica: consensus + state machine + who waits for what. Pure: no clock, no disk, no socket.
+"""The replica: consensus, the state machine and the waiting requests. Pure: no clock, no disk, no socket.
 
     client frames --+                                   +--> messages to peers (now, or once persisted)
     peer messages --+--> inputs ... --> turn() --> Effects --> batches for the log writer
     disk done     --+                                   +--> replies to clients
     deadlines     --+                                   +--> checkpoints to write or to send, log to trim
 
-Inputs only take in; `turn` lets all that has come in take effect: every client frame that is waiting becomes part of
-ONE log entry (its bytes untouched), then the core's `Ready`s are carried over into `Effects`.
+Inputs are only recorded, and `turn` lets them take effect. All waiting client frames become ONE log entry, with their
+bytes untouched. Then the core's `Ready`s are carried over into `Effects`. Services add their own work to a leader's
+turn as duties (`node.duty`).
 
-Invariants: an entry is applied once, in order; a reply leaves only after its entry was applied (hence committed); what
-consensus wants to send after persisting leaves only after `persisted` said so; a read is served at or after its index.
+Invariants: each entry is applied once, in order. A reply leaves only after its entry was applied, and hence committed.
+A message that must wait for the disk leaves only after `persisted`. A read is served at or after its index.
 """
 
 from __future__ import annotations
@@ -68,13 +69,15 @@ from zcluster.types import (
 
 APPLY_BYTES: Final = 1 << 20
 APPLY_DELAY: Final[Nanoseconds] = 20 * MS
-"""While entries keep coming, a follower applies them this much later at most, many in one go: that spares it a turn
-for each. A heartbeat that commits more ends the wait, and so does any request of a client."""
+"""While entries keep arriving, a follower delays applying them by up to this long, which saves a turn for each.
+
+A heartbeat that commits more ends the delay, and so does any client request.
+"""
 NO_CLIENT: Final[Waiter] = (b"", 0)  # the waiter of a frame that the replica writes itself
 
 Addressed = tuple[ReplicaId, AnyMessage]
 NameOf = Callable[[ReplicaId], str | None]
-"""Replica id -> the node that it is now; None: not known."""
+"""Maps a replica id to the current name of its node, or to None if that is unknown."""
 
 
 def unnamed(replica: ReplicaId) -> str | None:
@@ -82,7 +85,7 @@ def unnamed(replica: ReplicaId) -> str | None:
 
 
 class EffectHandler(Protocol):
-    """The loop around a replica, the server's or the simulator's: it does what `Effects` ask for."""
+    """The loop around a replica, in the server or the simulator. It carries out `Effects`."""
 
     def send_messages(self, messages: list[Addressed]) -> None: ...
 
@@ -102,21 +105,22 @@ class EffectHandler(Protocol):
 
 
 class Effects:
-    """What the loop is to carry out, in this order.
+    """The actions that the loop must carry out, in this order.
 
     Args:
-        name_of: for what is said to people.
+        name_of: Names the nodes in error messages.
+
     Attributes:
-        hands_over: why this replica begins to give its leadership away by itself, if it does: code, text.
-        configuration: who there is to be reached, from now on.
-        messages: to peers, which may leave at once.
-        writes: batches for the log writer, in the order of their `seq`.
-        replies: (client, head, body).
-        announce: tell all clients who leads, since which term.
-        snapshot_sends: the checkpoint that a replica needs; `snapshot_status` follows.
-        compacted: checkpoints before this one, and the log up to it, may go.
-        capture: write this checkpoint, then `checkpoint_done`.
-        digest: work this digest out in slices, then `digest_done`.
+        hands_over: The code and text of the reason, if this replica starts to give its leadership away.
+        configuration: The new members, which must be reachable from here on.
+        messages: Messages to peers that may leave at once.
+        writes: Batches for the log writer, in the order of their `seq`.
+        replies: (client, head, body) of each reply.
+        announce: The leader and its term, to be sent to all clients.
+        snapshot_sends: Checkpoints that other replicas need. Call `snapshot_status` afterwards.
+        compacted: The checkpoints before this one, and the log up to it, may be deleted.
+        capture: Write this checkpoint, then call `checkpoint_done`.
+        digest: Compute this digest in slices, then call `digest_done`.
     """
 
     __slots__ = (
@@ -147,7 +151,7 @@ class Effects:
         self.compacted: SnapshotMeta | None = None
 
     def carry_out(self, handler: EffectHandler) -> None:
-        """Messages go first: the disks of others work beside our own."""
+        """Pass the effects to `handler`. Messages go first, so that the peers' disks work in parallel with ours."""
         if self.messages:
             handler.send_messages(self.messages)
         if self.writes:
@@ -174,7 +178,7 @@ class Effects:
         self.reply(waiter, wire.RESULT, wire.encode(content))
 
     def refuse(self, waiter: Waiter, error: NotLeader | Busy | InvalidInput) -> None:
-        """Nothing was changed, and the error says what to do: ask another one, ask later, or do not ask that."""
+        """Refuse a request that changed nothing. The error says whether to ask another node, retry or give up."""
         if isinstance(error, NotLeader):
             self.reply(waiter, wire.NOT_LEADER, wire.encode([error.leader, error.term]))
             return
@@ -193,12 +197,12 @@ class Effects:
 
 
 class AfterPersistQueue:
-    """Messages that wait for the disk: each leaves once the write it speaks of is persisted.
+    """Messages that wait for the disk. Each leaves once the write that it reports is persisted.
 
-    In the order of the writes (`seq` never falls), and of sending within one. A disk that stalls makes no write go
-    away, while a leader that gets no answer asks again at every heartbeat. So of the messages that wait for the same
-    write only the newest of each kind to each receiver is kept: the older ones may as well have been lost on the way,
-    which every receiver copes with. An acknowledgement is not newer than one of more.
+    They leave in the order of the writes (`seq` never falls), and in sending order within one write. While the disk
+    stalls, a leader that gets no answer asks again at every heartbeat. So among the messages that wait for one write,
+    only the newest of each kind to each receiver is kept; receivers cope with lost messages anyway. An acknowledgement
+    never replaces one that acknowledges more.
     """
 
     def __init__(self) -> None:
@@ -209,7 +213,7 @@ class AfterPersistQueue:
         return sum(len(messages) for _, messages in self._waiting)
 
     def add(self, seq: int, messages: Sequence[Addressed]) -> Sequence[Addressed]:
-        """Keep `messages` until everything up to `seq` is persisted. Returns: what may leave at once."""
+        """Keep `messages` until everything up to `seq` is persisted. Return those that may leave at once."""
         if seq <= self._persisted:
             return messages
         if not self._waiting or self._waiting[-1][0] != seq:
@@ -223,7 +227,7 @@ class AfterPersistQueue:
         return ()
 
     def persisted(self, seq: int) -> list[Addressed]:
-        """What may leave now that everything up to `seq` is persisted."""
+        """Record that everything up to `seq` is persisted, and return the messages that may leave."""
         self._persisted = seq
         free: list[Addressed] = []
         while self._waiting and self._waiting[0][0] <= seq:
@@ -239,18 +243,17 @@ def _says_more(earlier: AnyMessage, later: AnyMessage) -> bool:
 
 
 class Applied:
-    """What one replica has applied: a machine, and its place in the log.
+    """The applied state of one replica: a machine, and its position in the log.
 
         entry n + 1 --apply--> results      machine, index, epoch, log time, configuration --meta--> names a checkpoint
         a received checkpoint --replace-->   of exactly that
 
-    Every entry is applied once, in the order of the log. Log time never falls, whatever the clocks of successive
-    leaders say. An entry that this version does not understand stops the node: who skipped it would hold another state
-    than the others from then on. The same rules hold for a running replica and for who reads a dead node's log
-    (`backup.rebuild`).
+    Every entry is applied once, in log order. Log time never falls, whatever the clocks of successive leaders say. An
+    entry that this version does not understand stops the node, because skipping it would make the state diverge. The
+    same rules hold for a running replica and for reading a dead node's log (`backup.rebuild`).
 
     Attributes:
-        machine: the state; only `apply` and `replace` change what it says.
+        machine: the state; only `apply` and `replace` change it.
         index, epoch: of the entry applied last; 0: nothing.
         configuration: the committed one, as of that entry; a new object whenever it changed.
         knows: the newest cluster version that can be applied here.
@@ -264,7 +267,7 @@ class Applied:
         self.replace(machine, meta)
 
     def replace(self, machine: Machine, meta: SnapshotMeta) -> None:
-        """Replace all of it by a checkpoint's."""
+        """Replace the whole state with that of a checkpoint."""
         self.machine = machine
         self.index: Index = meta.index
         self.epoch: Term = meta.epoch
@@ -272,10 +275,11 @@ class Applied:
         self._log_time_ms = meta.log_time_ms
 
     def apply(self, entry: Entry) -> Sequence[bytes]:
-        """The next entry of the log takes effect.
+        """Apply the next log entry, and return the encoded result of each of its frames, if it has any.
 
-        Returns: the encoded result of each of its frames; nothing for entries of other kinds.
-        Raises: Unfinished: apply it again; FormatTooNew, and whatever the machine raises. Nothing has advanced then.
+        Raises:
+            Unfinished: Call again with the same entry.
+            FormatTooNew: The entry needs newer code. As with any exception, the position has not advanced.
         """
         assert entry.index == self.index + 1, f"entry {entry.index} after {self.index}"
         results: Sequence[bytes] = ()
@@ -309,7 +313,7 @@ class Applied:
 
     @property
     def meta(self) -> SnapshotMeta:
-        """What a checkpoint of this very state is called."""
+        """The description of a checkpoint of the current state."""
         return SnapshotMeta(self.index, self.epoch, self.configuration, self._log_time_ms)
 
 
@@ -322,15 +326,15 @@ def _decode_configuration(entry: Entry) -> Configuration:
 
 
 def _too_new(entry: Entry, what: str) -> FormatTooNew:
-    return FormatTooNew(f"entry {entry.index} {what}: written by a newer zcluster; upgrade")
+    return FormatTooNew(f"entry {entry.index} {what}: written by a newer zcluster; upgrade zcluster")
 
 
 class Replica:
-    """One member of the cluster. See the module's drawing; every `now` is monotonic, sampled after the last frame.
+    """One member of the cluster. Every `now` is monotonic time, sampled after the last frame was received.
 
-    To be looked at from outside, and changed here alone: `applied` (the state, and how far it is), `checkpoints`,
-    `digests`. `versions`: the newest cluster version that each peer knows, by what its process says of itself; to be
-    kept up to date from outside.
+    Attributes:
+        applied, checkpoints, digests, duties: For the loop to read, not to change.
+        versions: The newest cluster version that each peer reports knowing. The loop keeps this up to date.
     """
 
     def __init__(
@@ -365,7 +369,7 @@ class Replica:
         """
         self.core = core
         self.cluster_id = cluster_id
-        self.applied_total = 0  # frames, in this life
+        self.applied_total = 0  # frames applied in this incarnation
         self.applied = Applied(machine, applied, knows)
         self.checkpoints = Checkpoints(policy, applied.index, now)
         self.digests = Digests(digest_interval, now)
@@ -396,7 +400,7 @@ class Replica:
 
     # -- inputs -------------------------------------------------------------------------------------------------------
     def client_message(self, client: bytes, kind: int, request: int, body: bytes, now: Nanoseconds) -> None:
-        """One request. Every request gets an answer unless it got lost with a leader: then the client asks again."""
+        """Take one request. It gets an answer unless it is lost with a leader, in which case the client retries."""
         waiter = client, request
         if self._apply_at:
             self._apply()
@@ -430,18 +434,20 @@ class Replica:
             self.core.step(sender, incarnation, message, now)
 
     def persisted(self, seq: int, now: Nanoseconds) -> None:
-        """The log writer is done with all batches up to `seq`."""
+        """Record that the log writer has finished all batches up to `seq`."""
         self.core.persisted(seq, now)
         self._out.messages += self._after_persist.persisted(seq)
 
     def take_messages(self) -> list[Addressed]:
-        """What `persisted` has set free, for a loop that sends it ahead of the turn; else it is among the effects."""
+        """Take the messages that `persisted` has released, to send them ahead of the next turn's effects."""
         messages, self._out.messages = self._out.messages, []
         return messages
 
     def needs_turn(self, now: Nanoseconds) -> bool:
-        """After `persisted` and `take_messages` alone: whether anything else follows from them. Mostly nothing does:
-        a leader still waits for a follower, and a follower has answered."""
+        """Return whether a turn is needed after `persisted` and `take_messages`.
+
+        Usually it is not: a leader still waits for a follower, and a follower has already answered.
+        """
         ready = self.core.ready()
         if ready is not None:
             self.now = now
@@ -457,24 +463,24 @@ class Replica:
             self._out.hands_over = "preferred_leader", "the preferred leader has caught up"
 
     def prefer(self, preferred: ReplicaId) -> None:
-        """Who is to lead if it can, from now on; 0: nobody in particular."""
+        """Set the replica that should lead when it can. 0 means no preference."""
         self._handover.prefer(preferred)
 
     def strained(self, stuck_since: Nanoseconds, late: Nanoseconds, now: Nanoseconds) -> tuple[str, str] | None:
-        """How the disk and the loop do (`HandoverPolicy`). Returns: why leadership is being handed over, if it is."""
+        """Report delays of the disk and the loop (see `HandoverPolicy`). Return the reason if a handover begins."""
         return self._handover.strained(self.core, stuck_since, late, now)
 
     def install(
         self, sender: ReplicaId, incarnation: int, message: InstallSnapshot, machine: Machine, now: Nanoseconds
     ) -> None:
-        """A received checkpoint, complete on disk and already restored into `machine`. Dropped if it is too old."""
+        """Install a received checkpoint that is on disk and restored into `machine`, unless it is too old."""
         self.core.step(sender, incarnation, message, now)
         self._drain(machine, message.meta)
 
     def checkpoint_done(
         self, meta: SnapshotMeta, error: Exception | None, now: Nanoseconds, size_bytes: int = 0
     ) -> None:
-        """The checkpoint asked for by `Effects.capture` is durable, or failed (then the log is simply kept)."""
+        """Record that the checkpoint of `Effects.capture` is durable, or has failed; then the log is kept."""
         if error is None:
             self._checkpoint_complete(meta)
         waiters = self.checkpoints.end(now, meta.index, size_bytes=size_bytes, failed=error is not None)
@@ -485,15 +491,18 @@ class Replica:
                 self._out.fail(waiter, f"checkpoint failed: {error}")
 
     def digest_done(self, index: Index, digest: str | None) -> None:
-        """What `Effects.digest` asked for; None: it was given up."""
+        """Record the result of `Effects.digest`. None means that the digest was abandoned."""
         self.digests.done(index, digest)
 
     def snapshot_status(self, replica: ReplicaId, ok: bool, now: Nanoseconds) -> None:
         self.core.snapshot_status(replica, ok, now)
 
     def capture_now(self, now: Nanoseconds) -> bool:
-        """Ask for a checkpoint of what is applied. False: there is nothing new, one is being written, or it would say
-        that there are no members, because this newcomer has not come to the entry that names them."""
+        """Start a checkpoint of the applied state, and return whether that was possible.
+
+        It is not if nothing is new, if the state is frozen or half applied, or if this replica has just joined and has
+        not yet applied the entry that names the members.
+        """
         if self.checkpoints.capturing is not None or self.digests.running is not None or self._unfinished:
             return False
         if self.applied.index == self.checkpoints.index or not self.applied.configuration.voters:
@@ -521,7 +530,7 @@ class Replica:
 
     # -- the turn -----------------------------------------------------------------------------------------------------
     def turn(self, now: Nanoseconds, wall_ms: int) -> Effects:
-        """Let everything that came in take effect. Call after each batch of inputs."""
+        """Let all inputs take effect. Call this after each batch of inputs."""
         self.now = now
         core, reads, digests = self.core, self._reads, self.digests
         if now >= digests.due and core.is_leader and digests.wants_mark(self.applied_total, now):
@@ -560,7 +569,7 @@ class Replica:
         return out
 
     def _propose(self, now: Nanoseconds, wall_ms: int) -> bool:
-        """One entry of the waiting frames. True if there may be room for another."""
+        """Propose the waiting frames as one entry. Return whether there may be room for another."""
         if not self.core.is_leader:
             self._redirect(self._backlog.clear())
             return False
@@ -581,7 +590,7 @@ class Replica:
         return True
 
     def _raise_version(self, now: Nanoseconds, wall_ms: int) -> None:
-        """Once every member knows a newer cluster version than the one in force, an entry of the log begins it."""
+        """Propose a newer cluster version once every member knows it."""
         term, index = self._raising
         if term == self.core.term and index > self.applied.index:
             return
@@ -594,7 +603,7 @@ class Replica:
                 self._raising = term, index
 
     def _propose_own(self, frame: bytes, now: Nanoseconds, wall_ms: int) -> Index | None:
-        """Propose a frame that no client waits for. Returns: its index; None: it was refused."""
+        """Propose a frame that no client waits for. Return its index, or None if it was refused."""
         try:
             return self.core.propose(wire.encode_payload(0, wall_ms, [frame]), now)[0]
         except (NotLeader, Busy):
@@ -611,7 +620,7 @@ class Replica:
                 self._proposals.add_change(index, self.core.term, change, waiter)
 
     def _redirect(self, waiting: Sequence[Waiter]) -> None:
-        """What they asked for was not done here; they are to ask the leader."""
+        """Tell these clients that their requests were not applied here, and that they must ask the leader."""
         if not waiting:
             return
         error = NotLeader(self.core.leader, self.core.term)
@@ -619,7 +628,7 @@ class Replica:
             self._out.refuse(waiter, error)
 
     def _drain(self, machine: Machine | None, installed: SnapshotMeta | None) -> None:
-        """Carry every Ready of the core over. `machine`: restored from `installed`, in case the core takes it."""
+        """Process every Ready of the core. `machine` is restored from `installed`, in case the core accepts that."""
         while (ready := self.core.ready()) is not None:
             self._take_ready(ready, machine, installed)
         if self._reads.count:
@@ -656,7 +665,7 @@ class Replica:
             self._redirect([waiter for waiter, _ in self._reads.failed(token)])
 
     def _replace_state(self, machine: Machine, meta: SnapshotMeta) -> None:
-        """Replace the state by a received checkpoint. A capture of the old state still counts for nothing newer."""
+        """Replace the state with a received checkpoint. A running capture still covers only the old state."""
         assert meta.index > self.applied.index, "a checkpoint must not take the state back"
         self.applied.replace(machine, meta)
         for duty in self.duties:
@@ -668,8 +677,7 @@ class Replica:
         self._checkpoint_complete(meta)
 
     def _apply(self) -> None:
-        """Apply what is committed, as much as this turn may: a log that is replayed at the start has many megabytes,
-        and heartbeats must not wait for it."""
+        """Apply committed entries up to this turn's budget, so that replaying a long log delays no heartbeat."""
         self._apply_at = 0
         apply, take_proposal = self.applied.apply, self._proposals.take
         while self._committed and self._apply_room > 0:
@@ -698,7 +706,7 @@ class Replica:
             self._out.digest = (index, self.applied.machine.capture())
 
     def _answer_proposal(self, proposal: Proposal, entry: Entry, results: Sequence[bytes]) -> None:
-        """`entry`, which gave `results`, has taken the place of `proposal`."""
+        """Answer the clients of `proposal`, now that `entry` was applied at its index with `results`."""
         if not proposal.is_done_by(entry, self.applied.configuration):
             self._redirect(proposal.waiting)  # another leader's entry: ours is certainly not in the log
         elif proposal.change is not None:
@@ -709,7 +717,7 @@ class Replica:
                 self._out.reply(waiter, wire.RESULT, body)
 
     def _answer_read(self, read: Read) -> bool:
-        """False: not now."""
+        """Answer a read. Return False if the machine has deferred it."""
         waiter, asked = read
         if isinstance(asked, list):
             body = self.applied.machine.query(asked)
@@ -724,7 +732,7 @@ class Replica:
             self._changes.append((waiter, asked))
         return True
 
-    # -- requests: each answers, or raises what `client_message` answers ----------------------------------------------
+    # -- requests: each one answers, or raises an error that `client_message` sends -----------------------------------
     def _take_write(self, waiter: Waiter, body: bytes) -> None:
         if self._backlog.full:
             raise Busy("too many writes are waiting")
@@ -750,17 +758,17 @@ class Replica:
         self._out.reply(waiter, wire.LEADER, wire.encode([self.core.leader, self.core.term]))
 
     def _take_checkpoint(self, waiter: Waiter, body: bytes) -> None:
-        """`body`: an index that the checkpoint must cover; without one, all that is applied here by now."""
+        """Queue a request for a checkpoint that covers the index in `body`, or else the applied index."""
         covering = decode_number(body, "a request for a checkpoint") if body else self.applied.index
         self._check_in_log(covering)
         if not self.checkpoints.ask(waiter, covering):
-            raise Busy("too many wait for a checkpoint")
+            raise Busy("too many requests are waiting for a checkpoint")
 
     def _take_verify(self, waiter: Waiter, body: bytes) -> None:
         index = decode_number(body, "a request to verify")
         self._check_in_log(index)
         if not self.digests.ask(waiter, index):
-            raise Busy("too many wait for digests")
+            raise Busy("too many requests are waiting for digests")
         self.checkpoints.awaited = True  # there is no digest while one is written
 
     def _take_transfer(self, waiter: Waiter, body: bytes, now: Nanoseconds) -> None:
@@ -779,7 +787,7 @@ class Replica:
             raise NotLeader(self.core.leader, self.core.term)
 
     def _check_in_log(self, index: Index) -> None:
-        """A leader has every entry that there is; what is beyond might be waited for in vain."""
+        """Refuse an index beyond the leader's log, since waiting for it might never end."""
         if self.core.is_leader and index > self.core.status().last_index:
             raise InvalidInput(f"there is no entry {index} in the log")
 

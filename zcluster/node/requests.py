@@ -1,4 +1,4 @@
-"""Clients' requests to a replica: what their bodies say, and where each waits until it can be answered. Pure.
+"""Clients' requests to a replica: their bodies, and the queues in which they wait for an answer. Pure.
 
     write       Backlog -> proposed as one entry with others -> Proposals -> applied
     read        Reads: a barrier, then an index
@@ -7,8 +7,8 @@
                                           +--> proposed --> committed and applied ----------------> RESULT
                                           +--> not yet (catching up, another change, a transfer) --> BUSY [why]
 
-The frames of writes are decoded where they are applied (`machines`). Not here: whether a change of the members is
-refused for now (consensus), and which changes make a wish come true (`supervisor.plan`).
+The frames of writes are decoded where they are applied (`machines`). Not here: whether a membership change must wait
+(consensus), and which changes lead to the desired state (`supervisor.plan`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from zcluster.types import KIND_FRAMES, Configuration, Entry, Index, Nanoseconds
 from zcluster.wire import BOUND_MS_MAX
 
 Waiter = tuple[bytes, int]
-"""Who waits for an answer: (client, its number for the request)."""
+"""The address of an answer: (client, its request number)."""
 
 ENTRY_BYTES_SOFT_MAX: Final = 1 << 20  # an entry is closed when its frames exceed this; one frame may be larger
 BACKLOG_BYTES_MAX: Final = 64 << 20
@@ -34,7 +34,7 @@ BACKLOG_FRAMES_MAX: Final = 100_000
 IN_FLIGHT_MAX: Final = 4  # entries of frames; few and large beats many and small: later frames share the next one
 READS_WAITING_MAX: Final = 100_000
 SHOW: Final = "show"
-"""A change of the members that changes nothing: only the answer is wanted."""
+"""A membership request that changes nothing and only asks for the configuration."""
 
 T = TypeVar("T")
 
@@ -44,7 +44,7 @@ _read = msgspec.msgpack.Decoder(tuple[int, int, list[Any]]).decode
 
 
 def decode(decoder: Callable[[bytes], T], body: bytes, what: str) -> T:
-    """Raises: InvalidInput, naming `what` was expected."""
+    """Decode a request's body. Raises: InvalidInput, which says that `what` was expected."""
     try:
         return decoder(body)
     except wire.DecodeError as error:
@@ -52,12 +52,12 @@ def decode(decoder: Callable[[bytes], T], body: bytes, what: str) -> T:
 
 
 def decode_number(body: bytes, what: str) -> int:
-    """An index, or a replica id."""
+    """Decode an index or a replica id."""
     return decode(_number, body, what)[0]
 
 
 def check_hello(body: bytes, cluster_id: str) -> None:
-    """Whether a client and this node can understand each other."""
+    """Raise InvalidInput unless the client has this node's cluster id and protocol."""
     protocol, wanted = decode(_hello, body, "a hello")
     if wanted != cluster_id:
         raise InvalidInput(f"this node belongs to cluster {cluster_id}, not {wanted!r}")
@@ -66,7 +66,7 @@ def check_hello(body: bytes, cluster_id: str) -> None:
 
 
 def decode_read(body: bytes) -> tuple[int, int, list[Any]]:
-    """(consistency, how stale the answer may be in ms, ops)."""
+    """Decode a read: (consistency, allowed staleness in ms, operations)."""
     try:
         consistency, bound_ms, ops = _read(body)
     except wire.DecodeError as error:
@@ -79,10 +79,7 @@ def decode_read(body: bytes) -> tuple[int, int, list[Any]]:
 
 # -- writes ------------------------------------------------------------------------------------------------------------
 class Backlog:
-    """Client frames that wait for a place in the log, in order of arrival, their bytes untouched; bounded.
-
-    Two lists side by side: frames, and who waits for their results.
-    """
+    """A bounded queue of client frames that wait to enter the log, with their bytes untouched."""
 
     __slots__ = ("_bytes", "_waiting", "frames")
 
@@ -101,7 +98,7 @@ class Backlog:
         self._bytes += len(frame)
 
     def take(self) -> tuple[list[bytes], list[Waiter]]:
-        """The frames of the next entry: all, up to the soft size of an entry but at least one."""
+        """Take the frames of the next entry, up to its soft size limit but at least one, and their waiters."""
         if self._bytes <= ENTRY_BYTES_SOFT_MAX:
             return self._take_all()
         size, count = 0, 0
@@ -116,7 +113,7 @@ class Backlog:
         return frames, waiting
 
     def clear(self) -> list[Waiter]:
-        """Forget everything; those who waited."""
+        """Drop all frames, and return their waiters."""
         return self._take_all()[1]
 
     def _take_all(self) -> tuple[list[bytes], list[Waiter]]:
@@ -129,8 +126,11 @@ class Backlog:
 # The read comes first so that a leader that was deposed unawares says nothing outdated. A request may be repeated until
 # it gets a RESULT: replica ids are never used again, so what it asks for is done once.
 class MembershipRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The body of a MEMBERSHIP request. `at`: index of the committed configuration that it starts from; with another
-    one nothing is changed. So a request that was long under way cannot undo what was decided meanwhile. None: any."""
+    """The body of a MEMBERSHIP request.
+
+    `at` is the index of the committed configuration that the change starts from, or None for any. Under another
+    configuration nothing changes, so a delayed request cannot undo a later decision.
+    """
 
     action: str
     replica: ReplicaId
@@ -206,7 +206,7 @@ def propose_change(core: Consensus, request: MembershipRequest, committed: Confi
 
 # -- what was proposed -------------------------------------------------------------------------------------------------
 class Proposal(NamedTuple):
-    """Frames, or a `change` of the members (then `payload` is empty), and who waits for what comes of it."""
+    """Proposed frames, or a membership `change` with an empty `payload`, and the clients that wait for the outcome."""
 
     term: Term
     payload: bytes
@@ -226,13 +226,13 @@ class Proposal(NamedTuple):
 
 
 class Proposals:
-    """What this replica has put into the log and who waits for it, until it is known what became of it.
+    """This replica's proposals and their waiters, kept until the outcome is known.
 
         proposed at (index, term) --> entry of that index applied --+-- it is ours ------> its clients get results
                                   |                                 +-- it is another --> not applied: ask elsewhere
-                                  +--> a checkpoint covers the index --> nobody can say: forgotten; clients ask again
+                                  +--> a checkpoint covers the index --> outcome unknown: forgotten; clients retry
 
-    At most one an index, the newest: a place is proposed for again only after the older was cut off.
+    Each index keeps only its newest proposal: an index is reused only after the older entry was truncated.
     """
 
     __slots__ = ("_last_index", "_last_term", "_waiting")
@@ -243,7 +243,7 @@ class Proposals:
         self._last_term: Term = 0
 
     def window_full(self, term: Term, applied: Index) -> bool:
-        """Whether the next frames are to wait until more is applied. Those of an older `term` are in nobody's way."""
+        """Return whether new frames must wait until more is applied. Proposals of older terms do not count."""
         return self._last_term == term and self._last_index - applied >= IN_FLIGHT_MAX
 
     def add_frames(self, index: Index, term: Term, payload: bytes, waiting: list[Waiter]) -> None:
@@ -254,7 +254,7 @@ class Proposals:
         self._waiting[index] = Proposal(term, b"", change, [waiter])
 
     def take(self, index: Index) -> Proposal | None:
-        """What was proposed for `index`, which is being applied."""
+        """Remove and return the proposal for `index`, which is being applied."""
         return self._waiting.pop(index, None)
 
     def forget(self, index: Index) -> None:
@@ -313,17 +313,17 @@ class Reads:
         return self.count >= READS_WAITING_MAX
 
     def arrive(self, consistency: int, read: Read) -> None:
-        """A linearizable or lease read, on the leader."""
+        """Add a linearizable or lease read, on the leader."""
         self.count += 1
         self._arrived[consistency].append(read)
 
     def arrive_at(self, index: Index, read: Read) -> None:
-        """A read that may be served once `index` is applied."""
+        """Add a read that may be served once `index` is applied."""
         self.count += 1
         self._indexed.append((index, [read]))
 
     def ask(self, core: Consensus, now: Nanoseconds) -> list[Read]:
-        """One barrier for all of a kind that arrived. Returns those that must go elsewhere: this is no leader."""
+        """Start one barrier for each kind of newly arrived read. Return the reads to redirect if this is no leader."""
         refused: list[Read] = []
         for lease, arrived in enumerate(self._arrived):
             if not arrived:
@@ -350,13 +350,13 @@ class Reads:
         return reads
 
     def answer_now(self, read: Read, answer: Callable[[Read], bool]) -> None:
-        """One that waits for no index: hand it to `answer`; see `serve`."""
+        """Pass a read that waits for no index to `answer`. See `serve`."""
         if not answer(read):
             self.count += 1
             self.deferred.append(read)
 
     def retry(self, answer: Callable[[Read], bool]) -> None:
-        """Hand those that were deferred to `answer`, in order, until it puts one off again."""
+        """Pass the deferred reads to `answer` in order, until it defers one again."""
         while self.deferred and answer(self.deferred[0]):
             self.deferred.popleft()
             self.count -= 1

@@ -50,23 +50,23 @@ LATE: Final[Nanoseconds] = 100 * MS  # woken this much too late: the process, or
 LONGEST_MS: Final = 3_600_000
 CATCH_UP_MS: Final = 10
 MAINTAIN_EVERY: Final[Nanoseconds] = 5 * MS
-"""So often the machine is asked whether it has work of its own, when it had none."""
+"""The interval at which an idle machine is asked for background work."""
 PROBE_PAUSE: Final = 20
 """The pause after probing clients, as a multiple of the time that the probe took."""
 EVENTS_MAX: Final = 32
-"""Of one poll; room for them is allocated each time."""
+"""Events in one poll. Room for them is allocated on each call."""
 
 monotonic = time.monotonic_ns
 
 
 class Poller:
-    """How the loop sleeps: woken by exactly the descriptors that matter now, and aware of having slept too long.
+    """Puts the loop to sleep until a descriptor is readable, and notices when it has overslept.
 
-    A process that was stopped (SIGSTOP, a machine that swaps) wakes up late, with messages that came meanwhile. It must
-    hear them before it judges by the clock that somebody has been silent.
+    A process that was suspended (by SIGSTOP, or by swapping) wakes up late, with messages waiting. It must read them
+    before it concludes from the clock that a peer has been silent.
 
     Args:
-        sources: the inboxes, and the other descriptors, that may wake the loop; asked again whenever `stale` is set.
+        sources: Returns the inboxes and other descriptors that may wake the loop. Called again when `stale` is set.
     """
 
     def __init__(self, sources: Callable[[], tuple[list[Inbox], list[int]]]) -> None:
@@ -76,10 +76,9 @@ class Poller:
         self._inboxes: list[Inbox] = []
 
     def poll(self, due: Nanoseconds) -> tuple[Collection[int], Nanoseconds]:
-        """Until something can be read, `due` at the latest (a time that is past: only look).
+        """Wait until a descriptor is readable, but no longer than `due`.
 
-        Returns: the descriptors of what can be read, and by how much too late it woke up, if that was more than LATE;
-        else 0.
+        Return the readable descriptors, and how late the wake-up was if that exceeds LATE, or else 0.
         """
         if self.stale:
             self._update()
@@ -103,7 +102,7 @@ class Poller:
         return self._epoll.poll(timeout_ms / 1000, EVENTS_MAX)
 
     def _update(self) -> None:
-        """Begin anew: a closed descriptor leaves the set by itself, and its number may be another one's by now."""
+        """Build a new epoll set: a closed descriptor leaves the old one silently, and its number may be reused."""
         self._epoll.close()
         self._epoll = select.epoll()
         self._inboxes, others = self._sources()
@@ -256,7 +255,7 @@ class Server:
         return min(due, self._faults.next_deadline()) if self._faults.active else due
 
     def _receive(self, ready: Collection[int]) -> tuple[Any, Any]:
-        """What has come from peers and from clients, by the descriptors that tell of it."""
+        """Read the messages of peers and the requests of clients from the readable descriptors."""
         peers, clients = self._peers, self._clients
         messages = peers.receive(PEERS_A_TURN) if peers.inbox.fd in ready else []
         requests = clients.receive_datagrams(CLIENTS_A_TURN) if self._client_datagrams in ready else []
@@ -317,12 +316,12 @@ class Server:
                 self._probe_clients(requests, now)
         for client, kind, request, body in requests:
             if kind == wire.STATUS:
-                found = self.describe(now)
+                status = self.describe(now)
                 if body == wire.METRICS:
-                    found["metrics"] = self._recorder.metrics() | self._meter.describe(replica.applied.machine)
+                    status["metrics"] = self._recorder.metrics() | self._meter.describe(replica.applied.machine)
                 elif len(body) == wire.LOG_QUESTION.size:
-                    found |= describe_log(replica, completion, *wire.LOG_QUESTION.unpack(body))
-                self._clients.send(client, wire.pack_head(wire.RESULT, request), self._encode(found))
+                    status |= describe_log(replica, completion, *wire.LOG_QUESTION.unpack(body))
+                self._clients.send(client, wire.pack_head(wire.RESULT, request), self._encode(status))
             elif kind == wire.FAULTS:
                 self._order_faults(client, request, body, now)
             else:
@@ -377,7 +376,7 @@ class Server:
             self._addresses.expect(out.configuration)
         if self._addresses.refresh_at < NEVER and monotonic() >= self._addresses.refresh_at:
             self._refresh_addresses()
-        if out.replies and not out.writes:  # nobody's disk waits for the messages, but clients wait for their answers
+        if out.replies and not out.writes:  # no disk waits for the messages, but clients wait for their answers
             self.send_replies(out.replies)
             out.replies = []
         out.carry_out(self)
@@ -441,13 +440,13 @@ class Server:
         self._clients.send(client, wire.pack_head(answer, request), self._encode(content))
 
     def _sources(self) -> tuple[list[Inbox], list[int]]:
-        """What the loop may be woken by, from now on."""
+        """Return the inboxes and descriptors that may wake the loop."""
         self._process_fds = {*self._deaths.descriptors(), *self._network.descriptors()}
         inboxes = [self._peers.inbox, self._clients.inbox, self._receiver.inbox, *self._senders.inboxes()]
         datagrams = [self._client_datagrams] if self._client_datagrams >= 0 else []
         return inboxes, [self._wakeup.fd, *datagrams, *self._process_fds]
 
-    # -- checkpoints and digests, beside service ----------------------------------------------------------------------
+    # -- checkpoints and digests, in the background -------------------------------------------------------------------
 
     def _begin_checkpoint(self, meta: SnapshotMeta) -> BackgroundCheckpoint:
         return BackgroundCheckpoint(self._disk, self._store.checkpoints, meta, self._spec.cluster_id, self._wakeup.set)

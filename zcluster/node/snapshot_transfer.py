@@ -75,7 +75,7 @@ class Outgoing:
         self._answered = 0
 
     def next_piece(self) -> tuple[Piece, bytes] | None:
-        """What to send now, the same until `sent` is called; None while the window is full, or all is sent.
+        """Return the next piece, until `sent` is called; None while the window is full or all is sent.
         Raises: StorageError."""
         if self._sent >= self._file.size or self._sent - self._answered >= WINDOW * self._chunk_bytes:
             return None
@@ -174,8 +174,10 @@ class Incoming:
         return None if complete else MORE
 
     def finish(self) -> Machine | None:
-        """Verify, make durable, restore. Slow: may run in a thread, while nobody calls anything but `take`. None: what
-        came is not a checkpoint, or the disk failed."""
+        """Verify, sync and restore the checkpoint. Return None if it is invalid or the disk failed.
+
+        This is slow. It may run in a thread, as long as only `take` is called meanwhile.
+        """
         assert self._file is not None and self.complete
         try:
             path = self._file.finish()

@@ -1,4 +1,4 @@
-"""What is done with a frozen state beside service: checkpoints, and digests to compare replicas by. Pure.
+"""Background work on a frozen state: checkpoints, and digests for comparing replicas. Pure.
 
     Checkpoints    when the next one is due, and who waits for it
     Digests        which ones are known, and who waits for one
@@ -24,27 +24,36 @@ from zcluster.types import MS, NEVER, Index, Nanoseconds, SnapshotMeta
 WAITERS_MAX: Final = 1_000
 DIGESTS_MAX: Final = 16
 REST: Final = 2
-"""For so many times as long as a slice took, the loop is for everything else: a checkpoint that took all of its time
-made writes twice as slow at the 99th percentile."""
+"""The pause after a slice, as a multiple of its duration. Without pauses a checkpoint doubles the 99th percentile of
+writes.
+"""
 SPREAD_PER_BYTE: Final[Nanoseconds] = 150
 SPREAD_LEAD: Final = 3
-"""A checkpoint that nobody waits for is spread out, to 7 MB a second or so many times what the log grows by: writers
-hardly notice that."""
+"""A checkpoint that no client waits for is slowed to 7 MB a second, or to this multiple of the log's growth."""
 LOG_PER_CHECKPOINT: Final = 4
-"""A checkpoint takes no rests while the log has grown by more than so many times what is written of it. The log stays
-in memory until the checkpoint is complete, and one turn may add far more to it than a slice holds."""
+"""A checkpoint does not pause while the log has grown by more than this multiple of the bytes written so far.
+
+The log stays in memory until the checkpoint is complete, and one turn may add far more to it than a slice holds.
+"""
 SPACING_PER_BYTE: Final[Nanoseconds] = 200
 BUSY_FACTOR: Final = 4
-"""For a second after each 5 MB of a checkpoint, the next one needs so many times `checkpoint_bytes` of log: a busy
-cluster would write one after the other, and give them half of its disk."""
+"""For one second per 5 MB of the last checkpoint, the next one needs this multiple of `checkpoint_bytes` of log.
+
+Otherwise a busy cluster would write checkpoints back to back, and give them half of its disk's time.
+"""
 RETRY_AFTER: Final[Nanoseconds] = 10_000 * MS
-"""What made a checkpoint fail (a full disk, mostly) does not pass in a moment, and each attempt writes a lot."""
+"""The wait after a failed checkpoint. The cause, usually a full disk, tends to last, and each attempt writes a lot."""
 
 
 class CheckpointPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """When to write a checkpoint: after so many bytes of applied entries (or as many as the last checkpoint had, if
-    that is more), or so long after the last one (0: never by time). Nothing is written while nothing was applied.
-    `recovered_bytes`: the size of the checkpoint that this life began with."""
+    """When to write a checkpoint. None is written unless an entry has been applied since the last one.
+
+    Attributes:
+        checkpoint_bytes: After this many bytes of applied entries, or the size of the last checkpoint if that is
+            larger.
+        checkpoint_interval: Or this long after the last one. 0 turns the timer off.
+        recovered_bytes: The size of the checkpoint that this incarnation started from.
+    """
 
     checkpoint_bytes: int
     checkpoint_interval: Nanoseconds
@@ -59,7 +68,7 @@ class Checkpoints:
           +------------------ failed: not again for a while <--------+
 
     `index`: of the newest one that is complete. `bytes_since`: of entries applied since the last capture that became
-    one. `capturing`: what is being written. `awaited`: somebody waits for its end.
+    one. `capturing`: what is being written. `awaited`: a client waits for it.
     `due`: when `wanted` turns True by time alone.
     """
 
@@ -92,8 +101,7 @@ class Checkpoints:
         self._arm(now)
 
     def ask(self, waiter: Waiter, covering: Index) -> bool:
-        """Somebody wants to hear of one at `covering` or later: never of one whose capture is older. False: too many
-        do."""
+        """Add a waiter for a checkpoint captured at `covering` or later. Return False if too many are waiting."""
         if len(self._waiters) >= WAITERS_MAX:
             return False
         self._waiters.append((waiter, covering))
@@ -152,8 +160,8 @@ class Digests:
     """Digests of the state at agreed indices, for finding out that replicas differ.
 
     A mark goes through the log like any write, and changes nothing. Where it is applied, at the same index on every
-    replica, the state is frozen as for a checkpoint and its digest is worked out in slices beside service. What comes
-    out must be the same everywhere. Who compares: `status` and `verify`, which ask all replicas; nobody else has to.
+    replica, the state is frozen as for a checkpoint and its digest is computed in slices in the background. The result
+    must be the same everywhere. The `status` and `verify` commands ask all replicas and compare.
 
         mark applied --+-- state is free ------------> running --> known[index] = digest
                        +-- a capture is under way ---> known[index] = None          (no answer; mark again)
@@ -188,22 +196,22 @@ class Digests:
         self._learn(index, digest)
 
     def ask(self, waiter: Waiter, index: Index) -> bool:
-        """Somebody wants that digest. False: too many do."""
+        """Add a waiter for the digest at an index. Return False if too many are waiting."""
         if len(self.waiters) >= WAITERS_MAX:
             return False
         self.waiters.append((waiter, index))
         return True
 
     def answers(self, applied: Index) -> list[tuple[Waiter, Index, str | None]]:
-        """Who can be answered by now, with None where there will never be a digest."""
-        waiting, found = [], []
+        """Return the waiters that can be answered, with None for a digest that will never exist."""
+        waiting, answers = [], []
         for waiter, index in self.waiters:
             if index in self.known or (index <= applied and index != self.running):
-                found.append((waiter, index, self.known.get(index)))
+                answers.append((waiter, index, self.known.get(index)))
             else:
                 waiting.append((waiter, index))
         self.waiters = waiting
-        return found
+        return answers
 
     # -- marks by a leader itself -------------------------------------------------------------------------------------
     def next_deadline(self, applied_total: int) -> Nanoseconds:
@@ -228,9 +236,8 @@ class SnapshotPump:
     """Work on a frozen state, in slices between the turns of the loop: a checkpoint goes to its thread, a digest comes
     out.
 
-    After each slice the loop has REST times as long as it took for everything else. The state can be frozen once at a
-    time (`replica` sees to that), so there is one of the two at most. `due`: when the next slice is, NEVER if somebody
-    else has to do something first.
+    Each slice is followed by a pause of REST times its duration. The replica freezes the state only once at a time, so
+    at most one of the two runs. `due` is the time of the next slice, or NEVER while the pump waits for other work.
 
     Args:
         begin: makes the thread that writes a checkpoint's file; it wakes the loop up.
@@ -273,17 +280,16 @@ class SnapshotPump:
         self.due = 0
 
     def pump(self, *, hurry: bool = False, spread: bool = False) -> bool:
-        """One slice, if it is time for one. `hurry`: without rests. `spread`: nobody waits for the checkpoint.
+        """Do one slice if it is due. `hurry` skips the pauses; `spread` says that no client waits for the checkpoint.
 
-        Returns: whether the loop must not sleep: there is more to do at once, or somebody may be waiting to hear of
-        what has come out.
+        Return True if the loop must not sleep, because more work is due or a result may have to be sent.
         """
         if self._capture is not None:
             return self._pump_checkpoint(hurry, spread)
         return self._digest is not None and self._pump_digest()
 
     def drop_digest(self, digest: str | None = None) -> None:
-        """It has come out, or is given up."""
+        """End the digest, whether it is complete or abandoned."""
         if self._digest is not None:
             index, _ = self._digest
             self._digest, self.due = None, NEVER  # the view goes with its iterator

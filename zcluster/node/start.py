@@ -1,9 +1,9 @@
-"""From a data directory to a replica that may speak: the order in which a node comes to life.
+"""From a data directory to a replica that may speak: the steps of starting a node, in order.
 
     open the store -> refuse what must not be served -> a new incarnation, durable -> the machine, from the newest
     checkpoint -> the consensus core, as the disk remembers it -> the replica around it
 
-Everything here is given its disk, its clock and its writer, so the simulator starts nodes by the same steps as the
+These functions receive their disk, clock and writer, so the simulator starts nodes by the same steps as the
 process does. Not here: sockets, signals, the event loop.
 """
 
@@ -49,15 +49,15 @@ THRIFTY_DELAY: Nanoseconds = 5 * MS  # measured, one caller: 10 to 15 % off a wr
 
 
 class Refused(StorageError):
-    """This data directory must not be served from; starting again does not help."""
+    """The node must not serve from this data directory, and restarting it does not help."""
 
 
 class DataLost(Refused):
-    """The data or the vote of a node are lost, and the others can replace it."""
+    """The node's data or vote are lost, and the other nodes can replace it."""
 
 
 class PumpedWriter(Protocol):
-    """As much of a log writer as a start needs."""
+    """The part of a log writer that a start needs."""
 
     def submit(self, batch: WriteBatch) -> None: ...
 
@@ -67,10 +67,12 @@ class PumpedWriter(Protocol):
 
 
 def open_node_store(disk: Disk, spec: ClusterSpec, node: str, *, create: bool, boot_id: str) -> Store:
-    """The data directory of `node`. `create` is how every process of a new cluster is started until all have been seen
-    up, and a node that joins later until it has been; one that died in between finds its store made already.
+    """Open the data directory of `node`.
 
-    A node that joins later starts from an empty configuration: it cannot stand, and waits to be told."""
+    `create` is set for the nodes of a new cluster until all have been seen up, and likewise for a node that joins
+    later. A process that died in between finds its store already created. A joining node starts with an empty
+    configuration, so it cannot stand for election and waits for the leader.
+    """
     directory = spec.data_directory(node)
     joins = spec.node(node).phase == FRESH
     exists = disk.exists(directory / "identity.json")
@@ -90,59 +92,68 @@ def open_node_store(disk: Disk, spec: ClusterSpec, node: str, *, create: bool, b
 
 
 def _data_lost(spec: ClusterSpec, node: str, what: str) -> Refused:
-    """Why a node must not serve, and what to do: it comes back as a new replica."""
+    """Make the error that says why a node must not serve, and how to bring it back as a new replica."""
     zcluster = command(spec.path)
     text = f"{spec.data_directory(node)}: {what}; {node} must not serve without them: it might vote twice"
     if len(spec.nodes) > 1:
         return DataLost(f"{text}. Restore its files, or begin with an empty disk: {zcluster} start {node} --wipe")
-    return Refused(f"{text}. It is the only node: restore its files, or start anew: {zcluster} down --purge")
+    return Refused(f"{text}. It is the only node: restore its files, or start over: {zcluster} down --purge")
 
 
 def check_usable(store: Store, spec: ClusterSpec, node: str) -> None:
     """Refuse to serve from data that could break promises made earlier. Raises: Refused."""
-    found = store.recovered
-    if found.wiped:
-        raise _data_lost(spec, node, f"its vote and term are lost ({found.damage})")
+    recovered = store.recovered
+    if recovered.wiped:
+        raise _data_lost(spec, node, f"its vote and term are lost ({recovered.damage})")
     # In Paxos a checkpoint may come from a replica that has promised more than this one ever had.
     exact = store.identity.engine != PAXOS
     # But a replica that has a checkpoint, and was not seeded with it, has had an incarnation before.
-    blank = found.incarnation == 0 and found.hard_state.term == 0
-    behind = found.checkpoint is not None and found.checkpoint.epoch > found.hard_state.term and (exact or blank)
-    if found.checkpoint is not None and behind and not found.state_confirmed:
-        terms = f"the log ends in term {found.hard_state.term}, its checkpoint is of term {found.checkpoint.epoch}"
+    blank = recovered.incarnation == 0 and recovered.hard_state.term == 0
+    behind = (
+        recovered.checkpoint is not None and recovered.checkpoint.epoch > recovered.hard_state.term and (exact or blank)
+    )
+    if recovered.checkpoint is not None and behind and not recovered.state_confirmed:
+        terms = (
+            f"the log ends in term {recovered.hard_state.term}, its checkpoint is of term {recovered.checkpoint.epoch}"
+        )
         raise _data_lost(spec, node, f"{terms}: its vote and term are lost")
-    if found.repair and _is_alone(store, spec, node):
+    if recovered.repair and _is_alone(store, spec, node):
         raise Refused(
-            f"{found.damage or 'a repair is pending'}: a one-node cluster has no peer to repair it from. The damaged "
-            f"files are kept as *.damaged; restore them, or start anew with `{command(spec.path)} down --purge`."
+            f"{recovered.damage or 'a repair is pending'}: a one-node cluster has no peer to repair it from. The "
+            f"damaged files are kept as *.damaged; restore them, or start over with "
+            f"`{command(spec.path)} down --purge`."
         )
 
 
 def _is_alone(store: Store, spec: ClusterSpec, node: str) -> bool:
-    """Whether it is the only voter. Its disk may tell of a time before the others came: with the damaged end of its log
-    their coming is forgotten. But they are described as members by then."""
-    found = store.recovered
-    configuration = found.checkpoint.configuration if found.checkpoint else store.identity.configuration
+    """Return whether this replica is the only voter.
+
+    A damaged log may have lost the entries that added other nodes, so the cluster's specification is checked too.
+    """
+    recovered = store.recovered
+    configuration = recovered.checkpoint.configuration if recovered.checkpoint else store.identity.configuration
     others = [other for other in spec.nodes if other.name != node and other.phase in (MEMBER, LEAVING)]
     return configuration.voters == (store.identity.replica_id,) and not others
 
 
-def hard_state(found: RecoveredStore) -> HardState:
+def hard_state(recovered: RecoveredStore) -> HardState:
     """Term and vote as the disk remembers them, but never below the term of the checkpoint.
 
     A checkpoint is received beside the log: its file may be whole while its term is still on the way to a disk that
-    stalls. No vote of that term was given then, for a vote is on the disk before anybody hears of it.
+    stalls. No vote of that term was given then, since a vote is durable before it is sent.
     """
-    if found.checkpoint is not None and found.checkpoint.epoch > found.hard_state.term:
-        return HardState(found.checkpoint.epoch, NO_REPLICA)
-    return found.hard_state
+    if recovered.checkpoint is not None and recovered.checkpoint.epoch > recovered.hard_state.term:
+        return HardState(recovered.checkpoint.epoch, NO_REPLICA)
+    return recovered.hard_state
 
 
-def take_incarnation(writer: PumpedWriter, wait: Callable[[], None], found: RecoveredStore) -> int:
-    """Make a new incarnation durable before anything is said under it. `wait`: until the writer has news.
-    Raises: StorageError."""
-    incarnation = found.incarnation + 1
-    writer.submit(WriteBatch(seq=0, incarnation=incarnation, hard_state=hard_state(found)))
+def take_incarnation(writer: PumpedWriter, wait: Callable[[], None], recovered: RecoveredStore) -> int:
+    """Make a new incarnation durable before any message uses it. `wait` blocks until the writer has progressed.
+
+    Raises: StorageError.
+    """
+    incarnation = recovered.incarnation + 1
+    writer.submit(WriteBatch(seq=0, incarnation=incarnation, hard_state=hard_state(recovered)))
     writer.pump()
     while not (completion := writer.completed()).syncs:
         if completion.error is not None:
@@ -155,20 +166,19 @@ def new_machine(spec: ClusterSpec) -> Machine:
     return machine_for(spec.settings)
 
 
-def drop_covered(found: RecoveredStore, retained_bytes_max: int) -> None:
-    """Of the entries that the checkpoint covers keep no more than a running replica would, for slow followers. The disk
-    has all since the checkpoint before."""
-    covered = found.checkpoint.index if found.checkpoint else 0
-    count = sum(entry.index < covered for entry in found.entries)
-    while count and (retained_bytes_max := retained_bytes_max - size_bytes(found.entries[count - 1])) >= 0:
+def drop_covered(recovered: RecoveredStore, retained_bytes_max: int) -> None:
+    """Drop the entries that the checkpoint covers, except those that a replica keeps for slow followers."""
+    covered = recovered.checkpoint.index if recovered.checkpoint else 0
+    count = sum(entry.index < covered for entry in recovered.entries)
+    while count and (retained_bytes_max := retained_bytes_max - size_bytes(recovered.entries[count - 1])) >= 0:
         count -= 1
-    del found.entries[:count]
+    del recovered.entries[:count]
 
 
-def restore_machine(disk: Disk, machine: Machine, found: RecoveredStore) -> Machine:
-    """`machine` with the state of the checkpoint that was found, if any. Raises: StorageError, ValueError."""
-    if found.checkpoint_path is not None:
-        machine.restore(read_checkpoint(disk, found.checkpoint_path))
+def restore_machine(disk: Disk, machine: Machine, recovered: RecoveredStore) -> Machine:
+    """Restore `machine` from the recovered checkpoint, if there is one. Raises: StorageError, ValueError."""
+    if recovered.checkpoint_path is not None:
+        machine.restore(read_checkpoint(disk, recovered.checkpoint_path))
     return machine
 
 
@@ -197,8 +207,12 @@ def new_replica(
     locked_at: Nanoseconds = NEVER,
     default_quota: QuotaOf = no_quota,
 ) -> Replica:
-    """The consensus core as the disk remembers it, and the replica around it. `locked_at`: see `recovered_core`.
-    `default_quota`: for a cluster whose settings name none."""
+    """Build the consensus core from the recovered data, and the replica around it.
+
+    Args:
+        locked_at: See `recovered_core`.
+        default_quota: Applies if the cluster's settings have no quota.
+    """
     replica_id = store.identity.replica_id
     initial = store.identity.configuration
     settings = settings or core_settings(spec)
@@ -231,33 +245,33 @@ def new_replica(
     )
 
 
-def recovered_core(found: RecoveredStore, initial: Configuration, locked_at: Nanoseconds = NEVER) -> Recovered:
-    """What the disk remembered, in the core's words.
+def recovered_core(recovered: RecoveredStore, initial: Configuration, locked_at: Nanoseconds = NEVER) -> Recovered:
+    """Convert the recovered data into the core's input.
 
     Args:
-        locked_at: a moment at which this process had the lock of the data directory; NEVER: now. Its predecessor had
-            ended by then, so what that has promised runs out while a large checkpoint is read.
+        locked_at: A moment at which this process held the lock on the data directory; NEVER means now. Its predecessor
+            had ended by then, so that one's promises expire while a large checkpoint is being read.
     """
     ended_at = locked_at
-    if not found.same_boot:
+    if not recovered.same_boot:
         ended_at = 0  # all processes of an earlier boot are dead, leaders as well
-    elif found.clean_stop and found.stopped_at:
-        ended_at = found.stopped_at
+    elif recovered.clean_stop and recovered.stopped_at:
+        ended_at = recovered.stopped_at
     return Recovered(
-        hard_state=hard_state(found),
-        configuration=found.checkpoint.configuration if found.checkpoint else initial,
-        snapshot=found.checkpoint,
-        entries=found.entries,
-        repair=found.repair,
-        suspect_after=found.suspect_after,
-        chosen=found.chosen,
-        bootstrap=found.fresh,
-        hold_votes=not found.fresh,
+        hard_state=hard_state(recovered),
+        configuration=recovered.checkpoint.configuration if recovered.checkpoint else initial,
+        snapshot=recovered.checkpoint,
+        entries=recovered.entries,
+        repair=recovered.repair,
+        suspect_after=recovered.suspect_after,
+        chosen=recovered.chosen,
+        bootstrap=recovered.fresh,
+        hold_votes=not recovered.fresh,
         stopped_at=ended_at,
     )
 
 
-def last_index(found: RecoveredStore) -> int:
-    if found.entries:
-        return found.entries[-1].index
-    return found.checkpoint.index if found.checkpoint else 0
+def last_index(recovered: RecoveredStore) -> int:
+    if recovered.entries:
+        return recovered.entries[-1].index
+    return recovered.checkpoint.index if recovered.checkpoint else 0

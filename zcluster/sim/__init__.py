@@ -1,22 +1,20 @@
-"""The proof: production code in simulated worlds, its crash states enumerated, its histories judged.
+"""The simulator: runs production code in seeded worlds, and enumerates the states that a crash can leave.
 
-Purpose: find what breaks a promise, and make it a failure at hand: the same seed gives the same run. Nothing of it runs
-in a cluster. It imports the pure parts that serve users (replica, consensus, machines, storage, client session), never
-sockets or the event loop. Checkers share no code with what they check.
+Its purpose is to find a broken promise and make it reproducible: the same seed gives the same run. None of it runs in a
+real cluster. It imports the pure parts of the product (replica, consensus, machines, storage, client session), but
+never sockets or the event loop. Its checkers share no code with what they check. Histories of client calls are checked
+by `zcluster.checker`.
 
 Read in this order:
 
-    a world        world           time, chance and the trace; network, disk: which fail by the rules of real ones
-                   process         a node's process and its loop; cluster: which of them there are
-                   generation      one cluster from its making to its end; operator: who changes its members
-    what is asked  clients         sessions and their load; custom_machine: the same for a machine of one's own
-    what is wrong  faults          the schedule, and how each is done; restores: backups, and what comes of them
-    who judges     checkers        replicas; paxos_checkers: under Multi-Paxos; applied: the log and its models
-                   promises        what clients were answered
-    a run          run             one seed; prove: many, and the shortest that fails
-
-    histories      history         their format and recording; verdict: on a whole one, and what is wrong in it
-                   linearize       the search for an order; timeline: its operations as steps; draw: a picture
-    scripts        script          stories of a cluster as data; script_cluster, script_parts: what they command
-    crash states   recording_disk  what a workload did to its disk; crash_points: every disk a crash can leave
+    world            time, randomness and the trace; `network` and `disk` fail as real ones do
+    process          a node's process and its loop; `cluster` holds all of them
+    generation       one cluster from its creation to its end; `operator` changes its members
+    clients          sessions and their load; `custom_machine` does the same for your own machine
+    faults           the schedule of faults; `restores` takes backups and starts clusters from them
+    checkers         invariants of replicas; also `paxos_checkers`, and `applied` for the log and its models
+    promises         checks the answers that clients got
+    run              runs one seed; `prove` runs many, and shrinks one that fails
+    script           scenarios as data; `script_cluster` and `script_parts` execute them
+    recording_disk   records a workload's writes; `crash_points` lists every disk that a crash can leave
 """

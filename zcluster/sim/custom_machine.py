@@ -1,16 +1,16 @@
-"""A machine of one's own under the simulator: what to ask it, and a model that says what is right.
+"""Run your own state machine in the simulator, and check its answers against a model.
 
     proof = prove(Workload(machine=.., model=.., write=.., read=..), seeds=50)    # sim.prove
     assert proof.holds, proof
 
-The model is a second, simpler telling of the machine, a `machines.plain.Plain` object that never fails and lives once.
-It executes the committed log, so every answer that a replica gives, in whatever order machines crash, restart from
-checkpoints and replace each other, is compared with it. Everything else is checked as for the store: see `checkers`.
+The model is a second, simpler implementation of the machine: a `machines.plain.Plain` object that never crashes or
+restarts. It executes the committed log, and every answer of a replica is compared with it, however replicas crash,
+restart from checkpoints and replace each other. Everything else is checked as for the store; see `checkers`.
 
-    acknowledged write     is in the log behind all that had returned before its call, with that very result; each of
-                           them another execution
-    every operation        is executed at most as often as it was asked for, not counting what was refused
-    linearizable, lease    the answer is that of a state behind all that had returned before the call
+    acknowledged write     is in the log, with the same result, after every call that had returned before it began;
+                           each one is a separate execution
+    every operation        is executed at most as often as it was requested, not counting refused requests
+    linearizable, lease    the answer is that of a state that includes every call that had returned before
     eventual               the answer is that of some state
 """
 
@@ -36,10 +36,12 @@ from zcluster.types import Index
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
-    """Args:
-    machine: makes what is replicated; an object without sessions goes into a `machines.plain.PlainMachine`.
-    model: makes the object that says what is right.
-    write, read: draw one operation, a tuple of text, bytes and numbers. Without `read` nothing is read.
+    """A machine to test, its model, and the operations to send.
+
+    Args:
+        machine: Creates the replicated machine. Wrap an object without sessions in a `machines.plain.PlainMachine`.
+        model: Creates the object that gives the correct answers.
+        write, read: Draw one operation, a tuple of str, bytes and numbers. Without `read`, clients only write.
     """
 
     machine: Callable[[], Machine]
@@ -49,8 +51,11 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CustomModel(FrameModel):
-    """executed: what the log holds, by operation: (index, result). States are kept for reads, each with the index
-    behind which it stood."""
+    """Executes the committed log on the model, and keeps each state with its index for checking reads.
+
+    Attributes:
+        executed: The (index, result) of each execution in the log, by operation.
+    """
 
     def __init__(self, workload: Workload) -> None:
         super().__init__()
@@ -71,7 +76,7 @@ class CustomModel(FrameModel):
             self._states.append((index, copy.deepcopy(self._plain)))
 
     def answers(self, op: Op, low: Index) -> Iterable[tuple[Index, Any]]:
-        """What a read would have been answered, from the newest state back to the one that stood at `low`."""
+        """Yield the answer to a read in each state, from the newest back to the one at index `low`."""
         for index, state in reversed(self._states):
             yield max(index, low), _as_sent(state.query(list(op)))
             if index <= low:
@@ -79,7 +84,7 @@ class CustomModel(FrameModel):
 
 
 class CustomPromises:
-    """Judges what the callers of a machine of one's own were answered."""
+    """Checks the answers that clients got from a custom machine."""
 
     def __init__(self, world: World, checkers: Checkers) -> None:
         self.history: list[Record] = []  # only the store's operations have a form for others to judge
@@ -104,13 +109,13 @@ class CustomPromises:
         self._claimed = {}
 
     def called(self, caller: int, op: Op, consistency: int, bound_ms: int) -> Call:
-        """A write."""
+        """Record the start of a write."""
         key = wire.encode(op)
         self._asked[key] = self._asked.get(key, 0) + 1
         return Call(caller, (op,), False, consistency, bound_ms, self._world.now, self.floors.now, self.floors.era)
 
     def called_all(self, caller: int, ops: tuple[Op, ...], consistency: int) -> Call:
-        """A read; it travels as a pipeline of one."""
+        """Record the start of a read, which is sent as a pipeline of one operation."""
         return Call(caller, ops, True, consistency, 0, self._world.now, self.floors.now, self.floors.era)
 
     def returned(self, call: Call, value: Any) -> None:
@@ -160,7 +165,7 @@ class CustomPromises:
             self.floors.rise(found)
 
     def finish(self) -> None:
-        """Nothing was executed more often than it was asked for."""
+        """Check that no operation was executed more often than it was requested."""
         for key, executions in self.model.executed.items():
             if len(executions) > self._asked.get(key, 0):
                 raise Violation(
@@ -170,7 +175,7 @@ class CustomPromises:
 
 
 class CustomWork:
-    """Draws what one client asks for."""
+    """Draws the operations of one client."""
 
     def __init__(self, workload: Workload, read_share: float, levels: tuple[int, ...], draw: Random) -> None:
         self._workload = workload
@@ -188,7 +193,7 @@ class CustomWork:
         return None
 
     def last(self) -> list[Ask]:
-        """A fresh write, and a fresh read if there are any."""
+        """Draw a final write, and a final read if the workload has reads."""
         asks = [Ask((self._workload.write(self._random),))]
         if self._workload.read is not None:
             asks.append(Ask((self._workload.read(self._random),), True, True))

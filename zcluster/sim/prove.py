@@ -1,13 +1,13 @@
-"""Many seeds, and from a failing one to the shortest run that fails.
+"""Run many seeds, and shrink a failing one to the shortest run that still fails.
 
-run_many    over the processors of the machine. What comes out depends on the seeds alone, never on how many
-            processes took part or which was faster; only the wall-clock figures do
-shrink      leaves out parts of the schedule for as long as the same property fails
-prove       both, for a machine of one's own, up to the first seed that fails:
+run_many    runs cases on all processors. Apart from wall-clock figures, the result depends only on the seeds,
+            never on the number or speed of the processes
+shrink      removes faults from the schedule as long as the same property fails
+prove       does both for your own machine, stopping at the first seed that fails:
 
     proof = prove(workload, seeds=50)
-    assert proof.holds, proof                        # a proof that does not hold says what went wrong, and when
-    prove(workload, seed=17, only=(3, 5))            # the same run once more, as the text of the proof says
+    assert proof.holds, proof                        # a failed proof says what went wrong, and when
+    prove(workload, seed=17, only=(3, 5))            # repeat the run that the failed proof names
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class FailedSeed(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, kw_only=True):
-    """Of all seeds together. trace_hash: over the hashes of all runs, in the order of the seeds."""
+    """The combined result of all seeds. `trace_hash` covers the hashes of all runs, in the order of their seeds."""
 
     seeds: int = 0
     events: int = 0
@@ -55,7 +55,7 @@ class Report(msgspec.Struct, kw_only=True):
 
 
 def seeds_from(case: Case, number: int | None) -> Iterator[Case]:
-    """`case` with its seed and the ones after it; None: without end."""
+    """Yield `case` with its own seed and the following ones. A count of None means no end."""
     cases = (msgspec.structs.replace(case, seed=seed) for seed in count(case.seed))
     return cases if number is None else islice(cases, number)
 
@@ -68,7 +68,7 @@ def run_many(
     violations_max: int = VIOLATIONS_MAX,
     on_progress: Callable[[Report], None] | None = None,
 ) -> Report:
-    """Run all cases, at most until `until` (by `time.monotonic`): then only what has begun is finished."""
+    """Run all cases. After `until` (by `time.monotonic`), finish the running ones and start no more."""
     report = Report(violations=[])
     started = time.monotonic()
     hashes: dict[int, str] = {}
@@ -132,7 +132,7 @@ RUNS_MAX = 60
 def shrink(
     case: Case, outcome: Outcome, *, runs_max: int = RUNS_MAX, on_run: Callable[[int], None] | None = None
 ) -> tuple[Case, Outcome]:
-    """A case with as few faults as could be found for the violation of `outcome`, and what comes of it."""
+    """Find a case with as few faults as possible that has the violation of `outcome`. Return it with its outcome."""
     assert outcome.property, "there is nothing to shrink in a run without a violation"
     kept = list(range(len(outcome.schedule))) if case.only is None else list(case.only)
     best, runs = (case, outcome), 0
@@ -169,8 +169,12 @@ EVENTS_SHOWN = 12
 
 
 class Proof(msgspec.Struct, frozen=True, kw_only=True):
-    """report: of all seeds that ran. shortest: the failing run with as few faults as could be found, its case with it;
-    None where nothing failed."""
+    """The result of `prove`.
+
+    Attributes:
+        report: Covers all seeds that ran.
+        shortest: The failing case with the fewest faults that was found, and its outcome. None if nothing failed.
+    """
 
     report: Report
     case: Case | None = None
@@ -209,11 +213,13 @@ def prove(
     only: tuple[int, ...] | None = None,
     shrink_runs: int = RUNS_MAX,
 ) -> Proof:
-    """Run `seeds` worlds from `seed` on, one after the other, until one fails.
+    """Run `seeds` worlds in turn, starting at `seed`, until one fails.
 
     Args:
-        nodes: 3 to 7; 0 draws it. faults: groups of `sim.faults`. only: positions of the schedule that are kept.
-        shrink_runs: how often a failing world may be run again to find a shorter one.
+        nodes: The number of nodes, from 3 to 7. 0 draws it.
+        faults: The groups of faults to use; see `sim.faults`.
+        only: The positions in the fault schedule to keep.
+        shrink_runs: The maximum number of reruns spent on shrinking a failing world.
     """
     first = Case(seed=seed, nodes=nodes, groups=faults, only=only, workload=workload)
     report = run_many(seeds_from(first, seeds), violations_max=1)

@@ -1,12 +1,12 @@
-"""One seed, one run: a safety phase in which everything goes wrong, then a liveness phase in which nothing does.
+"""Run one seed: a safety phase with faults, then a liveness phase without them.
 
-    draw the world from the seed (nodes, timeouts, sizes, speeds, load, schedule of faults)
-    safety     faults and load; every checker watches every step; another cluster may take the place of the first one
-    liveness   faults heal, all start; within LIVENESS_TIMEOUTS election timeouts somebody leads, every client gets a
-               write and a read through, and all replicas that are not damaged for good hold the same state
-    at the end the history is judged once more as a whole
+    setup      the seed determines the world: nodes, timeouts, sizes, speeds, load and the schedule of faults
+    safety     faults and load, with all checkers watching; a restored cluster may replace the first one
+    liveness   faults heal and all nodes start; within LIVENESS_TIMEOUTS election timeouts there must be a leader, every
+               client must complete a write and a read, and all repairable replicas must agree
+    end        the whole history is checked once more
 
-A run is a pure function of its `Case`; `run_case` never raises for a violation, it returns it.
+A run is a pure function of its `Case`. `run_case` returns a violation instead of raising it.
 """
 
 from __future__ import annotations
@@ -70,10 +70,17 @@ HistoryCheck = Callable[[list[Record]], str | None]
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything a run depends on. nodes: 0 draws 3 to 7. accept_quorum: of Paxos; None draws it, mostly a majority.
-    only: positions of the schedule that are kept (None: all). core_class, new_machine: what the replicas are made of.
-    workload: a machine of one's own in the place of the store. check_history: one more judge of the history. later:
-    whether clients use what came after cluster version 1 (leases, watches, transactions); None draws it."""
+    """All inputs of a run.
+
+    Attributes:
+        nodes: The number of nodes. 0 draws one from 3 to 7.
+        accept_quorum: The accept quorum of Paxos. None draws it, usually as a majority.
+        only: The positions in the fault schedule to keep. None keeps all.
+        core_class, new_machine: The consensus core and the machine of each replica.
+        workload: Your own machine, to run instead of the store.
+        check_history: An additional check of the history.
+        later: Whether clients use features after cluster version 1 (leases, watches, transactions). None draws it.
+    """
 
     seed: int
     nodes: int = 0
@@ -94,7 +101,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outcome(msgspec.Struct, kw_only=True):
-    """What came of a run. schedule: the faults as drawn (those that were kept); recent: the last events in words."""
+    """The result of a run. `schedule` lists the faults that were kept, and `recent` describes the last events."""
 
     seed: int
     events: int
@@ -112,7 +119,7 @@ class Outcome(msgspec.Struct, kw_only=True):
 
 
 class Run:
-    """A world put together, not yet run. generation: the present cluster; others may take its place."""
+    """A world that is set up and ready to run. `generation` is the current cluster, which a restore may replace."""
 
     def __init__(self, case: Case) -> None:
         self.case = case

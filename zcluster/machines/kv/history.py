@@ -1,12 +1,11 @@
-"""The last changes of the store, for watchers: bounded, one change a revision.
+"""The store's recent changes, for watchers. The history is bounded and has one change for each revision.
 
     blocks   changes  [key, stored, key, stored, ...]    oldest first; the store writes to the newest one
              replaced [stored, stored, ...]              the value before each change
 
-A change's place gives its revision. `stored` is what the map holds (see `machines.kv.store`), and empty where there
-is no
-such key: so the history costs three references a change as long as the map, or another change, has the value too. None
-stands for a value that is not known: checkpoints before cluster version 4 have no replaced values.
+The position of a change gives its revision. `stored` is the stored value (see `machines.kv.state`), or empty if the key
+does not exist. A change therefore costs only three references while the map or another change holds the same value.
+None marks an unknown value: checkpoints before cluster version 4 have no replaced values.
 """
 
 from __future__ import annotations
@@ -19,12 +18,11 @@ from typing import Any, Final, NamedTuple
 CHANGES_MAX: Final = 100_000
 BYTES_MAX: Final = 32 << 20
 BYTES_MIN: Final = 1 << 20
-"""Room that there always is; between the two a cluster remembers as much as `checkpoint_bytes`, since every checkpoint
-holds it."""
+"""A cluster's history is as large as `checkpoint_bytes`, within these bounds, since every checkpoint contains it."""
 BLOCK_CHANGES: Final = 1_000
 BLOCK_BYTES: Final = 256 << 10
 REVISION_BYTES: Final = 8
-"""In front of every stored value."""
+"""The length of the revision at the start of every stored value."""
 PREVIOUS_SINCE: Final = 4
 """The cluster version from which on checkpoints hold the replaced values."""
 
@@ -99,11 +97,11 @@ class History:
         self._blocks: deque[Block] = deque()
         self._sizes: deque[int] = deque()  # of the blocks, in bytes
         self._bytes = 0
-        self._counted = 0  # so many changes of the newest block are in its size
+        self._counted = 0  # the number of changes of the newest block that its size includes
         self._begin_block()
 
     def settle(self) -> None:
-        """Count what was added; begin another block, and forget the oldest ones, where that is due.
+        """Account for the added changes, then start a new block and evict the oldest ones if necessary.
 
         A change counts with its key and the larger of its two values: the other one is mostly counted elsewhere, as
         the value of an earlier change or as part of the map.
@@ -189,7 +187,7 @@ class History:
         return _rows([(block, len(block.replaced)) for block in self._blocks], self.first, version >= PREVIOUS_SINCE)
 
     def load(self, rows: list[Any]) -> None:
-        """Take one of `capture`'s lists; the first one says where the history begins. Raises: ValueError, TypeError."""
+        """Load one of `capture`'s lists. The first one sets the start of the history. Raises: ValueError, TypeError."""
         first, *changes = rows
         replaced = changes.pop() if changes and type(changes[-1]) is list else [None] * (len(changes) // 2)
         if len(changes) != 2 * len(replaced) or type(first) is not int:

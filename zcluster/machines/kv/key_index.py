@@ -8,13 +8,21 @@ from typing import Final
 
 BUCKET_KEYS_MAX: Final = 1024
 TIDY_COST: Final = 300
-"""Tidying a bucket takes as long as placing this many keys. Keys that are spread evenly fill all buckets at the same
-time: so these are tidied one by one, and not by the key that makes it necessary."""
+"""Tidying a bucket takes as long as placing this many keys.
+
+Evenly spread keys fill all buckets at the same time, so buckets are queued and tidied one by one, instead of by the
+insertion that fills them.
+"""
 
 
 class Bucket:
-    """Keys of one range. `ordered`: this many at the front are in order. `gone`: at most this many are deleted.
-    `untidy`: too many keys, or too few that exist; it is in the index's list of such."""
+    """The keys of one range.
+
+    Attributes:
+        ordered: The number of keys at the front that are sorted.
+        gone: An upper bound on the number of keys that have been deleted.
+        untidy: The bucket is too full or mostly deleted, and is queued for tidying.
+    """
 
     __slots__ = ("gone", "keys", "ordered", "untidy")
 
@@ -27,7 +35,7 @@ class Bucket:
 
 
 class KeyIndex:
-    """All keys in order, kept beside the map at little cost, in slices of bounded work.
+    """All keys in order, maintained alongside the map in slices of bounded work.
 
         add      a run of keys, in any order --+                 +--> keys up to "f"   [sorted ...... | appended]
         remove   one key                     --+--> work(cost) --+--> keys up to "m"   [sorted ... | appended]
@@ -38,10 +46,10 @@ class KeyIndex:
     split. Measured with 500,000 keys in random order, that is a fifth of what inserting each in its place costs: a
     search through a sorted bucket touches ten strings that lie anywhere in memory, and sorting it touches each once.
 
-    Between two `work`s the index may lack keys that were added and hold some that are gone; the map knows better, and
-    is asked (`exists`). Positions never show in results: equal maps give equal answers, whatever was indexed when.
+    Between calls of `work` the index may lack new keys and hold deleted ones, so readers check the map (`exists`).
+    Positions never show in results: equal maps give equal answers, whenever their keys were indexed.
 
-    missing: how many keys are not in it yet. backlog: the cost of all pending work; 1 is about half a microsecond.
+    `missing` counts the keys not yet placed. `backlog` is the cost of pending work, in units of about 0.5 µs.
 
     Args:
         exists: whether a key is in the map.
@@ -58,7 +66,7 @@ class KeyIndex:
         self._buckets = [Bucket([])]
 
     def add(self, keys: list[str]) -> None:
-        """Keys that are new in the map, in any order; the list is the index's from now on."""
+        """Queue keys that are new in the map, in any order. The index takes over the list."""
         if self._runs and len(self._runs[-1]) + len(keys) <= BUCKET_KEYS_MAX:
             self._runs[-1] += keys
         else:
@@ -67,7 +75,7 @@ class KeyIndex:
         self.backlog += len(keys)
 
     def remove(self, key: str) -> None:
-        """A key that has left the map."""
+        """Queue the removal of a key that has left the map."""
         self._removed.append(key)
         self.backlog += 1
 
@@ -82,7 +90,7 @@ class KeyIndex:
                 del self._buckets[at], self._starts[at]
 
     def work(self, cost: int) -> None:
-        """Work in about as much of the backlog. Removals come last: what is removed has been placed by then."""
+        """Do about `cost` units of the backlog. Removals come last, so their keys have been placed by then."""
         while cost > 0 and self.backlog:
             if self._untidy:
                 self._tidy(self._untidy.pop())
@@ -104,15 +112,17 @@ class KeyIndex:
             cost -= done
 
     def complete(self) -> None:
-        """Let nothing be missing, whatever that takes."""
+        """Place all missing keys, however long that takes."""
         while self._runs:
             self._place(self._runs.pop())
         self.backlog -= self.missing
         self.missing = 0
 
     def ranges(self, prefix: str, after: str | None, size: int) -> Iterator[list[str]]:
-        """The keys that start with `prefix` and are greater than `after`, in order, in lists of at most `size`. Some of
-        them may have gone. To be read out before anything changes."""
+        """Yield the keys with `prefix` that are greater than `after`, in order, in lists of at most `size`.
+
+        Some of the keys may have been deleted. Finish reading before anything changes.
+        """
         begin, inside = prefix, bisect_left
         if after is not None and after >= prefix:
             begin, inside = after, bisect_right
@@ -126,7 +136,7 @@ class KeyIndex:
                 yield keys[start : min(start + size, stop)]
 
     def _place(self, keys: list[str]) -> None:
-        """Neighbours often come together: the range of the last one is looked at first."""
+        """Append keys to their buckets. Neighbours often arrive together, so the last bucket is tried first."""
         starts, bucket = self._starts, self._buckets[0]
         begin, end, members = "", starts[1] if len(starts) > 1 else None, bucket.keys
         for key in keys:
@@ -175,7 +185,7 @@ class KeyIndex:
 
 
 def _in_order(bucket: Bucket) -> list[str]:
-    """A bucket's keys, sorted, each once: a key may have come again while its removal was not worked in."""
+    """Sort a bucket's keys and drop duplicates, which arise when a key returns before its removal is processed."""
     keys = bucket.keys
     if bucket.ordered != len(keys):
         keys.sort()
@@ -186,7 +196,7 @@ def _in_order(bucket: Bucket) -> list[str]:
 
 
 def end_of(prefix: str) -> str | None:
-    """The smallest text above all that start with `prefix`; None: there is none.
+    """Return the smallest string above all strings with `prefix`, or None if there is none.
 
     >>> end_of("ab"), end_of("")
     ('ac', None)

@@ -1,15 +1,15 @@
-"""Which keys go, and when: leases with many keys, and keys that were put with a ttl of their own.
+"""The replicated records of expiry: leases with their keys, and keys that have a ttl of their own.
 
     ttls        lease id, or such a key -> (ttl in ms, serial; 0 for leases)
     owner       key -> its lease, or OWN
     deadlines   such a key, or an idle lease -> the value of the ttl clock at which it is over
     undated     such keys and idle leases that get their deadline from the next tick
 
-No time is measured here: a lease ends by an entry of the log (`wire.OP_EXPIRE`), which the leader writes when it has
-counted the ttl (`node.kv.leases`). The serial tells one start of a key's ttl from the next, so that a late expiry takes
-nothing that was put again or renewed; before cluster version 4 it is the revision of the put. Deadlines tell the next
-leader how much of each ttl is left (`node.kv.ttl_clock`). Everything is kept in the order of the log, so that it is the
-same on all replicas.
+No time is measured here. A lease ends through a log entry (`wire.OP_EXPIRE`) that the leader writes once it has counted
+the ttl (`node.kv.leases`). The serial distinguishes one start of a key's ttl from the next, so a late expiry cannot
+delete a key that was put again or renewed. Before cluster version 4 the serial is the revision of the put. Deadlines
+tell the next leader how much of each ttl is left (`node.kv.ttl_clock`). All records are kept in log order, so they are
+the same on all replicas.
 """
 
 from __future__ import annotations
@@ -21,26 +21,26 @@ from typing import Any, Final
 LEASES_MAX: Final = 100_000
 LEASE_KEYS_MAX: Final = 10_000
 OWN: Final = 0
-"""In place of a lease: the key goes by itself."""
+"""The owner of a key that has a ttl of its own."""
 HELD: Final = -1
-"""In place of the deadline of a checkpoint's row that has none."""
+"""The deadline of a checkpoint row that has none."""
 ROWS: Final = 1_000
 """Entries in one list of a checkpoint."""
 
 LeaseId = int | str
 Tie = tuple[int, tuple[int, int] | None, int | None] | None
-"""What ties a key: (its lease or OWN, what `ttls` says of the key itself, its deadline)."""
+"""How a key expires: (its lease or OWN, its own entry in `ttls`, its deadline)."""
 
 
 class Leases:
-    """See above.
+    """The tables that the module's docstring describes.
 
     Attributes:
-        grants: how often a ttl has begun by an entry of the log, since this object was made.
-        has_clock: whether the cluster version in force has the ttl clock.
-        clock_ms: the ttl clock: time in service, as far as leaders have recorded it.
-        starts: the last serial that was given.
-        counted_ms: set by a leader: the time that it has left for a lease or key; None: it does not count that yet.
+        grants: The number of ttls that log entries have started since this object was created.
+        has_clock: Whether the cluster version in force has the ttl clock.
+        clock_ms: The ttl clock: the time in service that leaders have recorded.
+        starts: The last serial that was assigned.
+        counted_ms: Set by a leader. Returns the time left for a lease or key, or None if it is not counted yet.
     """
 
     __slots__ = (
@@ -76,13 +76,15 @@ class Leases:
         return len(self.ttls) - len(self._keys)
 
     def since(self, grants: int) -> list[tuple[LeaseId, int, int]]:
-        """(id, ttl in ms, serial) of what was granted after so many grants; perhaps of a few older ones as well, if
-        some have ended since."""
+        """Return (id, ttl in ms, serial) of each grant after the first `grants`.
+
+        If some of them have ended since, a few older ones are included.
+        """
         newest = islice(reversed(self.ttls.items()), self.grants - grants)
         return [(lease, ttl_ms, serial) for lease, (ttl_ms, serial) in newest]
 
     def grant(self, lease: int, ttl_ms: int) -> int:
-        """Returns: the ttl; the old one if there is such a lease."""
+        """Create a lease unless it exists, and return its ttl."""
         if lease not in self.ttls:
             self.ttls[lease] = ttl_ms, 0
             self._keys[lease] = {}
@@ -90,7 +92,7 @@ class Leases:
         return self.ttls[lease][0]
 
     def end(self, lease: int) -> list[str]:
-        """Returns: its keys, which are nobody's now."""
+        """Remove a lease, and return its keys, which have no owner afterwards."""
         del self.ttls[lease]
         self._undate(lease)
         keys = list(self._keys.pop(lease))
@@ -102,19 +104,19 @@ class Leases:
         return self._keys[lease]
 
     def bind(self, key: str, lease: int) -> None:
-        """A key that is nobody's."""
+        """Attach a key that has no owner to a lease."""
         self.owner[key] = lease
         self._keys[lease][key] = None
 
     def limit(self, key: str, ttl_ms: int, serial: int) -> None:
-        """A key that is nobody's gets a ttl of its own."""
+        """Give a key that has no owner a ttl of its own."""
         self.owner[key] = OWN
         self.ttls[key] = ttl_ms, serial
         self.undated[key] = None
         self.grants += 1
 
     def release(self, key: str) -> None:
-        """Let a key be nobody's."""
+        """Detach a key from its lease or ttl."""
         lease = self.owner.pop(key, None)
         if lease == OWN:
             del self.ttls[key]
@@ -152,12 +154,12 @@ class Leases:
             self.grants += 1
 
     def recorded_ms(self, lease: LeaseId) -> int:
-        """The time that is left at most, according to the log."""
+        """Return an upper bound on the time left, according to the log."""
         deadline = self.deadlines.get(lease)
         return self.ttls[lease][0] if deadline is None else max(0, deadline - self.clock_ms)
 
     def left_ms(self, key: str) -> int | None:
-        """The time until the key expires, by itself or with its lease; None: it does not."""
+        """Return the time until a key expires, by its ttl or its lease, or None if it does not expire."""
         owner = self.owner.get(key)
         if owner is None:
             return None
@@ -189,11 +191,11 @@ class Leases:
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
     def capture(self) -> Iterator[list[Any]]:
-        """What there is now, in lists that `load` takes."""
+        """Freeze the records, and yield them in lists for `load`."""
         return _rows(self.ttls.copy(), self.owner.copy(), self.deadlines.copy(), self.undated.copy())
 
     def load(self, rows: list[Any]) -> None:
-        """Take one of `capture`'s lists. Raises: ValueError, TypeError, KeyError."""
+        """Load one of `capture`'s lists. Raises: ValueError, TypeError, KeyError."""
         for row in rows:
             if len(row) != 2:
                 self._load_ttl(*row)

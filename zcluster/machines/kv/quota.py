@@ -16,7 +16,7 @@ UNLIMITED: Final = 1 << 59
 
 
 def size_of(key: str, stored: bytes | None) -> int:
-    """Bytes that a key counts with this stored value; None or empty: it does not exist."""
+    """Return the size that a key counts with this stored value. None or empty means that the key does not exist."""
     return len(key) + len(stored) + ENTRY_BYTES if stored else 0
 
 
@@ -35,7 +35,7 @@ class Quota:
         self.quota_bytes = quota_bytes
 
     def refusal(self, growth_bytes: int) -> list[Any] | None:
-        """The error for a write that would add this much; None: it may."""
+        """Return the error for a write that would add this much, or None if it fits."""
         if growth_bytes <= 0 or not self.quota_bytes or self.size_bytes + growth_bytes <= self.quota_bytes:
             return None
         return [

@@ -17,7 +17,7 @@ from zcluster.machines.kv.history import REVISION_BYTES
 SCANS_MAX: Final = 1_000
 """Open scans of one replica. One more closes the least recently used, whose client starts again."""
 IDLE_MS_MAX: Final = 30_000
-"""A scan is closed when its client has not asked for a page during this much log time."""
+"""A scan is closed when its client has not asked for a page for this much log time."""
 MERGED_KEYS: Final = 500
 
 

@@ -77,9 +77,9 @@ def new_map() -> dict[str, bytes]:
 
 
 def pairs_of(chunk: list[Any], version: int) -> Iterator[tuple[str, bytes]]:
-    """Keys and what is stored of their values, from one of `View.pairs`' lists. Raises: ValueError.
+    """Return the keys and stored values in one of the lists of `View.pairs`. Raises: ValueError.
 
-    A million of them are read before a node serves again, so what looks at each is not written in Python.
+    A node may have to read a million pairs before it serves again, so no Python code runs for each pair.
     """
     keys, values = chunk[::2], chunk[1::2]
     if len(keys) != len(values):

@@ -18,9 +18,7 @@ from zcluster.machines.kv.expiry import ExpiryOperations
 from zcluster.machines.kv.history import REVISION_BYTES, History
 from zcluster.machines.kv.keymap import View, present
 from zcluster.machines.kv.leases import Leases
-from zcluster.machines.kv.listings import (
-    RangeOperations,
-)
+from zcluster.machines.kv.listings import RangeOperations
 from zcluster.machines.kv.operations import COUNTER_DIGITS_MAX, OPERATIONS
 from zcluster.machines.kv.quota import KEY_BYTES, UNLIMITED, Quota, total_size
 from zcluster.machines.kv.scans import Scans

@@ -1,30 +1,30 @@
-"""The time of leases: counted by the leader, in its memory, and by nobody else. Pure.
+"""Counts the time of leases. Only the leader does this, in its own memory. Pure.
 
-    begins to lead      every lease has a fresh ttl; keys and idle leases have what the log says is left of theirs
-    granted             counted from the turn that applied it
-    KEEP_ALIVE          --read barrier--> RESULT [true]: a fresh ttl from this answer on; [false]: it is gone
-    over                --OP_EXPIRE in an entry of the log--> applied: the lease is gone, with its keys
+    takes over   every lease gets a fresh ttl; keys and idle leases get the time that the log says is left
+    granted      counted from the turn that applied the grant
+    KEEP_ALIVE   --read barrier--> RESULT [true]: a fresh ttl from this answer on; [false]: the lease has ended
+    expired      --OP_EXPIRE in a log entry--> applied: the lease and its keys are deleted
 
-A held lease costs no write, and a cluster whose leaders change keeps its leases longer, never shorter.
+Holding a lease costs no write. Changes of leader can make a lease last longer, never shorter.
 
-**No lease ends before its client expects it.** The client counts from when it asked, the leader from when it answered.
-The barrier shows that nobody else had been elected after the question came; whoever is elected later begins with a
-fresh ttl. A leader that was not running for a second cannot know who wanted to keep what: all get a fresh ttl. What is
-being ended cannot be kept alive; its client hears BUSY, asks again, and learns what became of it.
+**No lease ends before its client expects it.** The client counts from its request, and the leader from its answer. The
+barrier shows that no other leader had been elected when the request arrived, and a later leader starts with a fresh
+ttl. A leader that did not run for a second may have missed keep-alives, so it gives all leases a fresh ttl. A lease
+whose expiry is under way cannot be kept alive: its client gets BUSY, retries, and learns the outcome.
 
-**An expiry is proposed only once everything before it in the log is committed**; writes wait for that moment. In Paxos
-a value that only its proposer has accepted may be found and chosen much later, by a third proposer, unless the second
-has decided that slot. It has decided the first slot that was open before it answers anything, and no others.
+**An expiry is proposed only once the whole log before it is committed**, and writes wait for that moment. In Paxos, a
+value that only its proposer has accepted may be chosen much later by a third proposer, unless the second has decided
+that slot. Before it answers anything, the second has decided the first slot that was open, and no others.
 
-**Time that one leader has counted is not lost to the next** (from cluster version 4). Keys with a ttl get a deadline on
-the replicated ttl clock (`node.kv.ttl_clock`). A lease cannot have one, since keep-alives are not in the log. So a new
-leader marks the leases that it inherits as *idle* unless they are kept alive at once, by the rules of an expiry. An
-idle lease gets a deadline, and its next keep-alive hears BUSY until OP_RESUME has taken the mark away.
+**Time that one leader has counted carries over to the next** (from cluster version 4). Keys with a ttl get a deadline
+on the replicated ttl clock (`node.kv.ttl_clock`). A lease cannot have one, since keep-alives are not in the log. So a
+new leader marks the leases that it inherits as *idle* unless they are kept alive at once, under the same rules as an
+expiry. An idle lease gets a deadline, and its keep-alives get BUSY until OP_RESUME has removed the mark.
 
-Leases that end within the same tenth of a second stand in one list, under that tick. One that is kept alive stays where
-it stands and is moved on when its list is due, so keeping it alive costs two look-ups.
+Leases that end within the same tenth of a second share a list, keyed by that tick. A lease that is kept alive stays in
+its list and is moved only when that list is due, so a keep-alive costs two look-ups.
 
-Not here: what a lease is, and what its end does (`machines.kv.leases`).
+The replicated side of leases is in `machines.kv.leases`.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ from zcluster.types import MS, NEVER, Index, Nanoseconds, Term
 
 TICK: Final[Nanoseconds] = 100 * MS
 PAUSE: Final[Nanoseconds] = 1_000 * MS
-"""A leader that runs so much later than it wanted to was stopped, or its machine."""
+"""A leader whose turn comes this much later than planned was suspended."""
 ENDED_MAX: Final = 500
 """Leases that one entry ends."""
 KEYS_MAX: Final = 10_000
-"""Keys that go with them, unless a single lease has more."""
+"""Keys that one entry deletes with its leases, unless a single lease has more."""
 LOOKED_AT_MAX: Final = 10_000
-"""Leases that one turn looks at, to end them or move them on."""
+"""Leases that one turn examines, to end them or move them to a later list."""
 IDLE_AFTER: Final[Nanoseconds] = 1_000 * MS
 IDLE_MAX: Final = 5_000
 """Leases that one entry marks as idle."""
@@ -87,17 +87,16 @@ class LeaseClock:
         self._resumed: dict[int, None] = {}  # idle leases whose holders have asked
 
     def stop(self) -> None:
-        """Somebody else leads."""
+        """Forget everything, because this replica does not lead or has nothing to count."""
         if self.counting:
             self._reset()
 
     def expect(self, next_turn: Nanoseconds) -> None:
-        """When the loop wants to run again."""
+        """Record when the loop plans its next turn."""
         self._expected_at = next_turn
 
     def update(self, leases: Leases, term: Term, applied: Index, now: Nanoseconds) -> None:
-        """Begin to count what was granted since the last turn; or everything, if this is the first turn of the leader
-        of `term`, or it did not run for a while."""
+        """Start counting the grants since the last turn, or all leases after a takeover or a suspension."""
         if not leases.ttls:
             self.stop()
             return
@@ -134,13 +133,13 @@ class LeaseClock:
         return self._idle_at if self._unheard and self.ttl_clock is not None else NEVER
 
     def left_ms(self, leases: Leases, lease: LeaseId, now: Nanoseconds) -> int | None:
-        """The time that a lease or key has left; None: it is not counted yet."""
+        """Return the time that a lease or key has left, or None if it is not counted yet."""
         if self._known.get(lease) != leases.ttls[lease]:
             return None
         return min(max(0, self._ends[lease] - now) // MS, leases.recorded_ms(lease))
 
     def take_resumed(self) -> list[list[Any]]:
-        """Operations that take the mark from idle leases whose holders have asked."""
+        """Take the operations that resume the idle leases whose holders have sent a keep-alive."""
         resumed, self._resumed = self._resumed, {}
         return [[wire.OP_RESUME, lease] for lease in resumed]
 
@@ -160,8 +159,10 @@ class LeaseClock:
         return [lease in ttls for lease in asked]
 
     def end(self, leases: Leases, now: Nanoseconds) -> bytes | None:
-        """The frame that ends what is `over`, and marks leases as idle; `proposed` or `refused` is to follow. None:
-        there is nothing to do any more."""
+        """Return the frame that ends the leases in `over` and marks idle ones, or None if none remain.
+
+        Call `proposed` or `refused` afterwards.
+        """
         over, self.over = self.over, []
         for lease in over:
             if lease not in leases.ttls:
@@ -182,18 +183,18 @@ class LeaseClock:
         return wire.leader_frame(ops) if ops else None
 
     def proposed(self, index: Index) -> None:
-        """The frame of `end` is in the log there."""
+        """Record the index at which the frame of `end` was proposed."""
         self._ending_at = index
 
     def refused(self, now: Nanoseconds) -> None:
-        """The frame of `end` is not in the log: try again a little later."""
+        """Record that the frame of `end` was refused, and try again a tick later."""
         for lease in self._ending:
             self._stand(lease, now + TICK)
         self._ending = {}
         self._set_due()
 
     def _find_over(self, leases: Leases, now: Nanoseconds) -> None:
-        """Go through the lists that are due: as many as one entry should end are `over`, others are moved on."""
+        """Go through the due lists: collect one entry's worth of expired leases, and move the others on."""
         keys = looked_at = 0
         while self._ticks and self._ticks[0] * TICK <= now:
             standing = self._lists[self._ticks[0]]
@@ -282,5 +283,5 @@ class LeaseClock:
 
 
 def _tick(end: Nanoseconds) -> int:
-    """The first tick at which that moment has come."""
+    """Return the first tick at or after `end`."""
     return -(-end // TICK)

@@ -14,8 +14,9 @@ from zcluster.types import MS, Nanoseconds, Term
 
 CHECK_EVERY: Final[Nanoseconds] = 2_000 * MS
 CHECK_BYTES: Final = 4 << 20
-"""Memory limits can change under a running process: a leader that is awake anyway works the quota out again after so
-much time, or after the store has grown by so much."""
+"""Memory limits can change under a running process. A leader that is awake anyway recomputes the quota after
+CHECK_EVERY, or after the store has grown by CHECK_BYTES.
+"""
 
 QuotaOf = Callable[[int], int]
 """Number of replicas on the machine -> quota in bytes; 0: none."""
@@ -35,7 +36,7 @@ class QuotaCheck:
         self._check_at_bytes = 0
 
     def change(self, usage: Quota, replicas: int, term: Term, now: Nanoseconds) -> int | None:
-        """Returns: the quota to propose now; None: nothing."""
+        """Return the quota to propose, or None if there is nothing to propose."""
         if term == self._term and now < self._check_at and usage.size_bytes < self._check_at_bytes:
             return None
         self._term, self._check_at, self._check_at_bytes = term, now + CHECK_EVERY, usage.size_bytes + CHECK_BYTES

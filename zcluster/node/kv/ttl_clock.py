@@ -1,9 +1,8 @@
 """Records in the log how much time has passed, so that the next leader need not start every ttl again. Pure.
 
 The replicated *ttl clock* (`machines.kv.leases`) counts milliseconds of service. A leader continues it from the value
-that
-it finds, by its own monotonic clock, and writes its reading as OP_TICK. Wall time is never used, and time without a
-leader is not counted.
+that it inherits, by its own monotonic clock, and writes its reading as OP_TICK. Wall time is never used, and time
+without a leader is not counted.
 
 **The ttl clock never runs ahead of real time.** A tick names the value that it continues, and is void if the clock has
 another one: a deposed leader's tick that Paxos chooses late cannot add to the time that its successor has counted.
