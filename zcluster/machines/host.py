@@ -21,7 +21,6 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.checksum import crc32
-from zcluster.machines import snapshot
 from zcluster.machines.api import Figures
 from zcluster.machines.kv.state import DEFAULT_LIMITS, StateLimits
 from zcluster.machines.kv.store import KvStore
@@ -38,8 +37,6 @@ from zcluster.wire import (
     OPS_MAX,
     encode,
 )
-
-summarize = snapshot.summarize
 
 NEW_IDS: Final = 1 << 24
 """Range of the offset at which the session ids of a restored cluster begin; 200 restores in a row leave room."""
@@ -329,11 +326,3 @@ class ClusterMachine(ServiceHost):
         """The store. `restore` replaces it with a new object."""
         assert isinstance(self.first, KvStore)
         return self.first
-
-    @property
-    def leases(self) -> Any:
-        return self.kv.leases
-
-    @property
-    def changes(self) -> Any:
-        return self.kv.changes
