@@ -47,7 +47,7 @@ class QuickLink:
             results = [n for (n,) in items]
             chunk.settle(RETURNED, *payload.dump((10**9 * len(results), results, None)))
 
-    def claim(self, chunk: Chunk, then: Callable[[Any], None]) -> None:
+    def reclaim(self, chunk: Chunk, then: Callable[[Any], None]) -> None:
         pass
 
     def is_loaded(self) -> bool:

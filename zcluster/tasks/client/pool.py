@@ -66,17 +66,6 @@ class TaskFacade(Generic[B]):
             raise Closed("this pool is closed; make a new client with zcluster.connect()")
         return self.backend
 
-    @property
-    def _link(self) -> Any:
-        return getattr(self.backend, "link", None)
-
-    def _open(self) -> Any:
-        return getattr(self.backend, "open")()  # noqa: B009
-
-    @property
-    def spec(self) -> Any:
-        return getattr(self.backend, "spec")  # noqa: B009
-
 
 def pop_flags(kwargs: dict[str, Any]) -> int:
     """Remove the keyword `rerun` from the keywords of `submit`, and return the task flags that it asks for."""
