@@ -13,13 +13,13 @@ import pytest
 from zcluster.client.kv.cluster import ClusterBackend
 from zcluster.client.kv.cluster_aio import AsyncClusterBackend
 from zcluster.system import fence
-from zcluster.tasks.client import cluster as task_cluster
+from zcluster.tasks.client.cluster import ClusterTaskBackend
 
 _GATES: Final = (
     (ClusterBackend, "_connected", "spec"),
     (AsyncClusterBackend, "_connected", "spec"),
-    (task_cluster.ClusterBackend, "open", "spec"),
-    (task_cluster.ClusterBackend, "submit", "spec"),
+    (ClusterTaskBackend, "open", "spec"),
+    (ClusterTaskBackend, "submit", "spec"),
 )
 """(class, method, attribute that names its cluster). Every client call passes through one of these methods. They are
 patched here, so that the check costs nothing outside tests.

@@ -155,6 +155,3 @@ class ClusterTaskBackend:
 def _close_in_background(link: Link) -> None:
     """Close the connection of a collected backend. The connection's own thread may have dropped the last reference."""
     threading.Thread(target=link.close, name="zcluster-close", daemon=True).start()
-
-
-ClusterBackend = ClusterTaskBackend
