@@ -58,13 +58,13 @@ def put(link: Link, *calls: HandCall) -> None:
 
 
 def finish(worker: HandWorker, status: int = p.RETURNED) -> None:
-    """All that it holds."""
+    """Finish all tasks that the worker holds."""
     tasks, worker.tasks = worker.tasks, []
     worker.done(*((task.id, status, b"r") for task in tasks))
 
 
 def test_worker_that_is_asked_twice_who_it_is_gets_no_task_twice(link: Link, worker: HandWorker) -> None:
-    """Its second report was on its way when the task came."""
+    """The worker's second report was in flight when the task arrived."""
     first, second = HandCall(flags=p.NO_RERUN), HandCall()
     put(link, first)
     worker.receive_until(lambda: len(worker.tasks) == 1)
@@ -278,7 +278,7 @@ def test_the_next_router_gets_to_know_all_that_is_needed(
         assert set(worker.known) == {PROGRAM.key, DATA.key, b"f", call.prepared.context.wire.key}
         finish(worker)
         wait(link, call.done)
-    assert caplog.messages == ["the router was replaced; unfinished tasks, told again: 1"]
+    assert caplog.messages == ["the router was replaced; unfinished tasks resubmitted: 1"]
 
 
 def test_large_data_behind_a_function_is_worth_a_warning(link: Link, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,4 +1,4 @@
-"""A worker that is lent to a client: short tasks need nobody else, and every other one is a task like all."""
+"""Loans: short tasks bypass the router and the worker, and any other loaned task becomes an ordinary one."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_a_client_with_a_task_for_each_worker_borrows_them_all(shared: Processes
                 future.result(TIMEOUT_S)
             assert time.monotonic() < until
         slow = [pool.submit(act, "wait", str(notes)) for _ in range(2)]
-        wait_for(lambda: runs(notes) == 2 and all(future.running() for future in slow))  # both were claimed
+        wait_for(lambda: runs(notes) == 2 and all(future.running() for future in slow))  # both were registered
         Path(f"{notes}.go").touch()
         assert len({future.result(TIMEOUT_S) for future in slow}) == 2
     assert runs(notes) == 2

@@ -276,7 +276,7 @@ def test_runners_die_with_their_worker(router: FakeRouter, processes: Processes,
 def test_a_task_whose_runner_dies_with_its_ancestors_is_told_so(
     router: FakeRouter, processes: Processes, tmp_path: Path, generation: int
 ) -> None:
-    """Those that would tell the worker are dead: the template of the program, or the zygote."""
+    """The process that would report the runner's exit is dead: the program's template, or the zygote."""
     router.give(1, start_child_and_sleep, str(tmp_path / "pid"))
     wait_until((tmp_path / "pid").exists)
     child = int((tmp_path / "pid").read_text())
@@ -288,7 +288,7 @@ def test_a_task_whose_runner_dies_with_its_ancestors_is_told_so(
 
 
 def has_ended(pid: int) -> bool:
-    """Perhaps nobody has collected it yet."""
+    """A dead process may not have been reaped yet."""
     try:
         return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -337,7 +337,7 @@ def test_a_task_that_may_run_again_does_not_hold_up_a_worker_that_is_to_stop(
     worker.send_signal(signal.SIGTERM)
     assert router.hear(p.LEAVE) == p.Leave(task_id(1))
     assert worker.wait(TIMEOUT_S) == 0
-    assert flags_of_running(processes.spec.path / "run", "n1.w1", worker.pid) is None  # nobody is charged
+    assert flags_of_running(processes.spec.path / "run", "n1.w1", worker.pid) is None  # no task is blamed
 
 
 def test_what_a_worker_has_finished_waits_for_a_router_that_is_being_restarted(

@@ -1,4 +1,4 @@
-"""How runners come to be, and how a worker hears of their end, where something on the way fails."""
+"""Starting runners and noticing their exits, when a zygote or a template fails."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ def test_worker_whose_python_is_gone_says_how_to_renew_it(worker: Worker, monkey
 
 
 def test_program_whose_template_fails_is_given_up(short_directory: str) -> None:
-    """Else its runners would be waited for for ever."""
+    """Otherwise workers would wait for its runners forever."""
     with zygote._listen(f"{short_directory}/z") as listener:
         found = zygote.Zygote(listener)
         worker, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

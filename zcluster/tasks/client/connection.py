@@ -487,7 +487,7 @@ class Link:
             if call.buffers is not None:
                 call.payload, call.buffers = self.files.renew(call.payload, call.buffers)
         if self._accepted:
-            self._log(logging.INFO, "the router was replaced; unfinished tasks, told again: %d", len(self.calls))
+            self._log(logging.INFO, "the router was replaced; unfinished tasks resubmitted: %d", len(self.calls))
         if not self._resubmit():
             return
         forgotten = [key for key in previous if key not in self._definitions]

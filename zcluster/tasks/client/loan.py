@@ -28,7 +28,7 @@ that worker.
     the client           it registers a task, closes, or has let the router forget the function or context
 
 A loan survives the router's death. There are no loans without direct answers (`direct`); see also `is_loanable`.
-This file is the client's side. The others are `worker.loans`, `worker.runner.Borrower` and the router's `Loans`.
+This file is the client's side. The others are `worker.loans`, `worker.runner.Borrower` and `router.loans`.
 """
 
 from __future__ import annotations

@@ -424,7 +424,7 @@ def main(arguments: list[str]) -> int:
     try:
         record = RunningTask.create(spec.path / "run", name)
     except OSError as error:
-        _exit_cannot_write(f"{name} cannot say what it runs: {error}")
+        _exit_cannot_write(f"{name} cannot create its running-task record: {error}")
     worker = Worker(spec, name, record, zygote_connection)
 
     def on_signal(number: int, frame: FrameType | None) -> None:
