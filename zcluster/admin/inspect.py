@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,8 +29,8 @@ from zcluster.storage.disk import PosixDisk
 from zcluster.storage.record import cluster_digest
 from zcluster.storage.recover import CHECKPOINTS, WAL, Replay, assemble, newest_state
 from zcluster.storage.wal import parse_segment_name, read_segments, read_watermark
-from zcluster.system.ask import ROUTER, ask
-from zcluster.tasks.protocol import ACCOUNTS_QUESTION, STATUS_QUESTION
+from zcluster.system.ask import ask
+from zcluster.tasks.queries import CancelTask, GetAccounts, ListTasks, Query, ask_router
 from zcluster.types import Index
 
 Map = dict[str, Any]
@@ -170,7 +171,7 @@ def tasks(access: Access, count: int) -> Map:
 
     Raises: Degraded (the router does not answer).
     """
-    return _ask_router(access, count.to_bytes(2, "little"))
+    return _ask_router(access, ListTasks(count))
 
 
 def work(access: Access) -> Map:
@@ -178,7 +179,7 @@ def work(access: Access) -> Map:
 
     An older router does not report `functions`. Raises: Degraded (the router does not answer).
     """
-    return _ask_router(access, STATUS_QUESTION.pack(1, 0) + ACCOUNTS_QUESTION)
+    return _ask_router(access, ListTasks(1), GetAccounts())
 
 
 def cancel_task(access: Access, task_id: int) -> Map | None:
@@ -186,19 +187,17 @@ def cancel_task(access: Access, task_id: int) -> Map | None:
 
     Raises: Degraded (the router does not answer).
     """
-    cancelled: Map | None = _ask_router(access, STATUS_QUESTION.pack(0, task_id)).get("cancelled")
+    cancelled: Map | None = _ask_router(access, CancelTask(task_id)).get("cancelled")
     return cancelled
 
 
-def _ask_router(access: Access, question: bytes) -> Map:
+def _ask_router(access: Access, *queries: Query) -> Map:
     spec = access.spec
     # Its socket takes a question while it starts, so one that has just died costs the time of its restart only.
-    answers = ask(spec, [ROUTER], wire.STATUS, question, timeout_s=ANSWER_S)
-    kind, body = answers.get(ROUTER, (0, b""))
-    if kind != wire.RESULT:
+    answer = ask_router(partial(ask, spec, timeout_s=ANSWER_S), *queries)
+    if answer is None:
         raise Degraded(f"the router of {spec.name!r} does not answer; see: {command(spec.path)} status")
-    found: Map = wire.decode(body)
-    return found
+    return answer
 
 
 def revision(access: Access, node: str) -> int | None:

@@ -28,7 +28,7 @@ from zcluster.cli.programs import Program
 from zcluster.escaping import escape
 from zcluster.formatting import plain_table, plural
 from zcluster.status import age_text
-from zcluster.tasks.protocol import LISTED_MAX
+from zcluster.tasks.queries import LISTED_MAX
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster

@@ -1,6 +1,6 @@
 """Poll the router and the replicas for the tasks and logs that the page shows.
 
-    page  --GET /tasks?after=N-->  TaskSampler  --STATUS, TIMELINE_QUESTION-->  router
+    page  --GET /tasks?after=N-->  TaskSampler  --GetTimeline-->  router
     page  --GET /log----------->  LogSampler   --STATUS, LOG_QUESTION------->  replicas
 
 Polling happens only on a page's request, and pages share responses. A router or a replica that is older than the
@@ -15,6 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice, pairwise, zip_longest
 from pathlib import Path
 from typing import Any, Final
@@ -23,7 +24,7 @@ from zcluster import engine_words as words
 from zcluster import wire
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.escaping import escape, escape_lines
-from zcluster.system.ask import ROUTER, ask
+from zcluster.system.ask import ask
 from zcluster.tasks.protocol import (
     DIED,
     ENDED,
@@ -32,9 +33,9 @@ from zcluster.tasks.protocol import (
     RAISED,
     RETURNED,
     TIMED_OUT,
-    TIMELINE_QUESTION,
     UNPREPARED,
 )
+from zcluster.tasks.queries import GetTimeline, ListTasks, ask_router
 from zcluster.types import MS
 
 Map = dict[str, Any]
@@ -103,14 +104,12 @@ class TaskSampler:
 
     def _look(self) -> Map:
         spec = load_spec(self._directory)
-        question = TIMELINE_QUESTION.pack(1, 0, self._known)
-        kind, body = self._ask(spec, [ROUTER], wire.STATUS, question, timeout_s=ANSWER_S).get(ROUTER, (0, b""))
-        if kind != wire.RESULT:
+        answer = ask_router(partial(self._ask, spec, timeout_s=ANSWER_S), ListTasks(1), GetTimeline(self._known))
+        if answer is None:
             return self._seen | {"problem": "The router does not respond; it may be starting."}
-        found: Map = wire.decode(body)
-        workers = [worker["name"] for worker in found["workers"]]
-        running = {name: self._describe_running(task) for name, task in found["tasks"].items()}
-        timeline = found.get("timeline")
+        workers = [worker["name"] for worker in answer["workers"]]
+        running = {name: self._describe_running(task) for name, task in answer["tasks"].items()}
+        timeline = answer.get("timeline")
         if timeline is None:
             why = "The router runs an older zcluster, which keeps no record of tasks: restart the cluster to see them."
             return {"problem": why, "workers": workers, "running": running, "functions": []}

@@ -10,6 +10,7 @@ import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -21,7 +22,7 @@ from zcluster.escaping import escape
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
-from zcluster.tasks.protocol import ACCOUNTS_QUESTION, STATUS_QUESTION
+from zcluster.tasks.queries import GetAccounts, ask_router
 from zcluster.tasks.running import read_record
 
 if TYPE_CHECKING:
@@ -75,9 +76,12 @@ def collect(cluster: StatusSource) -> Iterator[Sample]:
 
 def _ask(spec: ClusterSpec, nodes: Iterable[str]) -> dict[str, Map]:
     """Return the status, with metrics, of each process that responds in time, by name."""
-    questions = {**dict.fromkeys(nodes, wire.METRICS), ROUTER: STATUS_QUESTION.pack(0, 0) + ACCOUNTS_QUESTION}
+    questions = {**dict.fromkeys(nodes, wire.METRICS), ROUTER: b""}
     answers = ask(spec, questions, wire.STATUS, questions, timeout_s=ANSWER_S)
-    return {name: wire.decode(body) for name, (kind, body) in answers.items() if kind == wire.RESULT}
+    statuses = {name: wire.decode(body) for name, (kind, body) in answers.items() if kind == wire.RESULT}
+    if ROUTER in statuses:  # a silent router costs one timeout, shared with the nodes
+        statuses[ROUTER] = ask_router(partial(ask, spec, timeout_s=ANSWER_S), GetAccounts()) or statuses[ROUTER]
+    return statuses
 
 
 def _of_cluster(status: Map) -> Iterator[Sample]:

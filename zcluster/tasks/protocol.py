@@ -46,7 +46,6 @@ to work, `Hello`, `Report`, `Who` and `Refused` must keep their kinds and their 
 from __future__ import annotations
 
 import sys
-from struct import Struct
 from typing import Any, Final
 
 import msgspec
@@ -117,11 +116,6 @@ OUTPUT_READ_BYTES: Final = 64 << 10
 # -- replies to RETIRE. They travel as `Output` with these stream numbers, so they arrive after the runners' output ----
 RETIRING: Final = 3  # from the router; `lines` holds the names of the workers that it asked, separated by spaces
 RETIRED: Final = 4  # from a worker: its runners of the program have exited
-
-STATUS_QUESTION: Final = Struct("<HQ")
-LISTED_MAX: Final = 1000
-ACCOUNTS_QUESTION: Final = b"a"
-TIMELINE_QUESTION: Final = Struct("<HQQ")
 
 SHARED: Final = "shared"
 """Definition name of a program that several processes have in common, as all `zcluster submit` commands do. Workers

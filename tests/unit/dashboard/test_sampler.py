@@ -12,7 +12,8 @@ from zcluster import wire
 from zcluster.config import ClusterSpec, NodeSpec, make_settings, save_spec
 from zcluster.dashboard import sampler
 from zcluster.dashboard.sampler import LogSampler, TaskSampler
-from zcluster.tasks.protocol import RAISED, RETURNED, TIMELINE_QUESTION
+from zcluster.tasks import queries
+from zcluster.tasks.protocol import RAISED, RETURNED
 from zcluster.types import MS
 
 Map = dict[str, Any]
@@ -75,7 +76,9 @@ def test_bars_reach_each_page_once(directory: Path) -> None:
     router.answers["router"] = timeline(next=78, bars=[["n1.w1", "m:g", 0, RETURNED, 1, 10 * MS, 4_999 * MS, 1]])
     assert [bar[1] for bar in tasks.look(first["next"])["bars"]] == ["m:g"]
     assert len(tasks.look(0)["bars"]) >= 2  # of another page, which knows nothing yet
-    assert [TIMELINE_QUESTION.unpack(question)[2] for question in router.questions] == [0, 77, 78]
+    assert [queries.decode(wire.STATUS, body)[-1] for body in router.questions if body] == [
+        queries.GetTimeline(after) for after in (0, 77, 78)
+    ]
 
 
 def test_loaned_tasks_are_shown_as_sums(directory: Path) -> None:
