@@ -9,7 +9,14 @@ from typing import Any
 
 gevent: Any = import_module("gevent")
 if sys.argv[2] == "late":  # as with gunicorn --preload
-    for name in ("client.kv", "client.watch", "client.lease", "coordination", "tasks.pool", "api"):
+    for name in (
+        "client.kv.blocking",
+        "client.kv.watch",
+        "client.kv.lease",
+        "coordination",
+        "tasks.client.pool",
+        "api",
+    ):
         import_module(f"zcluster.{name}")
 import_module("gevent.monkey").patch_all()
 zcluster: Any = import_module("zcluster")
