@@ -13,7 +13,6 @@ from typing import Any, Final, Literal, Self
 import msgspec
 
 from zcluster.machines.api import Figures
-from zcluster.machines.kv import operations
 from zcluster.machines.kv.expiry import ExpiryOperations
 from zcluster.machines.kv.history import REVISION_BYTES, History
 from zcluster.machines.kv.keymap import View, present
@@ -69,7 +68,6 @@ from zcluster.wire import (
     encode,
 )
 
-is_counter = operations.is_counter
 _NOT_IN_TRANSACTIONS: Final = frozenset(
     {OP_CAS, OP_TRANSACT, OP_GRANT, OP_REVOKE, OP_EXPIRE, OP_TICK, OP_IDLE, OP_RESUME, OP_QUOTA}
 )
