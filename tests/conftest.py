@@ -12,7 +12,7 @@ from threading import get_native_id
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.depth", "tests.skips"]
+pytest_plugins = ["tests.costs", "tests.depth", "tests.skips"]
 
 # The background jobs of a shell ignore SIGINT, and so would every process that the tests start and interrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
