@@ -78,7 +78,7 @@ print("done")
 """
 
 
-@pytest.mark.shows(mistake="noise at the end")
+@pytest.mark.shows(mistake="warnings at exit")
 def test_forked_child_makes_its_own_channel(echo: Echo, endpoint: str, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)

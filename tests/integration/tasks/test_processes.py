@@ -355,7 +355,7 @@ def run_script(directory: Path, processes: Processes, source: str) -> subprocess
 
 
 @pytest.mark.shows(mistake="a guard around __main__ is needed, or the script is imported again")
-@pytest.mark.shows(mistake="noise at the end")
+@pytest.mark.shows(mistake="warnings at exit")
 def test_a_script_without_a_main_guard(tmp_path: Path, shared: Processes) -> None:
     """Functions and classes of __main__, a module beside the script, its working directory; silence at the end."""
     (tmp_path / "beside.py").write_text("def double(x): return 2 * x\n")

@@ -877,7 +877,7 @@ def test_many_threads_submit_at_once(tmp_path: Path) -> None:
 
 
 # -- more -------------------------------------------------------------------------------------------------------------
-@pytest.mark.shows(mistake="big arguments crawl")
+@pytest.mark.shows(mistake="large arguments are slow")
 def test_scattered_data_is_sent_once_and_dropped_with_its_handle(tmp_path: Path) -> None:
     script(
         tmp_path,

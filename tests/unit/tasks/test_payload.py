@@ -47,7 +47,7 @@ def test_small_values_stay_inline_and_large_ones_become_buffers() -> None:
     assert load(data, buffers) == large
 
 
-@pytest.mark.shows(mistake="big arguments crawl")
+@pytest.mark.shows(mistake="large arguments are slow")
 def test_large_buffers_travel_beside_the_pickle_and_arrive_writable() -> None:
     big = pickle.PickleBuffer(bytearray(b"a" * INLINE_BYTES_MAX))
     small = pickle.PickleBuffer(bytearray(b"b" * 10))

@@ -223,7 +223,7 @@ def test_wrong_key_times_out_and_is_never_heard(context: zmq.Context[zmq.Socket[
     authentication.stop()  # type: ignore[union-attr]
 
 
-@pytest.mark.shows(mistake="CURVE admits whoever knows the public key")
+@pytest.mark.shows(mistake="CURVE admits any client that knows the public key")
 def test_half_of_the_key_is_not_enough(context: zmq.Context[zmq.Socket[bytes]]) -> None:
     """Who knows the public key only gets through CURVE's own handshake; the cluster admits nobody but itself."""
     ours, stranger = Security(*zmq.curve_keypair()), Security(*zmq.curve_keypair())
