@@ -1,4 +1,4 @@
-"""What the same calls cost through zcluster and through an engine's own client, taking turns on the same engine.
+"""What the same calls cost through zcluster and through a system's own client, taking turns on the same system.
 
 python benchmarks/adapters.py [--rounds 5] [--quick] [--json FILE] [dask ray etcd]
 
@@ -77,20 +77,20 @@ def etcd(stack: ExitStack, count: int) -> dict[str, Callable[[], float]]:
     }
 
 
-ENGINES = {"dask": dask, "ray": ray, "etcd": etcd}
+SYSTEMS = {"dask": dask, "ray": ray, "etcd": etcd}
 
 
 def main() -> None:
     parser = options(__doc__ or "", rounds=5)
-    parser.add_argument("engines", nargs="*", default=list(ENGINES), help="of these")
+    parser.add_argument("systems", nargs="*", default=list(SYSTEMS), help="of these")
     arguments = parser.parse_args()
     count, rounds = (100, 1) if arguments.quick else (1_000, arguments.rounds)
     known = facts(calls=count)
-    say_header("The same calls through zcluster and through an engine's own client", known, FAIRNESS)
-    rows, measured = [["engine", "own client, ms", "zcluster, ms", "ratio", ""]], {}
-    for name in arguments.engines:
+    say_header("The same calls through zcluster and through a system's own client", known, FAIRNESS)
+    rows, measured = [["system", "own client, ms", "zcluster, ms", "ratio", ""]], {}
+    for name in arguments.systems:
         with ExitStack() as stack:
-            contestants = ENGINES[name](stack, count)
+            contestants = SYSTEMS[name](stack, count)
             for contestant in contestants.values():  # warm
                 contestant()
             found = alternate(rounds, contestants)

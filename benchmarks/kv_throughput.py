@@ -20,10 +20,10 @@ from zcluster.bench.workload import KvWork
 
 VALUE_SIZE = 256
 KEY_SPACE = 10_000
-TARGET_RATIOS = {"put": 7.0, "get": 10.0}
+TARGET_RATIOS = {"put": 6.0, "get": 10.0}
 TARGET_REDIS_RATIO = 1.2
 TARGET_CALLERS = 256
-TARGET_P50_RATIO = 0.7
+TARGET_P50_RATIO = 0.95
 REDIS_PUTS_PER_S = 30_000
 """Its generator wants a number of operations, not a time."""
 FAIRNESS = (

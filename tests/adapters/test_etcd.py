@@ -12,7 +12,7 @@ import zcluster
 from tests.adapters.etcd_nodes import ETCD, EtcdNodes
 
 if importlib.util.find_spec("grpc") is None or ETCD is None:
-    pytest.skip("etcd is not installed: bin/test --engines", allow_module_level=True)
+    pytest.skip("etcd is not installed: bin/test --adapters", allow_module_level=True)
 
 from zcluster.coordination import Lock
 

@@ -166,10 +166,10 @@ def _of_processes(spec: ClusterSpec, status: Map) -> Iterator[Sample]:
         yield Sample("zcluster_process_cpu_seconds", labels, process["cpu_seconds"])
         yield Sample("zcluster_process_memory_bytes", labels, process["rss_bytes"])
         yield Sample("zcluster_process_restarts", labels, process["restarts"])
-        if kind == "worker" and (home := _runner_of(spec, process)):
+        if kind == "worker" and (runner := _runner_of(spec, process)):
             # One sample per runner: a worker has several over time, and a sum that forgot one would fall.
-            labels = (node, f"{process['name']}/{home}", "tasks")
-            cpu_s, rss_bytes = read_usage(home, children=True)
+            labels = (node, f"{process['name']}/{runner}", "tasks")
+            cpu_s, rss_bytes = read_usage(runner, children=True)
             yield Sample("zcluster_process_cpu_seconds", labels, cpu_s)
             yield Sample("zcluster_process_memory_bytes", labels, rss_bytes)
 
@@ -179,9 +179,9 @@ def _runner_of(spec: ClusterSpec, worker: Map) -> int:
     record = read_record(spec.path / "run", worker["name"], worker["pid"])
     if record is None:
         return 0
-    home = record.runner()
+    runner = record.runner()
     record.close()
-    return home
+    return runner
 
 
 # -- in the library's form --------------------------------------------------------------------------------------------

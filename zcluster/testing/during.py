@@ -94,7 +94,7 @@ class During:
             self._injector.end()  # what cannot be ended now is tried again later
             if self._over.wait(calm_s):
                 return
-            with suppress(Error):  # nobody leads at this moment, say
+            with suppress(Error):  # for example, there is no leader at this moment
                 self._begin(msgspec.structs.replace(self._fault, number=number))
 
     def _begin(self, fault: Fault) -> None:

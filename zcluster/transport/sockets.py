@@ -1,12 +1,12 @@
-"""ZeroMQ sockets: making them, with sane options, and whole messages over them without ever waiting.
+"""Creating ZeroMQ sockets with safe options, and sending and receiving whole messages without blocking.
 
-Every socket: linger 0, IMMEDIATE (nothing is queued to connections that do not exist), short reconnects, a bounded
-high-water mark, ROUTER_MANDATORY on routers. So none blocks at exit or grows without bound. A socket belongs to the
-thread that made it.
+Every socket has linger 0, IMMEDIATE (nothing is queued for a missing connection), short reconnect intervals, a bounded
+high-water mark and, on routers, ROUTER_MANDATORY. So no socket blocks at exit or grows without bound. A socket belongs
+to the thread that created it.
 
-The descriptor of a ZeroMQ socket is edge-triggered: it tells that something happened, once, and any use of the socket
-may be that once. So who sleeps on it must have seen, by `is_readable` after the last send and receive, that there is
-nothing to receive; `receive_multipart` that gave None has shown it too. `Inbox` keeps account of that.
+The descriptor of a ZeroMQ socket is edge-triggered, and any use of the socket may consume the edge. Before a loop
+sleeps on it, `is_readable` or `receive_multipart` must therefore have found the socket empty after the last send or
+receive. `Inbox` keeps track of that.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Security:
             if zmq.curve_public(secret) != public:
                 raise ValueError
         except (OSError, ValueError, zmq.ZMQError):
-            advice = f"restore it, or start anew with `{command(spec.path)} down --purge`"
+            advice = f"restore it, or delete the cluster with `{command(spec.path)} down --purge`"
             raise Corrupt(path, 0, f"not the cluster's pair of keys; {advice}") from None
         return cls(public, secret)
 
@@ -119,7 +119,7 @@ def make_socket(
 def serve_authentication(
     context: zmq.Context[zmq.Socket[bytes]], security: Security | None
 ) -> ThreadAuthenticator | None:
-    """Admit only holders of the cluster's own key (CURVE alone admits anybody who knows the server's public key).
+    """Admit only holders of the cluster's own key (CURVE alone admits any peer that knows the server's public key).
 
     Returns the running authenticator to keep alive, or None for ipc.
     """
@@ -165,7 +165,7 @@ def send_multipart(socket: zmq.Socket[bytes], parts: Sequence[Part], shared_byte
     Args:
         shared_bytes: parts of this size and more are not copied: they must not change, and the library starts a thread
             for giving them back.
-    Raises: zmq.Again (no room, nobody there), zmq.ZMQError (EHOSTUNREACH on a ROUTER).
+    Raises: zmq.Again (the queue is full, or no peer is connected), zmq.ZMQError (EHOSTUNREACH on a ROUTER).
     """
     last = len(parts) - 1
     for i in range(last):
@@ -212,10 +212,10 @@ def is_writable(socket: zmq.Socket[bytes]) -> bool:
 
 
 class Inbox:
-    """What an event loop receives from one socket. It may sleep on `fd`, a plain descriptor, while nothing is unread.
+    """The receiving side of one socket. An event loop may sleep on `fd`, a plain descriptor, while nothing is unread.
 
     Attributes:
-        used: the socket was used since it was last seen to have nothing to receive. Whoever sends over it sets this.
+        used: the socket was used since it was last seen to have nothing to receive. A sender must set this.
     """
 
     __slots__ = ("_socket", "fd", "used")
