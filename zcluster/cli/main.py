@@ -318,6 +318,14 @@ def _codes(error: BaseException) -> dict[str, Any]:
     return {"problem_details": details(status.problems), "fix_details": details(status.fixes)}
 
 
+def _current_directory_is_gone() -> bool:
+    try:
+        os.getcwd()
+    except FileNotFoundError:
+        return True
+    return False
+
+
 def _judge(app: App, error: BaseException) -> tuple[str, str, int, str]:
     """(type, message, exit code, a second line of advice) of an exception."""
     if isinstance(error, click.UsageError):
@@ -338,7 +346,7 @@ def _judge(app: App, error: BaseException) -> tuple[str, str, int, str]:
         return "Timeout", str(error) or "timed out", 7, ""
     if isinstance(error, MemoryError):
         return "MemoryError", "out of memory; give this command less data at once, or more memory", 1, ""
-    if isinstance(error, FileNotFoundError) and error.filename is None:  # so says os.getcwd
+    if isinstance(error, FileNotFoundError) and error.filename is None and _current_directory_is_gone():
         return type(error).__name__, "the current directory no longer exists; change to another one", 2, ""
     if isinstance(error, OSError):
         where = f": {error.filename}" if error.filename else ""

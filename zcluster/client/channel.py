@@ -264,8 +264,8 @@ class SocketSet:
             link.close()
             return
         self._links[key] = link
-        self._keys[link.fileno()] = key
         self._poller.register(link.fileno(), select.EPOLLIN)
+        self._keys[link.fileno()] = key  # last, so that an interrupt cannot leave a key without its registration
         try:
             send_multipart(self._sockets[key], link.offer())
         except zmq.Again:

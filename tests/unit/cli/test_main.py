@@ -162,6 +162,12 @@ def test_missing_current_directory(
     assert done.stderr == "error: the current directory no longer exists; change to another one\n"
 
 
+def test_other_errors_do_not_blame_the_current_directory(run: Run, cluster: FakeCluster) -> None:
+    cluster.raises = FileNotFoundError(2, "No such file or directory")
+    done = run("pause", "n1")
+    assert (done.exit_code, "current directory" in done.stderr) == (1, False)
+
+
 def test_interrupt_is_130(run: Run, cluster: FakeCluster) -> None:
     cluster.raises = KeyboardInterrupt()
     done = run("pause", "n1")

@@ -6,6 +6,7 @@ import select
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import zmq
@@ -154,3 +155,15 @@ def test_small_request_does_not_overtake_a_large_one(world: World, monkeypatch: 
     monkeypatch.setattr("zcluster.transport.datagrams.KEEP_ORDER", 1 << 60)
     assert world.client.send(KEY, LARGE)
     assert world.ask(SMALL)[3] == LARGE[1]
+
+
+def test_sockets_close_after_an_interrupt_during_the_offer(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupt(*arguments):
+        raise KeyboardInterrupt
+
+    world.client._end_link(KEY)
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(world.client, "_poller", SimpleNamespace(register=interrupt))
+        world.client._offer_datagrams(KEY)
+    world.client.remove(KEY)
+    assert world.client.get(KEY) is None
