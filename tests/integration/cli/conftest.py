@@ -1,5 +1,5 @@
 """The fixtures of the command line's unit tests."""
 
-from tests.unit.cli.conftest import home, run
+from tests.unit.cli.conftest import cluster, home, run
 
-__all__ = ["home", "run"]
+__all__ = ["cluster", "home", "run"]

@@ -124,7 +124,7 @@ def test_sim_json() -> None:
 
 
 def test_sim_output() -> None:
-    code, output = call("--seed", "3", "--nodes", "3", "--faults", "none")
+    code, output = call("--seed", "3", "--nodes", "3", "--faults", "crash")
     assert code == 0
     assert "1 seeds" in output
     assert "no violation" in output
