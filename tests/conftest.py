@@ -14,8 +14,9 @@ from hypothesis import HealthCheck, settings
 
 pytest_plugins = ["tests.costs", "tests.depth", "tests.skips"]
 
-# The background jobs of a shell ignore SIGINT, and so would every process that the tests start and interrupt.
+# A shell's background jobs ignore SIGINT, and nohup ignores SIGHUP. The processes that tests signal would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 # Whoever runs the tests may want colours. What commands print is compared as plain text.
 os.environ.pop("FORCE_COLOR", None)

@@ -201,7 +201,7 @@ def test_a_run_that_was_killed_leaves_no_cut_for_good_and_the_next_run_cleans_up
 
 def test_a_cluster_that_is_not_healthy_and_a_second_run_are_refused(named: Cluster) -> None:
     chaos = Chaos(named, seed=1, every_s=2, for_s=2)
-    with chaos._alone(), pytest.raises(Conflict, match="runs on 'default' already"):
+    with chaos._alone(), pytest.raises(Conflict, match="already running on 'default'"):
         run_chaos(named, seed=1, every_s=2, for_s=2)
     named.kill("n2")
     with pytest.raises(Degraded) as refused:
