@@ -23,7 +23,7 @@ def missing(backend: str) -> str | None:
     return "etcd-server is not installed: bin/test --adapters" if backend == "etcd" and ETCD is None else None
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def connect(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], zcluster.Client]]:
     """Gives the client of a backend."""
     clients: dict[str, Any] = {}

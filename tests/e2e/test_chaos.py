@@ -82,6 +82,7 @@ def test_reads_that_are_not_linearizable_are_found_and_the_history_is_kept(
     assert call("check", str(history))[0] == 8
 
 
+@pytest.mark.deep
 def test_a_kill_of_all_nodes_loses_nothing(named: Cluster) -> None:
     code, found = call("chaos", "--every", "3s", "--for", "6s", "--seed", "1", "--faults", "kill-all,split")
     assert (code, found["problems"]) == (0, [])
@@ -121,6 +122,7 @@ def test_an_interrupted_run_ends_its_faults_removes_its_keys_and_says_what_was_s
             assert client.kv.list(PREFIX) == {}
 
 
+@pytest.mark.deep
 def test_an_interrupted_run_is_an_object_for_programs_too(named: Cluster) -> None:
     process = begin(named, "split", "cut", "--json")
     process.send_signal(signal.SIGINT)

@@ -69,6 +69,7 @@ def test_leaders_stopped_beyond_their_lease_serve_nothing_stale(seed: int, tmp_p
         assert_linearizable(traffic, tmp_path)
 
 
+@pytest.mark.deep
 def test_stopped_followers_stop_writes_only_while_they_are_a_majority(seed: int, tmp_path: Path) -> None:
     steady = FAST | {"election_timeout_ms": STEADY_MS}
     with (
@@ -111,6 +112,7 @@ def fault(cluster: zcluster.LocalCluster, node: str, kind: str, text: str = "") 
             path.unlink(missing_ok=True)
 
 
+@pytest.mark.deep
 def test_disks_that_stall_are_slow_and_fail_to_sync(faulty: zcluster.LocalCluster, seed: int, tmp_path: Path) -> None:
     """Each node in turn, whether it leads or not: slow syncs, one that hangs, one that fails."""
     with Traffic(everywhere(faulty), clients=4, seed=seed, consistency=BOTH, timeout_s=5.0) as traffic:
@@ -145,6 +147,7 @@ def test_syncs_that_fail_on_two_of_three_lose_nothing(faulty: zcluster.LocalClus
     assert_linearizable(traffic, tmp_path, answers_min=50)
 
 
+@pytest.mark.deep
 def test_disks_that_are_full_in_the_middle_of_a_write(faulty: zcluster.LocalCluster, seed: int, tmp_path: Path) -> None:
     """Each node in turn runs out of room after some bytes of a write, stops, and goes on when there is room again."""
     choose = random.Random(seed)
@@ -252,6 +255,7 @@ def no_room(place: Path) -> Iterator[None]:
 
 
 # -- restarts ---------------------------------------------------------------------------------------------------------
+@pytest.mark.deep
 def test_restarts_of_everything_in_mid_traffic(private_home: Path, tmp_path: Path, seed: int) -> None:
     """One after the other, all at once, and the whole cluster down and up; every one a clean stop."""
     private_home.mkdir()

@@ -122,6 +122,7 @@ def test_a_leader_that_wakes_up_beyond_its_lease_and_hears_nobody_serves_nothing
     net.finish(cut=2)
 
 
+@pytest.mark.deep
 def test_a_follower_that_only_a_part_of_the_cluster_can_talk_to_disturbs_nobody(net: Net) -> None:
     """It is not heard; it hears nothing; it reaches the other follower but not the leader: pre-vote and the others'
     loyalty keep the leader and its term."""
@@ -146,6 +147,7 @@ def stays_while_cut(net: Net, shape: str) -> bool:
     return (status["leader"], status["term"]) == (leader, term)
 
 
+@pytest.mark.deep
 def test_links_that_come_and_go_and_processes_too(net: Net) -> None:
     """Whoever leads, or anybody, is cut off for a moment, again and again; now and then somebody is killed as well."""
     choose = net.links.draw

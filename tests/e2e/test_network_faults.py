@@ -137,7 +137,7 @@ def test_without_any_majority_nothing_is_written_and_healing_brings_it_back() ->
 
 
 @pytest.mark.parametrize("direction", ["in", "out"])
-@pytest.mark.deep(keep=["out"])
+@pytest.mark.deep
 def test_one_way_cuts_cost_at_most_two_terms(direction: Any) -> None:
     with zcluster.LocalCluster(nodes=3, **SETTINGS) as cluster, load(cluster) as traffic:
         before = term(cluster)

@@ -25,6 +25,7 @@ def square(number: int) -> int:
 
 
 @pytest.mark.shows(mistake="the router dies and clients wait for ever")
+@pytest.mark.deep
 def test_a_thousand_tasks_survive_the_death_of_workers_and_router() -> None:
     choose = random.Random(SEED)
     with zcluster.LocalCluster(nodes=3, workers=1) as cluster, cluster.connect() as client:

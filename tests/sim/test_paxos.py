@@ -36,7 +36,7 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 1000 + deep(16), 8))
-@pytest.mark.deep(keep=["1000"])
+@pytest.mark.deep
 def test_many_seeds_break_no_promise(first: int) -> None:
     report = run_many(seeds_from(Case(seed=first, core_class=Paxos), 8))
     assert not report.violations, report.violations

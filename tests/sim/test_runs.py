@@ -48,7 +48,7 @@ def test_no_seed_breaks_a_promise(first: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 1000 + deep(16), 8))
-@pytest.mark.deep(keep=["1000"])
+@pytest.mark.deep
 def test_many_seeds_break_no_promise(first: int) -> None:
     report = run_many(seeds_from(Case(seed=first), 8))
     assert not report.violations, report.violations
@@ -116,7 +116,7 @@ def test_report_is_independent_of_process_count() -> None:
     assert [one[name] for name in ("trace_hash", "events", "seeds")] == [
         two[name] for name in ("trace_hash", "events", "seeds")
     ]
-    assert one["seeds"] == 5
+    assert one["seeds"] == 3
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)

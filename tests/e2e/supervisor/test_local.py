@@ -54,6 +54,7 @@ def end(process: subprocess.Popen[str]) -> int:
 
 
 def test_context_manager(home: Path) -> None:
+    threads = set(threading.enumerate())  # a fixture of other tests may have a cluster of its own
     with LocalCluster(nodes=2, workers=2) as cluster:
         status = cluster.status()
         assert status["state"] == "healthy"
@@ -64,7 +65,7 @@ def test_context_manager(home: Path) -> None:
     assert cluster.closed
     cluster.close()
     assert_nothing_left(home)
-    assert "zcluster-guardian" not in [t.name for t in threading.enumerate()]
+    assert "zcluster-guardian" not in [t.name for t in set(threading.enumerate()) - threads]
 
 
 def test_one_node_and_bad_settings(home: Path) -> None:
