@@ -86,7 +86,7 @@ class Program:
 
 
 def victim(cluster: Cluster, kind: str, choose: random.Random) -> int:
-    """Pid of a worker, of the home in which its tasks run, or of what that was forked from; 0: there is none now."""
+    """Pid of a worker, of the runner in which its tasks run, or of what that was forked from; 0: there is none now."""
     workers = cluster.workers
     if not workers:
         return 0
@@ -96,9 +96,9 @@ def victim(cluster: Cluster, kind: str, choose: random.Random) -> int:
     record = read_record(cluster.spec.path / "run", worker.name, worker.pid)
     if record is None:
         return 0
-    found = record.home()
+    found = record.runner()
     record.close()
-    if kind == "home" or not found:
+    if kind == "runner" or not found:
         return found
     with suppress(psutil.Error):
         template = psutil.Process(found).parent()
@@ -125,9 +125,9 @@ def strike(cluster: Cluster, kind: str, choose: random.Random) -> None:
 
 def test_every_task_ends_as_it_should_whatever_is_killed(tmp_path: Path) -> None:
     choose = random.Random(SEED)
-    kinds = choose.choices(["worker", "home", "template", "zygote"], [4, 4, 1, 1], k=KILLS)
+    kinds = choose.choices(["worker", "runner", "template", "zygote"], [4, 4, 1, 1], k=KILLS)
     kinds += ["router"] * ROUTER_KILLS
-    kinds += choose.choices(["stop worker", "stop home", "stop template", "stop zygote"], k=STOPS)
+    kinds += choose.choices(["stop worker", "stop runner", "stop template", "stop zygote"], k=STOPS)
     choose.shuffle(kinds)
     with ExitStack() as opened:
         cluster = opened.enter_context(zcluster.LocalCluster(nodes=1, workers=3, attempts_max=8))
