@@ -9,12 +9,12 @@ import pytest
 import zcluster
 from tests.e2e.judging import STEADY_MS
 from zcluster.metrics import serve
-from zcluster.metrics.collect import Cluster
+from zcluster.metrics.collect import StatusSource
 
 pytestmark = pytest.mark.slow
 
 
-def totals(cluster: Cluster) -> Counter[str]:
+def totals(cluster: StatusSource) -> Counter[str]:
     """Values by name and the last word on the kind, over all nodes."""
     found: Counter[str] = Counter()
     for sample in serve.samples(cluster):
