@@ -16,6 +16,8 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from contextlib import ExitStack, closing
+from multiprocessing import resource_tracker
+from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 
 import psutil
@@ -363,3 +365,23 @@ def run_nested(directory: Path) -> None:
 def test_nested_tasks_keep_their_limits_retries_and_initializer(cluster: LocalCluster, tmp_path: Path) -> None:
     with cluster.connect() as client:
         client.submit(run_nested, tmp_path).result(TIMEOUT_S)
+
+
+def write_shared_memory(name: str, create: bool) -> None:
+    with closing(SharedMemory(name, create=create, size=2)) as memory:
+        memory.buf[0] = 7
+    resource_tracker._resource_tracker._stop()  # at the runner's exit, this clean-up races with the kill of its group
+
+
+@pytest.mark.parametrize("creator", ["program", "task"])
+def test_shared_memory_outlives_the_runner_that_used_it(cluster: LocalCluster, creator: str) -> None:
+    """The segment is handled as a file here: `SharedMemory` would leave a resource tracker running under pytest."""
+    path = Path("/dev/shm", f"zct-{os.getpid()}-{creator}")
+    try:
+        if creator == "program":
+            path.write_bytes(bytes(2))
+        with Executor(str(cluster.directory)) as pool:
+            pool.submit(write_shared_memory, path.name, creator == "task").result()
+        assert path.read_bytes() == b"\x07\x00"
+    finally:
+        path.unlink(missing_ok=True)

@@ -592,6 +592,7 @@ def fork_early(path: str) -> socket.socket:
 
 def _serve(listener: socket.socket) -> None:
     importlib.import_module("zcluster.tasks.shipping.namespace")  # once for all runners
+    importlib.import_module("multiprocessing.resource_tracker")
     Zygote(listener).run()
 
 
