@@ -124,3 +124,13 @@ def test_a_preferred_leader_with_a_new_disk_is_preferred_still() -> None:
         cluster.nodes["n2"].wipe()
         cluster.nodes["n2"].start()
         wait_for_leader(cluster, "n2")
+
+
+def test_transfer_to_a_follower_waits_for_an_election_that_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    with zcluster.LocalCluster(workers=0) as cluster:
+        leader_name = cluster.leader_name
+        no_leader = [None, None]
+        monkeypatch.setattr(cluster, "leader_name", lambda: no_leader.pop() if no_leader else leader_name())
+        with pytest.raises(zcluster.NoQuorum, match=r"^no \w+ right now\. Fix: "):
+            cluster.resolve("followers")
+        assert cluster.transfer("followers").name in cluster.nodes

@@ -187,16 +187,24 @@ def _leaderless(access: Access) -> NoQuorum:
     status, role = ClusterStatus.read(look(access, measured=False)), access.spec.leader_word
     if not status.fixes:  # nothing is wrong but that
         status = msgspec.structs.replace(status, problems=(), fixes=(Fix("wait", ("--for", role)),))
-    return NoQuorum(f"no {role} right now. {text(status, config.command(access.directory))}").because(status)
+    details = text(status, config.command(access.directory)).removeprefix(". ")
+    return NoQuorum(f"no {role} right now. {details}").because(status)
 
 
 def transfer(access: Access, selector: str, timeout: float) -> str:
     """See `Cluster.transfer`. `selector`: a node; of several the first that does not lead already."""
-    target = resolve(access, selector)[0]
+    give_up = time.monotonic() + timeout
+    try:
+        target = resolve(access, selector)[0]
+    except NoQuorum:
+        if ClusterStatus.read(look(access, measured=False)).fixes:
+            raise
+        access.wait_leader_name(timeout)  # all nodes are well, so an election is under way
+        target = resolve(access, selector)[0]
     replica_id = access.spec.replica_id(target)
     access.require_answering(target, "lead")
     try:
-        _until_it_leads(access, target, replica_id, time.monotonic() + timeout)
+        _until_it_leads(access, target, replica_id, give_up)
         return target
     except Error as error:
         events.record(access.directory, "transfer_failed", target, error=type(error).__name__, reason=str(error))
