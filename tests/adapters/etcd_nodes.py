@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import shutil
 import signal
@@ -79,7 +80,9 @@ class EtcdNodes:
             assert answer.status == 200, answer.read()
 
     def pause(self, number: int) -> None:
-        self._processes[number].send_signal(signal.SIGSTOP)
+        process = self._processes[number]
+        process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)  # until then its other threads still serve
 
     def resume(self, number: int) -> None:
         self._processes[number].send_signal(signal.SIGCONT)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
-
-from tests.unit.coordination.memory import GIVE_UP_S, Client, Store
+from tests.unit.coordination.memory import Client, Store
 from zcluster.coordination.services import Registration, Services
 
 
@@ -27,15 +25,15 @@ def test_living_ones_are_listed() -> None:
 def test_entry_comes_back_after_its_lease_was_lost() -> None:
     store = Store()
     client = Client(store)
-    with Registration(client, "web", "x", ttl=10, name="a"), ThreadPoolExecutor() as threads:
+    with Registration(client, "web", "x", ttl=10, name="a"):
         seen = Services(Client(store), "web").watch()
         assert next(seen) == {"a": "x"}
-        client.kv.backend.held[-1].expire()
-        states = [{"a": "x"}]
-        while len(client.kv.backend.held) == 1 or states[-1] == {}:
-            states.append(threads.submit(next, seen).result(GIVE_UP_S))
-        with store.changed:
-            assert store.changed.wait_for(lambda: len(store.data) == 1, GIVE_UP_S)
+        lease = client.kv.backend.held[-1]
+        store.end(lease.id)  # before its holder hears of it: a watcher may never see a state that is undone at once
+        assert next(seen) == {}
+        lease.expire()
+        store.wait_for(lambda: len(store.data) == 1)
+        assert next(seen) == {"a": "x"}
     assert store.data == store.leases == {}
 
 
