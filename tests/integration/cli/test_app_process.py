@@ -5,31 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import threading
 from pathlib import Path
 
 import pytest
 
 from zcluster.admin import directory
-from zcluster.cli.app import App
 from zcluster.config import make_settings
-
-
-@pytest.fixture
-def drawn(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
-    """On a terminal, where every wait is a long one; set once something has been drawn."""
-    event = threading.Event()
-    draw = App._draw
-
-    def draw_and_tell(app: App, text: str) -> None:
-        draw(app, text)
-        event.set()
-
-    monkeypatch.setattr(App, "_draw", draw_and_tell)
-    monkeypatch.setattr(App, "animates", lambda app: not app.quiet)
-    monkeypatch.setattr("zcluster.cli.app.NOTICE_S", 0)
-    return event
-
 
 WATCHDOG_S = 60
 
