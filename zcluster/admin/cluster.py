@@ -289,10 +289,8 @@ class Cluster(Access):
         """Add or remove nodes until there are `nodes` (1 to 9), and wait for the change to finish.
 
         New nodes vote once they have caught up. The nodes with the highest numbers are removed. Their workers get 30 s
-        to
-        finish running tasks, or unlimited time for a task that must not run twice. The change continues if any process
-        is
-        killed meanwhile, including the caller; a second call with the same count waits for the same change.
+        to finish running tasks, or unlimited time for a task that must not run twice. The change continues if any
+        process is killed meanwhile, including the caller; a second call with the same count waits for the same change.
 
         Args:
             timeout: seconds; None: 60, plus the time that running tasks need.
@@ -353,8 +351,7 @@ class Cluster(Access):
         """Compare the states of all replicas at the same log index, without downtime.
 
         Returns: a dict with `index`, `equal`, `digests` (by node), `odd` (the nodes that differ) and `missing` (the
-        nodes
-            that could not be compared).
+            nodes that could not be compared).
         Raises: NoQuorum.
         """
         from zcluster.admin.inspect import verify
@@ -498,8 +495,8 @@ class Node:
         """Erase the node's data, as when replacing a lost disk. The node must be down, and stays down until `start`.
 
         The replica is first removed from the membership, so no data that a majority depends on is erased. The new
-        replica
-        has the same name and a new replica id. Once started, it copies the state from the other nodes and then votes.
+        replica has the same name and a new replica id. Once started, it copies the state from the other nodes and then
+        votes.
 
         Raises: Conflict (the node or another change is running), NoQuorum, Timeout.
         """

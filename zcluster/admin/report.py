@@ -196,8 +196,7 @@ def judge_quorums(report: Map) -> tuple[bool, bool]:
     """Return (whether the cluster serves, or will once it has a leader; whether another leader could be elected).
 
     With majorities the two are equal. With a smaller accept quorum, a leader may continue although too few nodes are
-    left
-    to elect one.
+    left to elect one.
     """
     quorums, cuts = report["quorums"], report["network"]["cuts"]
     able = [n["name"] for n in report["nodes"] if n["voter"] and n["responsive"] and not n["repair"]]

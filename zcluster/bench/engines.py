@@ -190,8 +190,7 @@ def both_to_json(plan: Plan, measured: Mapping[str, Measured]) -> dict[str, Any]
     `engines` has each engine's `to_json_of`. `ratio` has the last engine's figures divided by the first one's, or null.
     The
     top level has the usual keys of `bench --json`, for programs that know no others. They all come from the first
-    engine
-    measured, which `settings.engine` names.
+    engine measured, which `settings.engine` names.
     """
     first = to_json(next(iter(measured.values())).result())
     return {

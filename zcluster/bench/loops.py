@@ -88,8 +88,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
     """The intensity and duration of a load.
 
     `rate` (requests per second) makes the loop open. `gap_ms`: report stretches without a success that last at least
-    this
-    long; 0 reports none.
+    this long; 0 reports none.
     """
 
     callers: int = 16

@@ -95,8 +95,7 @@ def usable_kinds(kinds: Sequence[str], nodes: int) -> tuple[str, ...]:
     """Return the `kinds` that a cluster of this size supports. Raises: InvalidInput.
 
     With one or two nodes, any kill or pause removes the majority and stops the service while it lasts. Two nodes have
-    no
-    minority that could be cut off.
+    no minority that could be cut off.
     """
     usable = tuple(k for k in kinds if nodes > 2 or k in OF_PROCESSES or (nodes == 2 and k in ("slow", "flaky")))
     if not usable:

@@ -98,10 +98,9 @@ class SearchResult(NamedTuple):
     """The result of a search.
 
     If `linearizable`, `order` is a complete order that proves it. Otherwise `stuck` is an operation that cannot take
-    effect
-    before it returns, in any order of the operations called earlier (or, with look-ahead, one after whose return a
-    later
-    operation cannot). `order` is then one of the longest orders that lead there, and `orders` holds several of them.
+    effect before it returns, in any order of the operations called earlier (or, with look-ahead, one after whose return
+    a later operation cannot). `order` is then one of the longest orders that lead there, and `orders` holds several of
+    them.
     """
 
     linearizable: bool
@@ -262,10 +261,8 @@ class Search:
         """Apply rule 2. Operations that each fit before `step` also fit there together, in any order.
 
         The last of them decides. A put or delete produces the same state wherever it stands. If the last one is an
-        append,
-        then `step` needs one of these: nothing; some value, which every append produces; ABSENT or "", in which case
-        all the
-        appends are empty; or exactly s, in which case they are empty too.
+        append, then `step` needs one of these: nothing; some value, which every append produces; ABSENT or "", in which
+        case all the appends are empty; or exactly s, in which case they are empty too.
         """
         for other in self._timeline.running(must, at.position):
             if other.need == NOTHING and step.holds(other.after(at.state, self._states)):
@@ -482,8 +479,7 @@ class Moves:
 
         The distance counts the optional appends and unknown operations on the way. The current state is included while
         operations that need nothing must still leave it: leaving and returning now buries them, whereas later they
-        would
-        destroy it.
+        would destroy it.
         """
         states, unknown = self._states, self._unknown
         wanted: dict[State, int] = {}
@@ -600,14 +596,12 @@ class Reason(NamedTuple):
 
     A reason combines: the returning operation, if it must take effect; the facts behind the choice of moves (`Moves`);
     the operations that had already taken effect when their return, their last chance to help, was passed; the
-    operations
-    that triggered rule 6; and the reasons of all successor configurations, as far as they concern the earlier state. A
-    configuration that is still open refutes others with all of its fields.
+    operations that triggered rule 6; and the reasons of all successor configurations, as far as they concern the
+    earlier state. A configuration that is still open refutes others with all of its fields.
 
     Soundness, at the end of a failed search: among all configurations that some reason wrongly covers, take the one
-    with
-    the shortest completion. Its first step leads to a configuration that another reason covers and that has a shorter
-    completion, which is a contradiction.
+    with the shortest completion. Its first step leads to a configuration that another reason covers and that has a
+    shorter completion, which is a contradiction.
     """
 
     must: int

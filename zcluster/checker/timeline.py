@@ -15,8 +15,7 @@
 
 A value matters only if some operation can tell it from others: if it is *mentioned* (an operation needs it, or
 anything but it) or, where appends without a response may extend it, is a prefix of one that is. All other values behave
-the
-same and are one state, OTHER: no operation needs exactly one of them, `anything but e` holds for all of them, and
+the same and are one state, OTHER: no operation needs exactly one of them, `anything but e` holds for all of them, and
 appending to one gives one again. So states are few, and a long value is an offset in a mentioned text.
 
 **Time.** Events are the calls and returns of operations with an outcome, in time; a *position* counts them. An

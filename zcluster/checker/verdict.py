@@ -264,10 +264,9 @@ def helpful(certain: Sequence[Operation], maybe: Sequence[Operation]) -> Sequenc
     """Return a sufficient subset of `maybe`: if an order exists with all of them, one exists with the subset.
 
     Between two operations of `certain`, unknown ones are only needed to get from one value to another value that is
-    read,
-    on a path that visits no value twice. So at most len(certain) operations with the same effect are needed, and all
-    values
-    that lead nowhere are equivalent. This does not hold with appends, increments or several keys; then all are kept.
+    read, on a path that visits no value twice. So at most len(certain) operations with the same effect are needed, and
+    all values that lead nowhere are equivalent. This does not hold with appends, increments or several keys; then all
+    are kept.
     """
     if any(operation.kind in ("append", "increment", "transact") for operation in (*certain, *maybe)):
         return maybe
@@ -540,8 +539,7 @@ def values_of(
     """Return the values, as text, before an order and after each of its operations.
 
     With several keys, the first entry has the keys in `told` (None: all). Each later entry has the keys that the
-    operation
-    changed, or else all keys in `told`.
+    operation changed, or else all keys in `told`.
     """
     values: dict[str, str | _Any | None] = defaultdict(lambda: first, dict.fromkeys(keys, first))
     texts = [_texts(values, told or keys, len(keys) > 1)]

@@ -272,8 +272,7 @@ def pause(seconds: float) -> None:
     """Sleep for this many seconds. Raises: BrokenPipeError, as soon as the pipe, socket or terminal of stdout closes.
 
     In `logs -f | grep -q WORD`, grep exits at the first match, but a writer learns that only at its next write, which
-    may
-    never come. Commands that follow or refresh therefore sleep here.
+    may never come. Commands that follow or refresh therefore sleep here.
     """
     try:
         output = sys.stdout.fileno()

@@ -219,8 +219,7 @@ def compare(ctx: click.Context, app: App, /, a: Path, b: Path, tolerance: float 
     """Compare two result files of `bench … -o FILE`, and show how their settings differ.
 
     "Worse" means lower throughput, or a higher p50 or p99. Sweeps are compared by the median over the caller counts
-    that
-    both have. Runs with different settings are shown but not judged; with --tolerance they are an error.
+    that both have. Runs with different settings are shown but not judged; with --tolerance they are an error.
     """
     from zcluster.bench import comparison
 
@@ -416,8 +415,7 @@ def sweep(ctx: click.Context, app: App, /, what: str, **given: Any) -> None:
     it.
 
     The knee is the step with the highest ratio of throughput to latency (p50). Up to the knee, doubling the callers
-    adds
-    more throughput than latency. Ctrl-C stops the sweep and shows the completed steps.
+    adds more throughput than latency. Ctrl-C stops the sweep and shows the completed steps.
     """
     from zcluster.bench.report import subject
     from zcluster.bench.sweep import curve_to_json, find_knee, knee_line, to_svg, to_text

@@ -82,9 +82,8 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
     """Start a cluster, unless it is already running, and wait until it is ready.
 
     On a running cluster, `up` starts the nodes that were killed or stopped and resumes paused ones. If the settings
-    differ
-    from the cluster's, it shows the difference and exits 6. Settings also come from ZCLUSTER_<SETTING>, ./zcluster.toml
-    and $XDG_CONFIG_HOME/zcluster/config.toml (see: zcluster config show --origin).
+    differ from the cluster's, it shows the difference and exits 6. Settings also come from ZCLUSTER_<SETTING>,
+    ./zcluster.toml and $XDG_CONFIG_HOME/zcluster/config.toml (see: zcluster config show --origin).
 
     With --foreground the exit code is 0 after `down` or SIGTERM, and 3 if the cluster crashed.
     """
@@ -301,9 +300,8 @@ def scale(app: App, nodes: int, timeout: float | None) -> None:
 
     New nodes vote once they have caught up. The nodes with the highest numbers are removed: their workers finish their
     running tasks, and then their data is deleted. A task that takes longer than 30 s is rerun on another worker, unless
-    it
-    must not run twice; such a task may take as long as it needs. If you interrupt the command, the change continues; to
-    undo it, scale back.
+    it must not run twice; such a task may take as long as it needs. If you interrupt the command, the change continues;
+    to undo it, scale back.
     """
     cluster = app.running_cluster()
     from zcluster.status import text

@@ -74,10 +74,8 @@ def lock(ctx: click.Context, app: App, name: str, command: tuple[str, ...], ttl:
     r"""Run COMMAND while holding the lock NAME, and exit with its exit code.
 
     The lock is held until COMMAND and all processes that it started have exited. If the lock is lost, they are
-    terminated
-    and the exit code is 6. COMMAND finds the lock's fencing token in ZCLUSTER_LOCK_TOKEN. With --json, its output goes
-    to
-    standard error.
+    terminated and the exit code is 6. COMMAND finds the lock's fencing token in ZCLUSTER_LOCK_TOKEN. With --json, its
+    output goes to standard error.
 
     \b
     zcluster lock backups -- rsync -a data/ elsewhere/

@@ -290,8 +290,7 @@ def delete(app: App, key: str | None, prefix: str | None, dry_run: bool, timeout
     """Delete KEY, or all keys with a prefix; exit 9 if no key matches.
 
     On a terminal, --prefix asks for confirmation. In a script, an empty prefix (every key) needs --yes. The prefix
-    `user`
-    also matches `users/ada`, so end it with the separator, as in `user/`.
+    `user` also matches `users/ada`, so end it with the separator, as in `user/`.
     """
     if (key is None) == (prefix is None):
         raise click.UsageError("del takes either a KEY or --prefix TEXT")
@@ -510,12 +509,10 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
     """Create a new cluster (-c NAME) from the backup in FILE (`-`: standard input), and wait until it is ready.
 
     Settings default to those of the original cluster. An existing cluster of that name is never changed (exit 6). A
-    damaged
-    file (exit 8) or a backup from a newer zcluster (exit 6) is refused, and nothing is created.
+    damaged file (exit 8) or a backup from a newer zcluster (exit 6) is refused, and nothing is created.
 
     Keys keep their revisions, ttls and leases. Client sessions and the watch history are dropped, and the store's
-    revision
-    jumps above any revision that the original cluster can have issued.
+    revision jumps above any revision that the original cluster can have issued.
     """
     from zcluster.admin import restore
     from zcluster.cli.clusters import StepReporter, show_ending
@@ -566,8 +563,7 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
     """Create a one-node cluster from one node's data, after a majority of the nodes is permanently lost.
 
     Without --force-new, the command only shows what each node's data contains. With it, the command explains which
-    writes
-    may be lost and asks for confirmation. The cluster must be stopped; it is kept under another name.
+    writes may be lost and asks for confirmation. The cluster must be stopped; it is kept under another name.
 
     Use it also when a Paxos cluster with a custom accept quorum has lost too many nodes to elect a proposer, or when a
     cluster with weak durability (interval, none) has lost a node whose vote it needs after a power failure.

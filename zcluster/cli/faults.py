@@ -25,8 +25,8 @@ def kill(app: App, selectors: tuple[str, ...], signal_name: str) -> None:
     """Kill nodes, workers or the router.
 
     SELECTOR is n1, leader, followers, random, all, a worker (n1.w1) or router; you can give several. With Paxos,
-    proposer
-    and acceptors also work. A killed node stays down until `start`. A killed worker or router is restarted immediately.
+    proposer and acceptors also work. A killed node stays down until `start`. A killed worker or router is restarted
+    immediately.
     """
     cluster = app.running_cluster()
     names = cluster.kill(",".join(selectors), signal_name)
@@ -102,10 +102,8 @@ def partition(
     r"""Cut the network between replicas. This replaces any earlier partition.
 
     SIDE is a comma-separated list of nodes (n1,n2), or leader, followers, random. The nodes that you do not name form
-    one
-    more side. Only traffic between replicas is cut, including checkpoint transfers. Clients, workers and the router
-    still
-    reach every node.
+    one more side. Only traffic between replicas is cut, including checkpoint transfers. Clients, workers and the router
+    still reach every node.
 
     A restarted node is fully connected again. A paused node can be partitioned too: its peers enforce the cut.
 

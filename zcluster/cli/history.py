@@ -50,8 +50,7 @@ def events(app: App, follow: bool, count: int) -> None:
     """Show the cluster's events: starts and exits, elections, leaders, faults, membership changes, checkpoints.
 
     The line for a new leader includes the time without service, as that leader measured it. With -f and --json, each
-    event
-    is printed as one JSON object per line, with `time_ms`, `event` and the event's own fields.
+    event is printed as one JSON object per line, with `time_ms`, `event` and the event's own fields.
     """
     from zcluster.events import FILE, parse, read
 

@@ -230,9 +230,8 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
     """Compare the states of all replicas at the same log entry, without downtime.
 
     Exits 8 if a state differs, and 4 if none differs but some replicas could not be compared. The cluster also runs
-    this
-    check every verify_seconds (600) if there were writes, and `status` shows the result. A difference means a bug in
-    zcluster, or faulty memory or disk: keep a copy of the differing node's data, and replace the node.
+    this check every verify_seconds (600) if there were writes, and `status` shows the result. A difference means a bug
+    in zcluster, or faulty memory or disk: keep a copy of the differing node's data, and replace the node.
     """
     cluster = app.running_cluster()
     began = time.monotonic()

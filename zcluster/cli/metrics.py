@@ -28,8 +28,7 @@ def metrics(app: App, scrape_config: bool, port: int | None) -> None:
     """Print the cluster's metrics in Prometheus format: operations, latencies, leaders, tasks, sizes, CPU.
 
     To let Prometheus scrape them, run `zcluster dashboard --port 9464 --no-open`, which serves /metrics. Requests need
-    a
-    token that is stored in a file; --scrape-config prints a matching job for scrape_configs.
+    a token that is stored in a file; --scrape-config prints a matching job for scrape_configs.
     """
     from zcluster.metrics import serve
 

@@ -251,8 +251,7 @@ def check(ctx: click.Context, app: App, history: Path, timeout: float, draw: Pat
     r"""Check that a HISTORY of client operations (`-`: standard input) is linearizable.
 
     Exits 0 if it is, and 8 if it is not, showing a minimal part that proves the violation. Exits 7 if the check timed
-    out
-    or no operation succeeded, and 2 if the file is not a history. Each line is one operation, as a JSON object:
+    out or no operation succeeded, and 2 if the file is not a history. Each line is one operation, as a JSON object:
 
     \b
     {"client": 0, "op": "put", "key": "x", "value": "1", "call": 31, "return": 40, "status": "ok"}
@@ -427,8 +426,8 @@ def chaos(
 
     Nodes are killed and restarted, paused, partitioned or slowed down, one fault at a time, so that a majority stays
     available. The service is interrupted only by kill-all and split, by a kill or pause in a cluster of one or two
-    nodes,
-    and by faults that exceed what a custom accept quorum tolerates (see `status`). Tasks on killed workers are rerun.
+    nodes, and by faults that exceed what a custom accept quorum tolerates (see `status`). Tasks on killed workers are
+    rerun.
 
     Meanwhile the run's own clients put, get, delete, cas and append under private keys, which are removed at the end.
     Their
@@ -437,8 +436,7 @@ def chaos(
     When the run ends, also by Ctrl-C, all faults are ended and the history so far is checked. Exit codes: 0
     linearizable,
     8 not linearizable (the history is kept), 7 undecided, 4 the cluster is not healthy afterwards, 130 interrupted, 3
-    the
-    cluster was stopped during the run.
+    the cluster was stopped during the run.
     """
     from zcluster.chaos.run import Chaos
     from zcluster.chaos.schedule import DEFAULT_KINDS, parse_kinds

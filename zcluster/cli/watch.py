@@ -34,8 +34,7 @@ def watch(
     r"""Print changes to the keys that begin with PREFIX (default: all keys), one per line, until Ctrl-C.
 
     Each line has the revision, `put` or `delete`, and the key, separated by tabs. The value and the previous value
-    follow
-    if requested. With --json each line is an object that always has the value (null if the key was deleted).
+    follow if requested. With --json each line is an object that always has the value (null if the key was deleted).
 
     \b
     zcluster watch jobs/ --limit 1 --timeout 1m      wait for the next change

@@ -142,8 +142,7 @@ class SocketSet:
         the poller -------+
 
     A ZeroMQ descriptor is edge-triggered (see `transport.sockets`), and a send may consume the edge. So a socket counts
-    as
-    `unread` from the moment a message may have arrived until a receive finds nothing, and the caller must read the
+    as `unread` from the moment a message may have arrived until a receive finds nothing, and the caller must read the
     unread sockets before it sleeps. Likewise, a key whose send failed is reported once when it is writable again.
 
     A server that is used often and accepts datagrams gets small messages that way, and answers the same way
@@ -347,9 +346,8 @@ class Shield:
     """Defers Ctrl-C on the main thread, except inside `open()`.
 
     Python runs signal handlers between any two bytecodes of the main thread: for example between receiving a message
-    and
-    recording it, or between queueing an operation and queueing its token. A `KeyboardInterrupt` there would make the
-    client of a program that continues (a prompt, a notebook) give results to the wrong callers.
+    and recording it, or between queueing an operation and queueing its token. A `KeyboardInterrupt` there would make
+    the client of a program that continues (a prompt, a notebook) give results to the wrong callers.
 
     Only SIGINT with a Python handler is deferred, and that handler is always called in the end. Shields nest.
     """
@@ -576,8 +574,7 @@ class Channel:
         """Send one message to `key` without blocking. Needs the lock.
 
         Returns: False if nothing was sent, because the key is not connected, its queue is full, or the channel is
-        closed or
-        belongs to a parent process. True does not promise that the message arrives.
+        closed or belongs to a parent process. True does not promise that the message arrives.
         """
         if self.closed or self._forks != liveness.forks:
             return False

@@ -313,9 +313,8 @@ class RequestQueue:
     """The queue of all writes, or of the reads of one consistency.
 
     It holds waiting operations in order of arrival, and a few requests in flight. Pipelines wait separately and
-    alternate
-    with single operations. `add` and `add_pipeline` raise Busy at QUEUE_OPS_MAX or QUEUE_BYTES_MAX; `put_back` never
-    does.
+    alternate with single operations. `add` and `add_pipeline` raise Busy at QUEUE_OPS_MAX or QUEUE_BYTES_MAX;
+    `put_back` never does.
 
     Attributes:
         kind: WRITE or READ.

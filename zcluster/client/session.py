@@ -173,9 +173,8 @@ class Nodes:
         silence --nodes_to_ask--> all nodes, with a growing backoff that spares a node which is only slow
 
     The newest term that has a leader wins: such a term is on the disks of a majority and cannot recur. A candidate's
-    term
-    may be lost in a power cut, so it clears the presumed leader but is not remembered. The old leader is then accepted
-    again only on its own word.
+    term may be lost in a power cut, so it clears the presumed leader but is not remembered. The old leader is then
+    accepted again only on its own word.
 
     Args:
         replicas: The ids of the reachable nodes.

@@ -68,8 +68,7 @@ class Dict(MutableMapping[K, V]):
     >>> prices.update(pear=0.9, plum=2.0)                      # doctest: +SKIP
 
     Each call is atomic, including `setdefault`, `pop` and `update`. But `d[k] += 1` is a read followed by a write: hold
-    a
-    Lock around it, or count with `kv.increment`.
+    a Lock around it, or count with `kv.increment`.
 
     Values are copies: to change a stored list, assign the changed list. Keys are strings, numbers, None, or tuples of
     these. Errors are those of `client.kv`; a value above the cluster's limit raises TooLarge.

@@ -64,9 +64,8 @@ class Lock(BaseLock):
     with every holder, and have them reject tokens below the highest they have seen.
 
     The lock belongs to the thread that acquired it, until that thread releases it or ends, or the client is closed. It
-    is
-    not reentrant: acquiring it again raises Conflict instead of deadlocking. Threads may share a Lock object, and still
-    exclude each other.
+    is not reentrant: acquiring it again raises Conflict instead of deadlocking. Threads may share a Lock object, and
+    still exclude each other.
     """
 
     def __init__(

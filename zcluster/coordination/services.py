@@ -26,8 +26,7 @@ class Registration:
     """An entry in a service's list, until it or its client is closed or its process ends. A context manager.
 
     The entry disappears if the process does not run or cannot reach the cluster for `ttl` seconds, and returns as soon
-    as
-    the process recovers.
+    as the process recovers.
     """
 
     def __init__(self, client: HasKV, service: str, address: str, ttl: float, name: str | None) -> None:

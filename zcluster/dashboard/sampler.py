@@ -4,8 +4,7 @@
     page  --GET /log----------->  LogSampler   --STATUS, LOG_QUESTION------->  replicas
 
 Polling happens only on a page's request, and pages share responses. A router or a replica that is older than the
-question
-answers without what was asked for: the page says so, and shows the rest.
+question answers without what was asked for: the page says so, and shows the rest.
 """
 
 from __future__ import annotations

@@ -130,8 +130,7 @@ class Supervisor:
         """React if the cluster's directory was renamed or removed.
 
         After a rename, restart all processes, since they use the old name. After a removal, exit without touching the
-        path,
-        which may hold another cluster.
+        path, which may hold another cluster.
         """
         if not self.fleet.displaced and not run_files.is_same(self.spec.path / "lock", self._lock):
             self.fleet.displaced = True

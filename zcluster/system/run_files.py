@@ -60,8 +60,7 @@ def read_run_file(directory: Path, name: str) -> Identity | None:
     """Return the last known run of a process, dead or alive, or None.
 
     A run file in a copied directory may name a live process of the original cluster. It is ignored, since a request or
-    a
-    signal would reach the wrong cluster.
+    a signal would reach the wrong cluster.
     """
     try:
         identity = msgspec.json.decode((directory / "run" / f"{name}.json").read_bytes(), type=Identity)

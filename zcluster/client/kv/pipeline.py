@@ -195,8 +195,7 @@ class _PipelineOperations(Operations, Generic[Held]):
         """Queue a `KV.lease`, and return the lease, which later operations of this pipeline may use.
 
         For example: `pipeline.put(key, value, lease=pipeline.lease(10))`. The lease is alive once the pipeline has run,
-        and
-        is its own result.
+        and is its own result.
         """
         lease = self._new_lease(ttl)
         self._add((lease.request(), GRANT_BYTES))

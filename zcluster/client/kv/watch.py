@@ -161,8 +161,7 @@ class Watch(Reader):
         """Return the next change, waiting at most `timeout` seconds (None: no limit; 0: do not wait).
 
         Raises: Timeout, which leaves the watch open and loses nothing; Closed, if the watch is closed; and the errors
-        of
-            the iteration.
+            of the iteration.
         """
         change = self._wait(wait_seconds(timeout))
         if change is None:
