@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress, islice, repeat
+from operator import itemgetter, setitem
 from typing import Final
 
 from zcluster.machines.kv.key_index import KeyIndex
@@ -106,6 +107,21 @@ class KeyMap:
         self.target[key] = stored
         if self.target is self.base:
             self.overlay.pop(key, None)
+
+    def store_all(self, keys: Sequence[str], stored: Iterable[bytes]) -> list[bytes]:
+        """Store values in order, and return the values that they replace; an empty one stands for a new key.
+
+        The iterators are lazy, so each key is read just before it is written, and a key may occur more than once.
+        """
+        replaced: Iterator[bytes] = map(self.base.get, keys, repeat(b""))
+        if self.tombstones:  # then `target` is the overlay
+            replaced = (self.stored(key) or b"" for key in keys)
+        elif self.target is self.overlay:
+            replaced = map(self.overlay.get, keys, replaced)
+        elif self.overlay:
+            replaced = map(self.overlay.pop, keys, replaced)
+        writes = map(setitem, repeat(self.target), keys, stored)
+        return list(map(itemgetter(0), zip(replaced, writes, strict=True)))
 
     def remove(self, key: str) -> None:
         """Remove a key that exists."""

@@ -5,9 +5,10 @@ The handlers are in `values`, `expiry`, `listings` and `transactions`. All of th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
-from operator import add
+from itertools import compress
+from operator import add, not_
 from typing import Any, Final, Literal, Self
 
 import msgspec
@@ -15,7 +16,7 @@ import msgspec
 from zcluster.machines.api import Figures
 from zcluster.machines.kv.expiry import ExpiryOperations
 from zcluster.machines.kv.history import REVISION_BYTES, History
-from zcluster.machines.kv.keymap import View, present
+from zcluster.machines.kv.keymap import View
 from zcluster.machines.kv.leases import Leases
 from zcluster.machines.kv.listings import RangeOperations
 from zcluster.machines.kv.operations import COUNTER_DIGITS_MAX, OPERATIONS
@@ -251,30 +252,29 @@ class KvStore(FirstService):
     def _put_all(self, puts: Puts) -> list[Any]:
         """Apply puts column by column. This runs no Python code for each put and takes half the time."""
         _, keys, values = zip(*puts, strict=True)
-        fit = max(map(len, keys)) <= self._state.short_key and max(map(len, values)) <= self._state.value_bytes_max
-        usage = self._state.usage
-        added_bytes = sum(map(len, keys)) + sum(map(len, values)) + KEY_BYTES * len(keys)
-        fit = fit and usage.size_bytes + added_bytes <= (usage.quota_bytes or UNLIMITED)
+        state, usage = self._state, self._state.usage
+        key_length, value_length = max(map(len, keys)), max(map(len, values))
+        growth_max = (key_length + value_length + KEY_BYTES) * len(keys)
         if (
-            not fit
-            or self._state.scans
-            or (self._state.leases.owner and not self._state.leases.owner.keys().isdisjoint(keys))
+            key_length > state.short_key
+            or value_length > state.value_bytes_max
+            or usage.size_bytes + growth_max > (usage.quota_bytes or UNLIMITED)
+            or state.scans
+            or (state.leases.owner and not state.leases.owner.keys().isdisjoint(keys))
         ):
             return self.apply(list(map(list, puts)))
-        revisions = list(range(self._state.revision + 1, self._state.revision + 1 + len(keys)))
+        revisions = list(range(state.revision + 1, state.revision + 1 + len(keys)))
         stored = list(map(add, map(revision_bytes, revisions), values))
-        old = self._map.stored_all(keys) if len(set(keys)) == len(keys) else _replaced(keys, stored, self._map.stored)
-        usage.size_bytes += added_bytes - total_size(*present(keys, old))
-        self._map.target.update(zip(keys, stored, strict=True))
-        if self._map.overlay and self._map.target is self._map.base:
-            for key in keys:
-                self._map.overlay.pop(key, None)
+        replaced = self._map.store_all(keys, stored)
+        usage.size_bytes += sum(map(len, stored)) - sum(map(len, replaced))
+        if not all(replaced):
+            usage.size_bytes += total_size(list(compress(keys, map(not_, replaced))), ())
         changes = stored * 2
         changes[::2], changes[1::2] = keys, stored
-        self._state.changes.latest += changes
-        self._state.changes.replaced += [value or b"" for value in old]
-        self._state.changes.settle()
-        self._state.revision = revisions[-1]
+        state.changes.latest += changes
+        state.changes.replaced += replaced
+        state.changes.settle()
+        state.revision = revisions[-1]
         self._count += len(keys)
         return revisions
 
@@ -357,13 +357,3 @@ class KvStore(FirstService):
     def start_new_cluster(self) -> None:
         """See Service.start_new_cluster. The history starts empty."""
         self._state.changes = self._state.new_history(self.revision)
-
-
-def _replaced(keys: Sequence[str], stored: list[bytes], look_up: Callable[[str], bytes | None]) -> list[bytes | None]:
-    """Return the stored value that each put replaces, where a key may occur more than once."""
-    written: dict[str, bytes] = {}
-    replaced: list[bytes | None] = []
-    for key, new in zip(keys, stored, strict=True):
-        replaced.append(written.get(key) or look_up(key))
-        written[key] = new
-    return replaced
