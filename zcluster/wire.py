@@ -52,6 +52,7 @@ WATCH_PREVIOUS: Final = 11  # as WATCH, and the answer has the previous values t
 UNWATCH: Final = 12  # body: [[number, its last request], ...]: these watches are closed; not answered
 FAULTS: Final = 16  # body: an order for the replica's network (transport.faults); RESULT: the rules in force
 VERIFY: Final = 20  # body: [index of a mark]; RESULT [index, digest of the state there, or nil: none was made]
+CHECK_FILES: Final = 21  # body: [a number that names the check]; starts it, or asks again; RESULT `node.files.Check`
 
 METRICS: Final = b"metrics"
 """The body of a STATUS request that also asks for metrics (`node.meter`). Older nodes ignore it."""
@@ -118,6 +119,7 @@ E_NO_LEASE: Final = 7  # the lease does not exist, or has ended; nothing was cha
 E_BAD_ARGUMENTS: Final = 9  # of an operation of version 3 or later; E_BAD_REQUEST says that it is not known at all
 E_LIMIT: Final = 8  # a limit that is a setting, named in the text; nothing was changed
 E_NO_SCAN: Final = 10  # this replica does not hold the revision of that listing; start again
+E_DAMAGED: Final = 11  # the data lie in a file of which no node has an intact copy
 
 TTL_MS_MIN: Final = 100
 TTL_MS_MAX: Final = 30 * 24 * 3600 * 1000

@@ -6,14 +6,19 @@ Every replica applies the same frames in the same order and must reach the same 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from zcluster.machines.service import Service
+from zcluster.owned_files import OwnedFile
 
 
 class Snapshot(Protocol):
     """A frozen view of a machine. It is taken quickly and read in bounded slices while the machine goes on."""
+
+    @property
+    def files(self) -> Sequence[OwnedFile]:
+        """The files that the services owned at the time of the capture."""
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the state as self-contained chunks of up to about 64 KiB; one large value may exceed that.

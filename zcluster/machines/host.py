@@ -281,7 +281,8 @@ class ServiceHost(SessionMachine):
         """See Machine.capture."""
         assert not self._unfinished, "captured in the middle of an entry"
         others = {service.name: service.capture() for service in self._others_in_force()}
-        return MachineSnapshot(self.version, self.index, self.sessions, self.first.capture(), others)
+        files = [file for service in self._all for file in service.files]
+        return MachineSnapshot(self.version, self.index, self.sessions, self.first.capture(), others, files)
 
     def restore(self, chunks: Iterator[bytes]) -> None:
         """See Machine.restore. After an error the state is unchanged."""

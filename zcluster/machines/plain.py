@@ -22,13 +22,14 @@ Unlike `ClusterMachine`, this machine copies the whole state for a capture. The 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Protocol
 
 from zcluster.errors import FormatTooNew
 from zcluster.machines.host import SessionMachine
 from zcluster.machines.service import CHUNK_BYTES
 from zcluster.machines.sessions import Session, Sessions, session_rows
+from zcluster.owned_files import OwnedFile
 from zcluster.wire import VERSION, decode, encode
 
 SESSIONS_MAX: Final = 10_000
@@ -104,6 +105,8 @@ class PlainMachine(SessionMachine):
 
 class PlainSnapshot:
     """A copy of the state."""
+
+    files: Sequence[OwnedFile] = ()
 
     def __init__(self, header: list[int], state: bytes, sessions: list[tuple[int, Session]]) -> None:
         self._header = header

@@ -23,6 +23,7 @@ from typing import Annotated, Any, ClassVar, Final, Generic, NamedTuple, Self, T
 import msgspec
 
 from zcluster.operations import OperationSet
+from zcluster.owned_files import FileSet
 from zcluster.wire import E_BAD_REQUEST, OPS_MAX, encode
 
 CHUNK_BYTES: Final = 64 << 10
@@ -82,6 +83,7 @@ class Service(ABC):
 
     Attributes:
         applied, queried: How often each operation code ran in this process. For metrics; not replicated.
+        files: The immutable files that are part of the state (see `zcluster.owned_files`).
     """
 
     operations: ClassVar[OperationSet]
@@ -89,6 +91,7 @@ class Service(ABC):
     def __init__(self) -> None:
         self.applied: defaultdict[int, int] = defaultdict(int)
         self.queried: defaultdict[int, int] = defaultdict(int)
+        self.files = FileSet()
         self._logged: Handlers = {}
         self._queries: Handlers = {}
 

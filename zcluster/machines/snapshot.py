@@ -32,6 +32,7 @@ from zcluster.errors import FormatTooNew
 from zcluster.machines.api import Figures
 from zcluster.machines.service import Capture, Natural, Section, Service
 from zcluster.machines.sessions import Sessions, session_rows
+from zcluster.owned_files import OwnedFile
 from zcluster.wire import (
     VERSION,
     decode,
@@ -84,8 +85,15 @@ class MachineSnapshot:
     """A frozen state. It is closed when its chunks have been read, their iterator is closed, or it is dropped."""
 
     def __init__(
-        self, version: int, index: int, sessions: Sessions, first: Capture, others: Mapping[str, Capture]
+        self,
+        version: int,
+        index: int,
+        sessions: Sessions,
+        first: Capture,
+        others: Mapping[str, Capture],
+        files: Sequence[OwnedFile] = (),
     ) -> None:
+        self.files = files
         self._first, self._others = first, others
         self._position = version, index, sessions.now_ms
         self._registrations = sessions.registrations
