@@ -178,6 +178,30 @@ class Closed(Error):
     """The client, pool or cluster was closed."""
 
 
+class UnknownJob(Error, LookupError):
+    """No job has this id: it was never enqueued, or it ended and is no longer kept."""
+
+    exit_code = 2
+
+
+class JobFailed(Error):
+    """A job has failed and has no retries left. The message ends with its traceback.
+
+    Attributes:
+        info: the job's `JobInfo`.
+    """
+
+    exit_code = 10
+
+    def __init__(self, text: str = "", info: Any = None) -> None:
+        super().__init__(text)
+        self.info = info
+
+
+class JobCancelled(JobFailed):
+    """A job was cancelled, so it has no result."""
+
+
 class StorageError(Error):
     """A disk operation failed: the disk is full, unreadable, or did not sync.
 
