@@ -1,6 +1,7 @@
-"""Write the latest results into docs/performance.md, its chart and the README's headline figures.
+r"""Write the latest results into docs/performance.md, its chart and the README's headline figures.
 
-    for scenario in kv_throughput coordination shapes engines costs tasks big_data backup failover recovery startup; do
+    for scenario in kv_throughput coordination shapes engines costs tasks big_data jobs streams backup failover \
+            recovery startup; do
         python benchmarks/$scenario.py --json benchmarks/results/$scenario.json
     done
     python benchmarks/report.py
@@ -12,6 +13,7 @@ results/SCENARIO.json.
 from __future__ import annotations
 
 import json
+import math
 import re
 import statistics
 from collections.abc import Callable, Iterator
@@ -138,6 +140,30 @@ def big_data(measured: dict[str, Any]) -> Rows:
         yield [title, *(f"{middle(each, case):,.0f} ms" for each in measured.values())]
 
 
+def by_system(measured: dict[str, Any], columns: dict[str, str]) -> Rows:
+    """Make the table of a scenario that `scorecard` ran. `columns` has the title of each system to show."""
+    yield ["", *columns.values()]
+    for title, rounds in measured.items():
+        yield [title, *(figure(rounds[system]) if system in rounds else "" for system in columns)]
+
+
+def figure(rounds: list[float | None]) -> str:
+    value = statistics.median(math.inf if each is None else each for each in rounds)
+    if value == math.inf:
+        return "not within 10 s"
+    return f"{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}"
+
+
+def jobs(measured: dict[str, Any]) -> Rows:
+    titles = {"zcluster-200k": "with 200,000 waiting", "huey": "huey on SQLite", "Celery": "Celery on Redis"}
+    return by_system(measured, {"zcluster": "zcluster", **titles})
+
+
+def streams(measured: dict[str, Any]) -> Rows:
+    shown = {title: rounds for title, rounds in measured.items() if not re.match("(puts|gets) per|twice", title)}
+    return by_system(shown, {name: name for name in ("zcluster", "Redis", "JetStream")})
+
+
 def backup(measured: dict[str, Any]) -> Rows:
     yield ["background work, with a million keys of 256 B", "duration", "write p99, 16 callers", "ratio"]
     titles = {
@@ -186,7 +212,11 @@ def conditions(facts: dict[str, Any], scenario: str) -> str:
     return f"*{', '.join(filter(None, [*known, facts['date']]))}*"
 
 
-SCENARIOS = (kv_throughput, coordination, shapes, engines, costs, tasks, big_data, backup, failover, recovery, startup)
+SCENARIOS = (
+    *(kv_throughput, coordination, shapes, engines, costs),
+    *(tasks, big_data, jobs, streams),
+    *(backup, failover, recovery, startup),
+)
 TABLES: dict[str, Callable[[dict[str, Any]], Rows]] = {table.__name__: table for table in SCENARIOS}
 
 

@@ -1,0 +1,92 @@
+"""zcluster's side of `jobs.py`, with the methods of `peers.queues.PeerQueue`. This is also the module that it deploys."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import job_probe
+
+import zcluster
+from zcluster.system.process import find_processes
+
+BATCH = 500
+HERE = Path(__file__).resolve().parent
+RUNNER = f"import sys, zcluster; zcluster.connect(sys.argv[1]).jobs.run({__name__!r}).wait()"
+
+
+@zcluster.job(retries=3)
+def probe(path: str, hold: bool = False) -> None:
+    job_probe.probe(path, hold)
+
+
+class OwnQueue:
+    """A cluster of three nodes, and a job runner that the supervisor keeps if `deployed`."""
+
+    def __init__(self, home: Path, deployed: bool) -> None:
+        self._environment = {name: value for name, value in os.environ.items() if not name.startswith("ZCLUSTER_")}
+        self._environment["ZCLUSTER_HOME"] = str(home)
+        self._deployed = deployed
+        self._runner: subprocess.Popen[bytes] | None = None
+        self.command("up")
+        self._directory = next(home.rglob("cluster.json")).parent
+        self.client = zcluster.connect(self._directory)
+        if not deployed:  # each node has a worker, so a task occupies the third
+            self._third_worker = self.client.submit(time.sleep, 3600)
+
+    def command(self, *words: str) -> None:
+        command = [sys.executable, "-m", "zcluster", "--quiet", *words]
+        subprocess.run(command, cwd=HERE, env=self._environment, stdin=subprocess.DEVNULL, check=True)
+
+    def enqueue(self, path: str, hold: bool = False) -> None:
+        self.client.jobs.enqueue(probe, path, hold)
+
+    def fill(self, path: str, count: int, delay: float | None = None) -> None:
+        jobs = self.client.jobs.options(delay=delay) if delay else self.client.jobs
+        for first in range(0, count, BATCH):
+            jobs.enqueue_many(probe, [(path,)] * min(BATCH, count - first))
+
+    def start_workers(self) -> None:
+        if self._deployed:
+            self.command("jobs", "deploy", __name__)
+        else:
+            self._runner = subprocess.Popen([sys.executable, "-c", RUNNER, self._directory], cwd=HERE)
+
+    def idle_pids(self) -> list[int]:
+        assert self._runner is not None
+        return [self._runner.pid]
+
+    def kill_everything(self) -> None:
+        """Kill the supervisor, the nodes, the workers and the job runner. Stop them first, so that none can react."""
+        for number in (signal.SIGSTOP, signal.SIGKILL):
+            for pid, _ in find_processes(self._directory):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+        while any(find_processes(self._directory)):
+            time.sleep(0.01)
+
+    def restart(self) -> None:
+        self.command("up")
+
+    def close(self) -> None:
+        if self._runner is not None:
+            self._runner.kill()
+            self._runner.wait()
+        self.client.close()
+        self.kill_everything()  # a clean stop would wait for the jobs
+        self.command("down", "--purge", "--yes")
+
+
+@contextmanager
+def running(directory: Path, *, deployed: bool) -> Iterator[OwnQueue]:
+    queue = OwnQueue(directory / "home", deployed)
+    try:
+        yield queue
+    finally:
+        queue.close()

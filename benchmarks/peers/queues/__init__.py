@@ -1,0 +1,111 @@
+"""Two job queues for Python: huey on SQLite and Celery on Redis. Both sync every write and have two worker processes.
+
+Each has the settings that make it safest (retries, late acknowledgement), and otherwise its defaults. They need
+`pip install huey celery redis hiredis`. `python -m peers.queues NAME ADDRESS` runs the workers.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from importlib.metadata import version
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+from job_probe import probe
+
+from peers import redis
+
+WORKERS = 2
+PACKAGES = ("huey", "celery", "redis", "hiredis")
+BENCHMARKS = Path(__file__).resolve().parents[2]
+
+
+class Application(NamedTuple):
+    enqueue: Callable[..., object]
+    work: Callable[[], object]
+
+
+def huey_application(database: str) -> Application:
+    from huey import SqliteHuey
+
+    application = SqliteHuey(filename=database, fsync=True, timeout=60)
+    task = application.task(retries=3)(probe)
+    return Application(task, lambda: application.create_consumer(workers=WORKERS, worker_type="process").run())
+
+
+def celery_application(socket: str) -> Application:
+    from celery import Celery
+
+    application = Celery(broker=f"redis+socket://{socket}")
+    application.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, task_ignore_result=True)
+    task = application.task(probe, shared=False)
+    command = ["--quiet", "worker", f"--concurrency={WORKERS}", "--loglevel=error"]
+    return Application(task.delay, lambda: application.worker_main(command))
+
+
+APPLICATIONS = {"huey": huey_application, "Celery": celery_application}
+
+
+class PeerQueue:
+    """A queue and its worker processes."""
+
+    def __init__(self, name: str, address: str, directory: Path) -> None:
+        self.enqueue = APPLICATIONS[name](address).enqueue
+        self._command = [sys.executable, "-m", __name__, name, address]
+        self._log = directory / "workers.log"
+        self._workers: subprocess.Popen[bytes] | None = None
+
+    def fill(self, path: str, count: int) -> None:
+        for _ in range(count):
+            self.enqueue(path)
+
+    def start_workers(self) -> None:
+        with self._log.open("ab") as log:
+            self._workers = subprocess.Popen(self._command, cwd=BENCHMARKS, stdout=log, stderr=log, process_group=0)
+
+    def idle_pids(self) -> list[int]:
+        assert self._workers is not None
+        return [self._workers.pid, *(child.pid for child in psutil.Process(self._workers.pid).children())]
+
+    def kill_everything(self) -> None:
+        """Kill the workers. Redis is spared, which can only help Celery."""
+        if self._workers is not None:
+            with suppress(ProcessLookupError):
+                os.killpg(self._workers.pid, signal.SIGKILL)
+            self._workers.wait()
+            self._workers = None
+            time.sleep(0.2)  # until Redis has noticed, or it hands a job to a dead worker
+
+    def restart(self) -> None:
+        self.start_workers()
+
+
+@contextmanager
+def running(name: str, directory: Path) -> Iterator[PeerQueue]:
+    """Provide an empty queue whose workers have not been started."""
+    with _storage(name, directory) as address:
+        queue = PeerQueue(name, address, directory)
+        try:
+            yield queue
+        finally:
+            queue.kill_everything()
+
+
+@contextmanager
+def _storage(name: str, directory: Path) -> Iterator[str]:
+    if name == "huey":
+        yield str(directory / "huey.db")
+    else:
+        with redis.RedisServer() as server:
+            yield str(server.socket)
+
+
+def versions() -> str:
+    return f"huey {version('huey')}, Celery {version('celery')}, {redis.version()}"

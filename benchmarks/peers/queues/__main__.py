@@ -1,0 +1,8 @@
+"""Run the workers of a peer queue."""
+
+import sys
+
+from peers.queues import APPLICATIONS
+
+name, address = sys.argv[1:]
+APPLICATIONS[name](address).work()
