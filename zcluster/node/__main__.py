@@ -8,6 +8,10 @@ refused (missing, another cluster's, newer, damaged beyond local repair). But fo
 from __future__ import annotations
 
 import gc
+
+if __name__ == "__main__":
+    gc.disable()  # until `prepare` is done: imports make no garbage, and looking for it costs a tenth of their time
+
 import os
 import sys
 import time
