@@ -17,6 +17,11 @@ adopts what lives.
 
 from __future__ import annotations
 
+import gc
+
+if __name__ == "__main__":
+    gc.disable()  # until the imports are done: they make no garbage, and looking for it costs a tenth of their time
+
 import os
 import signal
 import sys
@@ -645,4 +650,6 @@ def hand_over(directory: Path, owner: str | None, commands: Commands | None) -> 
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     sys.exit(main(sys.argv[1:]))
