@@ -2,6 +2,7 @@
 
     $ZCLUSTER_HOME/<name>/            mode 0700; default home: $XDG_STATE_HOME/zcluster or ~/.local/state/zcluster
         cluster.json                  `ClusterSpec`: written at creation, replaced atomically when it changes
+        deployments.json              the deployed job modules, if any (see zcluster.system.deployments)
         lock                          held (flock) by the supervisor
         keys/                         CURVE keys (tcp only)
         run/<process>.json            one run file a living process
@@ -13,7 +14,8 @@ A cluster is its directory, by device and inode: whatever path leads there, it i
 renamed; a copy is another one. What `cluster.json` says of sockets and ports counts for the directory that it names as
 its `place`, so a copy never reaches the original.
 
-Process names: replicas are nodes (`n1`), workers `n1.w1`, the task router `router`, the supervisor `supervisor`.
+Process names: replicas are nodes (`n1`), workers `n1.w1`, the task router `router`, job runners `jobs.1`, the
+supervisor `supervisor`.
 """
 
 from __future__ import annotations
@@ -398,14 +400,18 @@ def decode_text(raw: bytes) -> str:
 
 def save_spec(spec: ClusterSpec) -> None:
     """Replace `cluster.json` atomically and durably."""
-    path = spec.path / "cluster.json"
+    write_durably(spec.path / "cluster.json", _encode(spec))
+
+
+def write_durably(path: Path, content: bytes) -> None:
+    """Replace a file atomically, and sync it and its directory. Raises: OSError."""
     temporary = path.with_suffix(".tmp")
     with open(temporary, "wb") as file:
-        file.write(_encode(spec))
+        file.write(content)
         file.flush()
         os.fsync(file.fileno())
     os.replace(temporary, path)
-    descriptor = os.open(spec.path, os.O_RDONLY | os.O_DIRECTORY)
+    descriptor = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     finally:
