@@ -1,4 +1,4 @@
-"""zcluster's side of `jobs.py`, with the methods of `peers.queues.PeerQueue`. This is also the module that it deploys."""
+"""zcluster's side of `jobs.py`, with the methods of `peers.queues.PeerQueue`, and the module that it deploys."""
 
 from __future__ import annotations
 
