@@ -48,6 +48,12 @@ class Entry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     data: bytes
 
 
+class StoredEntry(Entry, frozen=True, gc=False, array_like=True):
+    """Stands in for a recovered entry whose `data_bytes` of data were left on disk. Its own `data` is empty."""
+
+    data_bytes: int
+
+
 class HardState(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """What must be on disk before a vote or an acknowledgement leaves. Source: Raft paper, Figure 2."""
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+import msgspec
+
 from zcluster.consensus import membership, quorum
 from zcluster.consensus.api import REMOVE, AnyMessage, AppendRequest, ConfigChange, Ready
 from zcluster.consensus.leader import Leadership
@@ -21,22 +23,12 @@ from zcluster.types import KIND_CONFIG, NEVER, Configuration, Entry, HardState, 
 class EarlyAcknowledgement(Raft):
     """Replies that should wait for the disk leave at once."""
 
-    def ready(self) -> Ready | None:
-        ready = super().ready()
+    def ready(self, *, may_apply: bool = True) -> Ready | None:
+        ready = super().ready(may_apply=may_apply)
         if ready is None or not ready.messages_after_persist:
             return ready
         messages = (*ready.messages, *ready.messages_after_persist)
-        return Ready(
-            ready.seq,
-            ready.write,
-            messages,
-            (),
-            ready.committed,
-            ready.reads,
-            ready.reads_failed,
-            ready.configuration,
-            ready.repaired,
-        )
+        return msgspec.structs.replace(ready, messages=messages, messages_after_persist=())
 
 
 class ForgetfulVoter(Raft):

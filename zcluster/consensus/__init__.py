@@ -9,9 +9,11 @@ randomness of its own. The same object runs in a replica process and in the dete
     step(sender, incarnation, message)  ----+
     propose(data), propose_config(change)   |
     read_barrier(token)                     |       ready() -> Ready(write, messages, messages_after_persist,
-    persisted(seq)                          +--->                    committed, reads, reads_failed, configuration)
+    persisted(seq)                          +--->                    committed, reads, reads_failed, configuration,
+                                            |                        loads)
     peer_lost(replica, incarnation)         |       next_deadline()
     snapshot_status, compacted, transfer    |
+    loaded(load, entries)                   |
     deadline()                          ----+
 
 **The loop.** One thread owns the core. Inputs never return messages; `ready()` hands out what follows from them.
@@ -27,6 +29,7 @@ randomness of its own. The same object runs in a replica process and in the dete
         for seq in finished writes:
             core.persisted(seq, now)
             send everything kept for seqs <= seq, in order
+        for load, entries in finished reads:         core.loaded(load, entries)
         for batch of client frames:                  core.propose(batch, now)    # one entry a turn
         core.deadline(now)                           # last: a queued heartbeat must be stepped before it
         while (ready := core.ready()) is not None:
@@ -36,6 +39,7 @@ randomness of its own. The same object runs in a replica process and in the dete
             keep(ready.seq, ready.messages_after_persist)                # 4. or send, if ready.seq is persisted
             apply(ready.committed)                                       # 5.
             serve(ready.reads); refuse(ready.reads_failed)               # 6. when last_applied >= index
+            reader.submit(ready.loads)                                   # 7. beside the loop
 
 **Send now, or after the disk.** Append requests and heartbeats leave at once; the leader's own write runs beside them
 (thesis §10.2.1). Votes, vote requests, and acknowledgements of entries wait: each speaks of something that must
@@ -51,6 +55,12 @@ ones commit with them. Each entry is in `committed` exactly once in a life of th
 committed before it is on the *own* disk, so a checkpoint can be ahead of the log. Recovery accepts a log that ends
 before the checkpoint, but not one with *another* entry at its index: then the older checkpoint is the true one, which
 is why the store keeps two, and the log back to the older.
+
+**Memory.** Beyond `memory_bytes_max`, entries that are committed and on the own disk leave memory, and recovery may
+leave any entry's data on disk. The core keeps their terms and sizes. When a follower or the state machine needs them,
+`Ready.loads` asks the driver to read them back, and the core checks their terms. If they are unreadable, a checkpoint
+takes their place (`checkpoint_needed`); a replica that has yet to apply them stops, and recovery finds the damage.
+A driver that has enough to apply says `ready(may_apply=False)`, so a backlog waits on disk too.
 
 **Time.** Deadlines are moments, not ticks. A process that was stopped for ten election timeouts sees one late
 `deadline`, after the messages that waited for it; so a follower of a living leader does not stand for election, and a
@@ -79,7 +89,8 @@ leave no majority of voters that answer: `Busy`, for the time being. `Ready.conf
 
 **Snapshots.** `InstallSnapshot` in `messages` asks the node to move its newest checkpoint to that replica, at least as
 new as `meta`; then `snapshot_status`. The receiver steps the message once the file is complete and synced; a Ready
-whose write has `snapshot` tells it to restore from the file. `compacted(meta)` after each own checkpoint.
+whose write has `snapshot` tells it to restore from the file. `compacted(meta)` after each own checkpoint. The leader
+keeps the log behind a checkpoint that it sends until the receiver has caught up; the driver trims below `keeps_from`.
 
 **Repair.** With `Recovered.repair` a replica does not vote or stand, and its acknowledgements do not count, until the
 leader knows that it holds all it may ever have acknowledged; then `Ready.repaired`, with `write.repair == False`.
@@ -93,8 +104,8 @@ one page.
 
 Files, in reading order: `api` the contract. `raft`, `paxos` the engines: roles and handlers; `core` what both share.
 `leader` what one leadership keeps track of, `proposer` what Paxos adds to it, phase 1 included. `election`, `reads`,
-`membership`, `log`, `slots` (a log with holes): values without a protocol of their own. `quorum` arithmetic; `validate`
-which messages make sense; `invariants` what must always hold. `synod`: single-decree Paxos, for readers.
+`membership`, `log`, `slots` (a log with holes), `loads`: values without a protocol of their own. `quorum` arithmetic;
+`validate` which messages make sense; `invariants` what must always hold. `synod`: single-decree Paxos, for readers.
 """
 
 from __future__ import annotations

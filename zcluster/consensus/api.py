@@ -38,7 +38,9 @@ class CoreSettings(msgspec.Struct, frozen=True, kw_only=True):
     inflight_max: int = 8  # unanswered append requests per follower
     uncommitted_bytes_max: int = 64 << 20  # not committed, or not on the leader's own disk; then `Busy`
     thrifty_delay: Nanoseconds = 0  # entries are held back from followers that no commit waits for: so long for each
-    retained_bytes_max: int = 4 << 20  # log kept in memory behind the newest checkpoint for slow followers
+    retained_bytes_max: int = 4 << 20  # log kept behind the newest checkpoint for slow followers
+    catch_up_bytes_max: int = 512 << 20  # the same, for a follower that is sent a checkpoint and catches up from it
+    memory_bytes_max: int = 16 << 20  # beyond this, committed entries that are on disk leave memory
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,7 +49,8 @@ class Recovered(msgspec.Struct, frozen=True, kw_only=True):
     hard_state: HardState = HardState()
     configuration: Configuration = Configuration()  # as of the snapshot (or the initial one)
     snapshot: SnapshotMeta | None = None
-    entries: Sequence[Entry] = ()  # ascending, from anywhere <= snapshot.index + 1; contiguous but for Paxos
+    entries: Sequence[Entry] = ()  # ascending, from anywhere <= snapshot.index + 1; contiguous but for Paxos.
+    # Any KIND_FRAMES entry may be a `StoredEntry`; in Paxos only up to `chosen`, and not behind a hole
     repair: bool = False  # damaged: no vote, no candidacy until verified by a leader
     suspect_after: Term | None = None  # weak durability after a power cut: what was acknowledged in terms up to this
     # one may be missing; see `election.Votes`
@@ -261,6 +264,13 @@ class ConfigChange(msgspec.Struct, frozen=True):
     replica: ReplicaId
 
 
+class Load(msgspec.Struct, frozen=True):
+    """A request to read entries back from the own disk: from `first` on and below `stop`."""
+
+    first: Index
+    stop: Index
+
+
 class Ready(msgspec.Struct, frozen=True):
     """Everything to be done since the last `ready()`; the package manual says in which order.
 
@@ -270,6 +280,7 @@ class Ready(msgspec.Struct, frozen=True):
     committed: apply in order; each entry is handed out once.
     reads: (token, index): serve when last_applied >= index. reads_failed: tokens whose barrier lost its leader.
     configuration: set when the configuration in force (effective on append) changed.
+    loads: read these entries from the log's files, without blocking the loop; then call `loaded`.
     """
 
     seq: int
@@ -281,6 +292,7 @@ class Ready(msgspec.Struct, frozen=True):
     reads_failed: Sequence[int] = ()
     configuration: Configuration | None = None
     repaired: bool = False  # left repair mode (the driver only reports it; the write carries repair=False)
+    loads: Sequence[Load] = ()
 
 
 class Status(msgspec.Struct, frozen=True):
@@ -311,6 +323,14 @@ class Consensus(Protocol):
     leader: ReplicaId
     commit_index: Index
     is_leader: bool
+    checkpoint_needed: Index
+    """Another replica waits for a checkpoint that covers this index. Write one, unless the newest one does."""
+    keeps_from: Index
+    """A follower catches up from this index: do not trim the log's files from here on. NEVER without one."""
+
+    @property
+    def has_committed(self) -> bool:
+        """Whether committed entries wait for a later Ready, because they are being loaded or were not asked for."""
 
     @property
     def quorum_time(self) -> Nanoseconds:
@@ -339,6 +359,10 @@ class Consensus(Protocol):
     def persisted(self, seq: int, now: Nanoseconds) -> None:
         """All writes of Readys up to `seq` are as durable as the cluster's setting asks."""
 
+    def loaded(self, load: Load, entries: Sequence[Entry]) -> bool:
+        """Answer one of `Ready.loads` with its entries, or with none if they are unreadable.
+        Returns False if the replica must stop, because it cannot read entries that it has yet to apply."""
+
     def compacted(self, meta: SnapshotMeta) -> None:
         """A checkpoint at `meta` is complete: forget the log behind it, but for a tail for slow followers."""
 
@@ -358,7 +382,8 @@ class Consensus(Protocol):
     def next_deadline(self) -> Nanoseconds:
         """When `deadline` wants to be called next; NEVER if not at all."""
 
-    def ready(self) -> Ready | None:
-        """What is to be done now, or None. Call until None after each batch of inputs."""
+    def ready(self, *, may_apply: bool = True) -> Ready | None:
+        """What is to be done now, or None. Call until None after each batch of inputs. Without `may_apply` the Ready
+        has no committed entries: the driver still has enough to apply."""
 
     def status(self) -> Status: ...

@@ -14,7 +14,7 @@ Threads: none; the caller owns the object.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Final
 
 from zcluster.consensus.api import (
@@ -24,6 +24,7 @@ from zcluster.consensus.api import (
     CoreSettings,
     Heartbeat,
     HeartbeatReply,
+    Load,
     Ready,
     Recovered,
     Status,
@@ -91,7 +92,12 @@ class Outbox:
         box.append((leader, AppendReply(term, True, match_index, repair=repair)))
 
     def ready(
-        self, seq: int, write: WriteBatch | None, committed: list[Entry], configuration: Configuration | None
+        self,
+        seq: int,
+        write: WriteBatch | None,
+        committed: Sequence[Entry],
+        configuration: Configuration | None,
+        loads: Sequence[Load],
     ) -> Ready:
         return Ready(
             seq,
@@ -103,6 +109,7 @@ class Outbox:
             self.reads_failed,
             configuration,
             self.left_repair,
+            loads,
         )
 
 
@@ -144,6 +151,8 @@ class Core(ABC):
         self.membership = Membership(base)
         self.commit_index: Index = snapshot.index if snapshot else 0
         self.handed_index: Index = self.commit_index
+        self.checkpoint_needed: Index = 0
+        self.keeps_from: Index = NEVER
         self.repair = recovered.repair
         self.suspect_after: Term = -1 if recovered.suspect_after is None else recovered.suspect_after
 
@@ -166,6 +175,7 @@ class Core(ABC):
 
     def _begin(self, recovered: Recovered, *, alone: bool) -> None:
         """Set the first election deadline. `alone`: nobody else can ever have led."""
+        self.log.unload_recovered()
         self._settle_election_deadline()
         lowest = min(self.membership.current.voters, default=0)
         if (recovered.bootstrap and self.term == 0 and self.id == lowest) or alone:
@@ -248,8 +258,40 @@ class Core(ABC):
         if self.snapshot is not None and meta.index <= self.snapshot.index:
             return
         self.snapshot = meta
-        self.log.compact(meta.index, self.settings.retained_bytes_max)
-        self.membership.compacted(self.log.base_index)
+        self._compact(meta.index)
+
+    def _compact(self, covered: Index) -> None:
+        """Forget the log up to the newest checkpoint, except for what followers may still be sent."""
+        log, leadership = self.log, self.leadership
+        self.keeps_from = NEVER if leadership is None else leadership.catch_up_from(covered)
+        if log.base_index < log.loads.unreadable <= covered:
+            log.compact(covered, 0)
+            if leadership is not None:
+                leadership.replication_due = True  # a follower waits for this checkpoint
+        else:
+            kept_bytes = log.bytes_after(min(self.keeps_from - 1, covered)) - log.bytes_after(covered)
+            log.compact(covered, max(kept_bytes, self.settings.retained_bytes_max))
+        self.membership.compacted(log.base_index)
+
+    def loaded(self, load: Load, entries: Sequence[Entry]) -> bool:
+        log = self.log
+        if not log.loads.finish(load):
+            return True
+        if self.leadership is not None:
+            self.leadership.replication_due = True
+        if load.first <= log.base_index:
+            return True  # forgotten meanwhile, and perhaps trimmed
+        if entries and log.holds(load.first, entries):
+            log.loads.deliver(entries)
+            return True
+        if load.first > self.handed_index:
+            return False
+        # The state has these entries in it, so a checkpoint can take their place.
+        log.loads.unreadable = max(log.loads.unreadable, load.first)
+        self.checkpoint_needed = max(self.checkpoint_needed, load.first)
+        if self.snapshot is not None:
+            self._compact(self.snapshot.index)
+        return True
 
     def snapshot_status(self, replica: ReplicaId, ok: bool, now: Nanoseconds) -> None:
         self._observe(now)
@@ -303,28 +345,43 @@ class Core(ABC):
 
     # -- outputs -------------------------------------------------------------------------------------------------------
 
-    def ready(self) -> Ready | None:
+    def ready(self, *, may_apply: bool = True) -> Ready | None:
         leadership = self.leadership
         if leadership is not None:
             if leadership.rounds.reads_due and self.commit_index >= leadership.term_start:
                 self._open_round(leadership)
             if leadership.replication_due:
                 leadership.replicate(self._outbox.messages, self.commit_index, self.snapshot, self.now)
-        write = self.unstable.take(self.log)
-        committed: list[Entry] = []
+        log = self.log
+        write = self.unstable.take(log)
+        committed: Sequence[Entry] = []
         limit = self._may_hand_out()
-        if self.handed_index < limit:
+        if self.handed_index < limit and may_apply:
             bytes_max = COMMITTED_BATCHES_MAX * self.settings.batch_bytes_max
-            committed = self.log.slice(self.handed_index + 1, limit + 1, bytes_max)
-            self.handed_index = committed[-1].index
+            committed = log.fetch(self.handed_index + 1, limit + 1, bytes_max) or []
+            self.handed_index += len(committed)
+        if committed or write is not None:
+            self._unload(limit)
+        loads = log.loads.take() if log.loads else ()
         configuration = None
         if self.membership.current is not self._reported_configuration:
             configuration = self._reported_configuration = self.membership.current
         outbox = self._outbox
-        if write is None and configuration is None and not committed and not outbox:
+        if write is None and configuration is None and not committed and not loads and not outbox:
             return None
         self._outbox = Outbox()
-        return outbox.ready(self.unstable.seq, write, committed, configuration)
+        return outbox.ready(self.unstable.seq, write, committed, configuration, loads)
+
+    def _unload(self, committed: Index) -> None:
+        """Keep the log in memory within its limit. Only entries that are final, and can be read back, may leave."""
+        log, bytes_max = self.log, self.settings.memory_bytes_max
+        if log.bytes_after(log.stored_index) > bytes_max:
+            # An eighth more than necessary, so that this is not needed again for the next entry.
+            log.unload(min(committed, self.unstable.first_in_flight() - 1), bytes_max - bytes_max // 8)
+
+    @property
+    def has_committed(self) -> bool:
+        return self.handed_index < self._may_hand_out()
 
     def _may_hand_out(self) -> Index:
         """Up to where entries may be given to the state machine."""
@@ -399,6 +456,7 @@ class Core(ABC):
         if self.leadership is not None:
             self._outbox.reads_failed.extend(self.leadership.rounds.unanswered())
             self.leadership = None
+            self.keeps_from = NEVER
             self.is_leader = False
             self.leader = NO_REPLICA
 

@@ -57,6 +57,7 @@ def check_state(core: Core, checked: Index = 0) -> None:
     """One state, by itself. `checked`: entries up to here were checked in an earlier state, and are committed."""
     log, unstable = core.log, core.unstable
     assert 0 <= log.base_index <= core.handed_index <= core.commit_index <= log.last_index
+    assert log.base_index <= log.stored_index <= log.last_index
     assert log.last_term <= core.term
     assert 1 <= unstable.unwritten_from <= log.last_index + 1 or isinstance(core, Paxos)
     assert 0 <= unstable.durable_index < unstable.unwritten_from or isinstance(core, Paxos)
@@ -87,7 +88,7 @@ def check_state(core: Core, checked: Index = 0) -> None:
 
 def _check_log(core: Core, checked: Index) -> None:
     log = core.log
-    index = max(log.base_index, checked)
+    index = max(log.stored_index, checked)
     term = log.term(index)
     assert term is not None
     for entry in log.tail(index + 1):
@@ -101,7 +102,8 @@ def _check_log(core: Core, checked: Index) -> None:
 def _check_slots(core: Paxos, checked: Index) -> None:
     """Accepted under promised ballots only; in the order of the slots; what the ballot in force has, without a gap."""
     slots, proposer, phase1 = core.log, core.leadership, core.phase1
-    index = max(slots.base_index, checked)
+    assert slots.stored_index <= core.commit_index, "a value that may be replaced has left memory"
+    index = max(slots.stored_index, checked)
     for entry in slots.tail(index + 1):
         assert entry.index == index + 1 and entry.epoch <= core.term
         index = entry.index

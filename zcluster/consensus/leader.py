@@ -35,7 +35,7 @@ from zcluster.consensus.log import Log, UnstableLog
 from zcluster.consensus.membership import Membership
 from zcluster.consensus.reads import Rounds
 from zcluster.errors import Busy
-from zcluster.types import NEVER, NO_REPLICA, Configuration, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term
+from zcluster.types import NEVER, NO_REPLICA, Configuration, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term
 
 PROBE: Final = "probe"
 REPLICATE: Final = "replicate"
@@ -60,7 +60,7 @@ class Progress:
         REPLICATE   pipelined, within a bounded window       rejected: PROBE
         SNAPSHOT    a checkpoint is on its way               sent or failed: PROBE
 
-    Whoever needs entries that are no longer in memory goes to SNAPSHOT.
+    A peer that needs entries which the log has forgotten goes to SNAPSHOT.
 
     A new incarnation of the peer goes back to PROBE with match_index 0: what its predecessor acknowledged does not
     count for it. Invariant: match_index < next_index; the window holds at most `inflight_max` requests.
@@ -68,6 +68,7 @@ class Progress:
     sent_at: when the last request left or was answered, to notice a pipeline without answers.
     active_at: when the peer was last heard in this term (for check-quorum); until then, when the term began.
     heard: whether it was heard in this term at all.
+    restored_index: of the checkpoint that the peer is sent, until it has caught up from there; else 0.
     acked_round: last heartbeat round that the peer answered.
     repair: the peer is in repair mode: its match_index advances but does not count. repair_target: what it must match
     to leave that mode; None until it has said that it is damaged.
@@ -86,6 +87,7 @@ class Progress:
         "repair",
         "repair_done",
         "repair_target",
+        "restored_index",
         "sent_at",
         "snapshot_index",
         "state",
@@ -106,6 +108,7 @@ class Progress:
         self.incarnation = incarnation
         self.match_index = 0
         self.commit_sent = 0
+        self.restored_index = 0
         self.repair = False
         self.repair_done = False
         self.repair_target: Index | None = None
@@ -123,7 +126,7 @@ class Progress:
 
     def become_snapshot(self, index: Index, now: Nanoseconds) -> None:
         self.state = SNAPSHOT
-        self.snapshot_index = index
+        self.snapshot_index = self.restored_index = index
         self.sent_at = now
         self.inflight.clear()
 
@@ -453,20 +456,23 @@ class Leadership:
                     break
                 request = shared.get(next_index)
                 if request is None:
-                    shared[next_index] = request = self._request(next_index, commit_index)
+                    room = 1 if progress.state == PROBE else inflight_max - len(progress.inflight)
+                    entries = self._log.fetch(next_index, last_index + 1, self._settings.batch_bytes_max, room)
+                    if entries is None:
+                        break
+                    shared[next_index] = request = self._request(next_index, commit_index, entries)
                 box.append((replica, request))
                 progress.sent(next_index + len(request.entries) - 1, now)
                 progress.commit_sent = commit_index
 
-    def _request(self, next_index: Index, commit_index: Index) -> AppendRequest | Accept:
-        """As many entries from `next_index` on as fit into one request."""
+    def _request(self, next_index: Index, commit_index: Index, entries: Sequence[Entry]) -> AppendRequest | Accept:
+        """The request that carries `entries`, which begin at `next_index`."""
         prev_term = self._log.term(next_index - 1)
         assert prev_term is not None
-        entries = self._log.slice(next_index, self._log.last_index + 1, self._settings.batch_bytes_max)
         return AppendRequest(self.term, next_index - 1, prev_term, commit_index, tuple(entries))
 
     def _reminder(self, next_index: Index, commit_index: Index) -> AppendRequest | Accept | None:
-        """A request without entries behind the last one sent; None if its position is no longer in memory."""
+        """A request without entries behind the last one sent; None if the log has forgotten its position."""
         prev_term = self._log.term(next_index - 1)
         return None if prev_term is None else AppendRequest(self.term, next_index - 1, prev_term, commit_index)
 
@@ -479,13 +485,29 @@ class Leadership:
     def _send_snapshot(
         self, box: Box, replica: ReplicaId, progress: Progress, snapshot: SnapshotMeta | None, now: Nanoseconds
     ) -> None:
-        """For a follower that needs entries no longer in memory; only if it was heard lately."""
+        """For a follower that needs entries which the log has forgotten; only if it was heard lately."""
         assert snapshot is not None, "the log is compacted but there is no checkpoint"
         if now - progress.active_at >= self._settings.election_timeout:
             progress.become_probe(progress.next_index, now, wait=True)
         else:
             box.append((replica, InstallSnapshot(self.term, snapshot)))
             progress.become_snapshot(snapshot.index, now)
+
+    def catch_up_from(self, covered: Index) -> Index:
+        """The first entry up to a new checkpoint at `covered` that a follower needs behind the one that it was sent.
+
+        Without these entries a busy leader would send that follower one checkpoint after another. Returns NEVER if no
+        follower needs any, or only more than `catch_up_bytes_max`.
+        """
+        log, first = self._log, NEVER
+        for progress in self.progress.values():
+            held = max(progress.restored_index, progress.match_index)
+            behind = progress.restored_index and log.base_index <= held < covered
+            if behind and log.bytes_after(held) - log.bytes_after(covered) <= self._settings.catch_up_bytes_max:
+                first = min(first, held + 1)
+            elif progress.restored_index < covered:
+                progress.restored_index = 0
+        return first
 
     def handle_append_reply(self, progress: Progress, message: AppendReply, now: Nanoseconds) -> bool:
         """Returns whether the peer may count for more in a majority than before."""
@@ -511,12 +533,15 @@ class Leadership:
         if progress is not None and progress.snapshot_index:
             next_index = progress.snapshot_index + 1 if ok else progress.match_index + 1
             progress.become_probe(next_index, now, wait=True)
+            if not ok:
+                progress.restored_index = 0
 
     def handle_peer_lost(self, replica: ReplicaId, incarnation: int, now: Nanoseconds) -> None:
         """Send nothing more to a dead replica, and do not hand leadership to it."""
         progress = self.progress.get(replica)
         if progress is not None and progress.incarnation <= incarnation:
             progress.become_probe(progress.match_index + 1, now, wait=True)
+            progress.restored_index = 0
             self.replication_due = True  # entries may have been held back from others because of it
             if self.transfer_to == replica:
                 self.end_transfer()

@@ -1,17 +1,18 @@
-"""The part of the log that is held in memory, and how much of it is on disk.
+"""The log as a core knows it, and how much of it is on disk.
 
-`Log`: everything since the last checkpoint, and a tail before it.
+`Log`: everything since the last checkpoint, and a tail before it for slow followers.
 
-    base_index   first_index                        last_index
-        |            |                                   |
-        v            v                                   v
-    .. [ ]          [ ] [ ] [ ] [ ] [ ] [ ] [ ] [ ] [ ] [ ]
-     forgotten      |-- tail for slow --|-- since the --|
-     (its term      |   followers       |   checkpoint  |
-      is kept)
+    base_index              stored_index            last_index
+        |                       |                       |
+        v                       v                       v
+    .. [ ] [ ] [ ] [ ] [ ] [ ] [ ] [ ] [ ] [ ] [ ] [ ] [ ]
+  forgotten |-- on disk only: ---| |---- in memory -----|
+  (its term    terms and sizes
+   is kept)    are kept
 
 Running byte totals are kept beside the entries, so that cutting a batch by size or finding how much to forget is a
-binary search, never a walk. Invariants: entries are contiguous from base_index + 1; their terms never fall.
+binary search, never a walk. An entry that is only on disk costs 16 bytes here, and `fetch` has it read back.
+Invariants: entries are contiguous from base_index + 1; their terms never fall.
 
 `UnstableLog`: what has to go to disk, what is on its way there, and what has arrived.
 
@@ -24,6 +25,7 @@ Does not live here: the disk, terms in force, commit indices.
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence
@@ -31,29 +33,49 @@ from itertools import accumulate, pairwise
 from operator import attrgetter
 from typing import Final
 
-from zcluster.types import Entry, HardState, Index, SnapshotMeta, Term, WriteBatch
+from zcluster.consensus.api import Load
+from zcluster.consensus.loads import Loads
+from zcluster.types import NEVER, Entry, HardState, Index, SnapshotMeta, StoredEntry, Term, WriteBatch
 
 ENTRY_OVERHEAD_BYTES: Final = 176
 """What an entry costs in memory beside its data (measured)."""
 
 _term_of = attrgetter("epoch")
+_index_of = attrgetter("index")
 
 
 def size_bytes(entry: Entry) -> int:
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 
+def recovered_size_bytes(entry: Entry) -> int:
+    """The same for an entry whose data recovery may have left on disk."""
+    return size_bytes(entry) + (entry.data_bytes if isinstance(entry, StoredEntry) else 0)
+
+
 class Log:
     """Entries base_index + 1 .. last_index. `base_term` is the term at `base_index` (0 at the very beginning)."""
 
-    __slots__ = ("_base_end", "_ends", "_entries", "base_index", "base_term", "last_index")
+    __slots__ = (
+        "_base_end",
+        "_ends",
+        "_entries",
+        "_terms",
+        "base_index",
+        "base_term",
+        "last_index",
+        "loads",
+        "stored_index",
+    )
 
     def __init__(self, base_index: Index = 0, base_term: Term = 0) -> None:
         self.base_index = base_index
         self.base_term = base_term
-        self.last_index = base_index
-        self._entries: list[Entry] = []
-        self._ends: list[int] = []  # bytes up to and including entry i, counted from an arbitrary start
+        self.stored_index = self.last_index = base_index
+        self.loads = Loads()
+        self._entries: list[Entry] = []  # behind stored_index; the two arrays begin behind base_index
+        self._terms = array("Q")
+        self._ends = array("Q")  # bytes up to and including entry i, counted from an arbitrary start
         self._base_end = 0
 
     @classmethod
@@ -91,7 +113,7 @@ class Log:
 
     @property
     def last_term(self) -> Term:
-        return self._entries[-1].epoch if self._entries else self.base_term
+        return self._terms[-1] if self._terms else self.base_term
 
     def term(self, index: Index) -> Term | None:
         """The term of the entry at `index`; None where it is not known here (forgotten, or not yet written)."""
@@ -100,21 +122,39 @@ class Log:
             return self.base_term
         if position < 0 or index > self.last_index:
             return None
-        return self._entries[position].epoch
+        return self._terms[position]
 
     def slice(self, first: Index, stop: Index, bytes_max: int) -> list[Entry]:
         """Entries in [first, stop), cut to `bytes_max` bytes but never to nothing."""
+        assert self.stored_index < first <= stop <= self.last_index + 1, "slice outside the log in memory"
+        return self._entries[first - self.stored_index - 1 : self._cut(first, stop, bytes_max) - self.stored_index - 1]
+
+    def fetch(self, first: Index, stop: Index, bytes_max: int, batches: int = 1) -> Sequence[Entry] | None:
+        """Like `slice`, for entries that may be on disk only. Return None while they are being loaded.
+
+        `batches`: how many such slices the caller could use at once.
+        """
+        if first > self.stored_index:
+            return self.slice(first, stop, bytes_max)
+        if entries := self.loads.arrived(first, self._cut(first, stop, bytes_max)):
+            return entries
+        stop = self._cut(first, min(stop, self.stored_index + 1), batches * bytes_max)
+        self.loads.request(Load(first, stop))
+        return None
+
+    def _cut(self, first: Index, stop: Index, bytes_max: int) -> Index:
+        """Lower `stop` until [first, stop) fits into `bytes_max` or is a single entry."""
         low, high = first - self.base_index - 1, stop - self.base_index - 1
-        assert 0 <= low <= high <= len(self._entries), "slice outside the log in memory"
         if high - low > 1:
             limit = (self._ends[low - 1] if low else self._base_end) + bytes_max
             if self._ends[high - 1] > limit:
                 high = max(bisect_right(self._ends, limit, low, high), low + 1)
-        return self._entries[low:high]
+        return self.base_index + 1 + high
 
     def tail(self, first: Index) -> tuple[Entry, ...]:
         """Every entry from `first` on."""
-        return tuple(self._entries[first - self.base_index - 1 :])
+        assert first > self.stored_index, "tail outside the log in memory"
+        return tuple(self._entries[first - self.stored_index - 1 :])
 
     def bytes_after(self, index: Index) -> int:
         """Bytes of the entries behind `index`; `index` >= base_index."""
@@ -123,6 +163,7 @@ class Log:
     def append(self, entry: Entry) -> None:
         assert entry.index == self.last_index + 1
         self._ends.append((self._ends[-1] if self._ends else self._base_end) + len(entry.data) + ENTRY_OVERHEAD_BYTES)
+        self._terms.append(entry.epoch)
         self._entries.append(entry)
         self.last_index = entry.index
 
@@ -136,13 +177,18 @@ class Log:
         ends = accumulate(map(size_bytes, entries), initial=self._ends[-1] if self._ends else self._base_end)
         next(ends)
         self._ends.extend(ends)
+        self._terms.extend(map(_term_of, entries))
         self._entries.extend(entries)
         self.last_index = entries[-1].index
 
     def truncate(self, last_kept: Index) -> None:
         """Forget every entry behind `last_kept`."""
         assert self.base_index <= last_kept <= self.last_index
-        del self._entries[last_kept - self.base_index :]
+        if last_kept < self.stored_index:
+            self.stored_index = last_kept
+            self.loads.cancel()
+        del self._entries[last_kept - self.stored_index :]
+        del self._terms[last_kept - self.base_index :]
         del self._ends[last_kept - self.base_index :]
         self.last_index = last_kept
 
@@ -164,35 +210,61 @@ class Log:
         """
         stop = min(index, self.last_index) - self.base_index
         if stop >= 0:
-            found = bisect_right(self._entries, term, 0, stop, key=_term_of)
+            found = bisect_right(self._terms, term, 0, stop)
             if found:
-                return self.base_index + found, self._entries[found - 1].epoch
+                return self.base_index + found, self._terms[found - 1]
             if self.base_term <= term:
                 return self.base_index, self.base_term
         return self.base_index - 1, 0
 
     def compact(self, index: Index, retained_bytes_max: int) -> None:
         """Forget entries up to `index`, but for as many of the last ones as fit into `retained_bytes_max`."""
-        count = index - self.base_index
-        if count <= 0:
+        drop = self._before_tail(index, retained_bytes_max) - self.base_index
+        if not drop:
             return
-        assert index <= self.last_index
-        cut = self._end(index) - retained_bytes_max
-        if cut <= self._base_end:
-            return
-        drop = min(bisect_left(self._ends, cut, 0, count) + 1, count)
+        self.unload(self.base_index + drop)
         self.base_index += drop
-        self.base_term = self._entries[drop - 1].epoch
+        self.base_term = self._terms[drop - 1]
         self._base_end = self._ends[drop - 1]
-        del self._entries[:drop]
+        del self._terms[:drop]
         del self._ends[:drop]
+
+    def _before_tail(self, index: Index, tail_bytes_max: int) -> Index:
+        """The index before the longest run that ends at `index` and fits into `tail_bytes_max`; at least the base."""
+        count = index - self.base_index
+        assert index <= self.last_index
+        cut = self._end(index) - tail_bytes_max
+        if count <= 0 or cut <= self._base_end:
+            return self.base_index
+        return self.base_index + min(bisect_left(self._ends, cut, 0, count) + 1, count)
+
+    def unload(self, index: Index, kept_bytes_max: int = 0) -> None:
+        """Drop the data of the entries up to `index`, except those within `kept_bytes_max` of the log's end."""
+        index = min(index, self._before_tail(self.last_index, kept_bytes_max))
+        if index > self.stored_index:
+            del self._entries[: index - self.stored_index]
+            self.stored_index = index
+
+    def unload_recovered(self) -> None:
+        """After recovery: drop every `StoredEntry` and all before it, so that no stand-in is ever handed out."""
+        stored = [entry.index for entry in self._entries if isinstance(entry, StoredEntry)]
+        if stored:
+            self._ends = array("Q", accumulate(map(recovered_size_bytes, self._entries)))
+            self.unload(stored[-1])
+
+    def holds(self, first: Index, entries: Sequence[Entry]) -> bool:
+        """Whether `entries`, read from the disk, are this log's from `first` on: an index and a term name one entry."""
+        return all(
+            entry.index == index and entry.epoch == self.term(index) for index, entry in enumerate(entries, first)
+        )
 
     def reset(self, index: Index, term: Term) -> None:
         """Forget everything: a checkpoint at (index, term) takes the place of the log."""
         self._entries.clear()
-        self._ends.clear()
+        del self._terms[:], self._ends[:]
+        self.loads.cancel()
         self._base_end = 0
-        self.base_index = self.last_index = index
+        self.base_index = self.stored_index = self.last_index = index
         self.base_term = term
 
     def _end(self, index: Index) -> int:
@@ -201,10 +273,11 @@ class Log:
 
 
 class _Outstanding:
-    __slots__ = ("hard_state", "last_index", "seq")
+    __slots__ = ("entries", "hard_state", "last_index", "seq")
 
-    def __init__(self, seq: int, hard_state: HardState, last_index: Index) -> None:
+    def __init__(self, seq: int, hard_state: HardState, last_index: Index, entries: Sequence[Entry]) -> None:
         self.seq = seq
+        self.entries = entries
         self.hard_state = hard_state
         self.last_index = last_index
 
@@ -291,7 +364,7 @@ class UnstableLog:
             sound=self._sound,
             chosen=self._chosen,
         )
-        self._outstanding.append(_Outstanding(self.seq, self.hard_state, last_index))
+        self._outstanding.append(_Outstanding(self.seq, self.hard_state, last_index, entries))
         self._handed_hard_state = self.hard_state
         self._truncate_after = self._snapshot = self._repair = None
         self._sound = False
@@ -309,6 +382,10 @@ class UnstableLog:
             done = outstanding.popleft()
             self.durable_hard_state = done.hard_state
             self.durable_index = max(self.durable_index, done.last_index)
+
+    def first_in_flight(self) -> Index:
+        """The lowest index in any write that is handed out and not persisted; NEVER if there is none."""
+        return min((min(map(_index_of, write.entries)) for write in self._outstanding if write.entries), default=NEVER)
 
     def _lower(self, last_index: Index) -> None:
         self.durable_index = min(self.durable_index, last_index)

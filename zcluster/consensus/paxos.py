@@ -29,7 +29,8 @@ Values live beside it: `quorum` (ballots, quorum sizes), `slots` (what is accept
 * An acceptor that knows that a slot is chosen acknowledges any proposal for it and writes nothing: what it holds was
   accepted under a ballot not below the one that chose it, and every such value is the chosen one.
 * A candidate that lacks chosen slots which an acceptor has forgotten (a checkpoint took their place) is refused: it
-  takes a checkpoint first. The voter with the most chosen slots is refused by nobody for that.
+  takes a checkpoint first. So is one that lacks chosen slots which have left the acceptor's memory, for phase 1 would
+  bring them all into its own. The voter with the most chosen slots is refused by nobody for that.
 
 **Acceptors that may have forgotten something.**
 * A *damaged* one (repair mode) promises nothing, so no phase 1 counts it, until the proposer of a complete phase 1 has
@@ -388,14 +389,28 @@ class Paxos(Core):
         self._outbox.messages.append((sender, TrialPromise(message.term, granted, self.term, suspect, removed)))
 
     def _leaves_behind(self, candidate: ReplicaId, first: Index) -> bool:
-        """Whether the candidate lacks chosen values that are forgotten here. If there is no leader to do it, this
-        replica sends it the checkpoint that has them: what is chosen is chosen, whoever says so."""
-        if first > self.log.base_index:
+        """Whether the candidate lacks chosen values that are not in memory here. If there is no leader to do it, this
+        replica sends it a checkpoint that has them: what is chosen is chosen, whoever says so. A replica that has the
+        values on disk and may lead does not; it will serve them from its log, as the proposer."""
+        if first > self.log.stored_index:
             return False
-        if self.leader == NO_REPLICA and self.snapshot is not None and candidate not in self._offered:
+        if self.leader != NO_REPLICA or (first > self.log.base_index and self._may_stand()):
+            return True
+        if self.snapshot is None or self.snapshot.index < first:
+            self.checkpoint_needed = max(self.checkpoint_needed, self.log.stored_index)
+        elif candidate not in self._offered:
             self._offered.add(candidate)
             self._outbox.messages.append((candidate, InstallSnapshot(self.term, self.snapshot)))
         return True
+
+    def _first_to_report(self, message: Prepare) -> Index:
+        """Skip the slots that have left memory, if the candidate holds them all. A successor that was handed the whole
+        log does, though it may not know yet that they are chosen."""
+        log = self.log
+        held = log.base_index < message.first <= log.stored_index <= message.held_index
+        if held and log.highest_stored_ballot(message.first) <= message.held_ballot:
+            return log.stored_index + 1
+        return message.first
 
     def _yield_to(self, sender: ReplicaId, message: TrialPrepare) -> None:
         """Let a more complete candidate go first, or the lower id: two survivors would outbid each other."""
@@ -407,7 +422,7 @@ class Paxos(Core):
 
     def _handle_prepare(self, sender: ReplicaId, message: Prepare) -> None:
         bound = self._is_bound(sender) and not self._lets_go(message.transfer)
-        behind = self._leaves_behind(sender, message.first)
+        behind = self._leaves_behind(sender, self._first_to_report(message))
         removed = self._removed_before(sender, message.first)
         refused = (
             ballot_proposer(message.term) != sender
@@ -416,7 +431,7 @@ class Paxos(Core):
             or self.repair
         )
         if refused or behind or removed:
-            more_from = self.log.first_index if behind else removed
+            more_from = self.log.stored_index + 1 if behind else removed
             refusal = Promised(message.term, False, self.term, message.first, (), more_from)
             self._outbox.after_persist.append((sender, refusal))
             return
@@ -430,7 +445,7 @@ class Paxos(Core):
         """The values accepted from `first` on that the proposer does not have, as many as fit."""
         entries: list[Entry] = []
         more_from, room = 0, self.settings.batch_bytes_max
-        for entry in self.log.held_after(message.first - 1):
+        for entry in self.log.held_after(self._first_to_report(message) - 1):
             if entry.index <= message.held_index and entry.epoch <= message.held_ballot:
                 continue
             room -= len(entry.data)

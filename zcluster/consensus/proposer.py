@@ -29,7 +29,7 @@ Does not live here: ballots (`quorum`), the acceptor's part (`paxos`).
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from zcluster.consensus import quorum
 from zcluster.consensus.api import Accept, Accepted, AppendRequest, Certificate, CoreSettings, Prepare, Promised
@@ -203,8 +203,7 @@ class Proposer(Leadership):
     def _repair_target(self) -> Index:
         return self._log.last_index if self.opening else NEVER
 
-    def _request(self, next_index: Index, commit_index: Index) -> AppendRequest | Accept:
-        entries = self._log.slice(next_index, self._log.last_index + 1, self._settings.batch_bytes_max)
+    def _request(self, next_index: Index, commit_index: Index, entries: Sequence[Entry]) -> AppendRequest | Accept:
         if entries and entries[0].epoch != self.term:  # chosen before this ballot, and proposed again under it
             entries = [Entry(entry.index, self.term, entry.kind, entry.data) for entry in entries]
         return Accept(self.term, next_index, commit_index, tuple(entries), self.opening)

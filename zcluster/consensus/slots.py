@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from zcluster.consensus.log import Log, UnstableLog
-from zcluster.types import Entry, HardState, Index, SnapshotMeta, Term
+from zcluster.types import Entry, HardState, Index, SnapshotMeta, StoredEntry, Term
 
 
 class Slots(Log):
@@ -39,6 +39,7 @@ class Slots(Log):
         slots = cls(snapshot.index, snapshot.epoch) if snapshot else cls()
         slots.scattered = {entry.index: entry for entry in entries if entry.index > slots.base_index}
         slots._absorb()
+        assert not any(isinstance(entry, StoredEntry) for entry in slots.scattered.values()), "no data behind a hole"
         return slots
 
     @property
@@ -49,23 +50,28 @@ class Slots(Log):
     @property
     def highest_ballot(self) -> Term:
         """Of all slots above the base; 0 without any."""
-        return max((entry.epoch for entry in self.held_after(self.base_index)), default=0)
+        return max((*self._terms, *(entry.epoch for entry in self.scattered.values())), default=0)
 
     def get(self, index: Index) -> Entry | None:
-        """What the slot holds; `index` > base_index."""
+        """What the slot holds; `index` > stored_index."""
+        assert index > self.stored_index, "a slot that has left memory"
         if index <= self.last_index:
-            return self._entries[index - self.base_index - 1]
+            return self._entries[index - self.stored_index - 1]
         return self.scattered.get(index)
 
     def ballot(self, index: Index) -> Term | None:
         """The ballot under which the slot's value was accepted; None for an empty slot. `index` > base_index."""
         if index <= self.last_index:
-            return self._entries[index - self.base_index - 1].epoch
+            return self._terms[index - self.base_index - 1]
         entry = self.scattered.get(index)
         return None if entry is None else entry.epoch
 
+    def highest_stored_ballot(self, first: Index) -> Term:
+        """Of the slots from `first` > base_index on that have left memory; 0 without any."""
+        return max(self._terms[first - self.base_index - 1 : self.stored_index - self.base_index], default=0)
+
     def held_after(self, index: Index) -> list[Entry]:
-        """Everything above `index` >= base_index, ascending."""
+        """Everything above `index` >= stored_index, ascending."""
         scattered = [self.scattered[i] for i in sorted(self.scattered) if i > index]
         return [*self.tail(index + 1), *scattered] if index < self.last_index else scattered
 
@@ -79,12 +85,12 @@ class Slots(Log):
         return index, ballot
 
     def accept(self, run: Sequence[Entry]) -> None:
-        """Set the values of consecutive slots, all above base_index; they replace what was there."""
+        """Set the values of consecutive slots, all above stored_index; they replace what was there."""
         first, last = run[0].index, run[-1].index
         if first > self.last_index + 1:
             self.scattered.update((entry.index, entry) for entry in run)
             return
-        assert first > self.base_index
+        assert first > self.stored_index
         behind: tuple[Entry, ...] = ()
         if first <= self.last_index:
             behind = self.tail(last + 1) if last < self.last_index else ()

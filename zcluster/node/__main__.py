@@ -84,7 +84,10 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     exit_with_owner()
     disk: Disk = PosixDisk()
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    store = start.open_node_store(disk, spec, node, create=create, boot_id=boot_id)
+    limits = start.core_settings(spec)
+    store = start.open_node_store(
+        disk, spec, node, create=create, boot_id=boot_id, memory_bytes_max=limits.memory_bytes_max
+    )
     recovered, locked_at = store.recovered, time.monotonic_ns()
     start.check_usable(store, spec, node)
     wakeup = Wakeup()
@@ -92,7 +95,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     incarnation = start.take_incarnation(writer, wakeup.wait, recovered)
     wakeup.clear()
     new_machine = partial(start.new_machine, spec)
-    start.drop_covered(recovered, start.core_settings(spec).retained_bytes_max)
+    start.drop_covered(recovered, limits.retained_bytes_max)
     gc.disable()  # a quarter of the time that a large checkpoint takes
     machine = start.restore_machine(disk, new_machine(), recovered)
 
@@ -137,7 +140,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     gc.enable()
     gc.set_threshold(50_000, 20, 50)
     log(node, f"incarnation {incarnation} started, pid {pid}, log up to {start.last_index(recovered)}")
-    recovered.entries.clear()  # the core has them, and lets them go after the next checkpoint
+    recovered.entries.clear()  # the core has them, and decides how long they stay in memory
     return server
 
 

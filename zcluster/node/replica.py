@@ -23,9 +23,9 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from zcluster import wire
-from zcluster.consensus.api import AnyMessage, AppendReply, Consensus, InstallSnapshot, Ready
-from zcluster.consensus.log import ENTRY_OVERHEAD_BYTES
-from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader
+from zcluster.consensus.api import AnyMessage, AppendReply, Consensus, InstallSnapshot, Load, Ready
+from zcluster.consensus.log import size_bytes
+from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, StorageError
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.machines.service import Unfinished
 from zcluster.node.duty import LeaderDuty, Stage
@@ -68,6 +68,8 @@ from zcluster.types import (
 )
 
 APPLY_BYTES: Final = 1 << 20
+APPLY_TURNS_AHEAD: Final = 8
+"""A replica takes committed entries for this many turns from the core. The rest wait there, or on disk."""
 APPLY_DELAY: Final[Nanoseconds] = 20 * MS
 """While entries keep arriving, a follower delays applying them by up to this long, which saves a turn for each.
 
@@ -97,6 +99,8 @@ class EffectHandler(Protocol):
 
     def send_snapshot(self, to: ReplicaId, meta: SnapshotMeta) -> None: ...
 
+    def load_entries(self, load: Load) -> None: ...
+
     def trim_log(self) -> None: ...
 
     def write_checkpoint(self, meta: SnapshotMeta, snapshot: Snapshot) -> None: ...
@@ -118,7 +122,8 @@ class Effects:
         replies: (client, head, body) of each reply.
         announce: The leader and its term, to be sent to all clients.
         snapshot_sends: Checkpoints that other replicas need. Call `snapshot_status` afterwards.
-        compacted: The checkpoints before this one, and the log up to it, may be deleted.
+        loads: Read these entries from the log's files, then call `loaded`.
+        compacted: The checkpoints before this one, and the log up to it and below `core.keeps_from`, may be deleted.
         capture: Write this checkpoint, then call `checkpoint_done`.
         digest: Compute this digest in slices, then call `digest_done`.
     """
@@ -131,6 +136,7 @@ class Effects:
         "configuration",
         "digest",
         "hands_over",
+        "loads",
         "messages",
         "replies",
         "snapshot_sends",
@@ -149,6 +155,7 @@ class Effects:
         self.capture: tuple[SnapshotMeta, Snapshot] | None = None
         self.digest: tuple[Index, Snapshot] | None = None
         self.compacted: SnapshotMeta | None = None
+        self.loads: tuple[Load, ...] = ()
 
     def carry_out(self, handler: EffectHandler) -> None:
         """Pass the effects to `handler`. Messages go first, so that the peers' disks work in parallel with ours."""
@@ -162,6 +169,8 @@ class Effects:
             handler.announce(*self.announce)
         for to, meta in self.snapshot_sends:
             handler.send_snapshot(to, meta)
+        for load in self.loads:
+            handler.load_entries(load)
         if self.compacted is not None:
             handler.trim_log()
         if self.capture is not None:
@@ -379,6 +388,7 @@ class Replica:
         self._apply_bytes = apply_bytes
         self._apply_room = 0
         self._committed: deque[Entry] = deque()  # to be applied
+        self._committed_bytes = 0
         self._unfinished = False  # the first of them is applied in part
         self._apply_at: Nanoseconds = 0  # not before
         self._backlog = Backlog()
@@ -438,6 +448,18 @@ class Replica:
         self.core.persisted(seq, now)
         self._out.messages += self._after_persist.persisted(seq)
 
+    def loaded(self, load: Load, result: list[Entry] | StorageError) -> None:
+        """Record the result of one of `Effects.loads`.
+
+        Raises:
+            StorageError: The replica cannot go on without these entries. Its next start finds the damage.
+        """
+        if isinstance(result, StorageError):
+            if not self.core.loaded(load, ()):
+                raise result
+        elif not self.core.loaded(load, result):
+            raise StorageError(f"the log's files hold other entries from {load.first} on than were written to them")
+
     def take_messages(self) -> list[Addressed]:
         """Take the messages that `persisted` has released, to send them ahead of the next turn's effects."""
         messages, self._out.messages = self._out.messages, []
@@ -448,7 +470,7 @@ class Replica:
 
         Usually it is not: a leader still waits for a follower, and a follower has already answered.
         """
-        ready = self.core.ready()
+        ready = self._next_ready()
         if ready is not None:
             self.now = now
             self._take_ready(ready, None, None)
@@ -552,14 +574,15 @@ class Replica:
             self._run_duties(Stage.AFTER_READS, wall_ms)
         while self._backlog.frames and self._propose(now, wall_ms):  # room again: what was applied has left the window
             self._drain(None, None)
-        if self._changes and not self._committed:  # they start from the configuration that is committed
+        if self._changes and not self.has_unapplied:  # they start from the configuration that is committed
             self._propose_changes(now)
             self._drain(None, None)
         leads = (core.leader, core.term)
         if leads != self._announced and leads[0] != 0:
             self._announced = leads
             self._out.announce = leads
-        if digests.running is None and self.checkpoints.wanted(now, self.applied.index):  # one frozen state at a time
+        # One frozen state at a time.
+        if digests.running is None and self.checkpoints.wanted(now, self.applied.index, core.checkpoint_needed):
             self._checkpoint(now)
         if digests.waiters:
             for waiter, index, digest in digests.answers(self.applied.index):
@@ -629,12 +652,15 @@ class Replica:
 
     def _drain(self, machine: Machine | None, installed: SnapshotMeta | None) -> None:
         """Process every Ready of the core. `machine` is restored from `installed`, in case the core accepts that."""
-        while (ready := self.core.ready()) is not None:
+        while (ready := self._next_ready()) is not None:
             self._take_ready(ready, machine, installed)
         if self._reads.count:
             self._reads.serve(self.applied.index, self._answer_read)
             if self._unfinished:  # a long entry must not delay requests that do not depend on it
                 self._reads.serve_overtaking(self._answer_read)
+
+    def _next_ready(self) -> Ready | None:
+        return self.core.ready(may_apply=self._committed_bytes < APPLY_TURNS_AHEAD * self._apply_bytes)
 
     def _take_ready(self, ready: Ready, machine: Machine | None, installed: SnapshotMeta | None) -> None:
         out = self._out
@@ -657,8 +683,11 @@ class Replica:
             if not self._committed and not self._reads.count:
                 self._apply_at = self.now + APPLY_DELAY
             self._committed += ready.committed
+            self._committed_bytes += sum(map(size_bytes, ready.committed))
             if ready.write is None or self.core.is_leader:  # else later: a leader waits for this write
                 self._apply()
+        if ready.loads:
+            out.loads += tuple(ready.loads)
         for token, index in ready.reads:
             self._reads.confirmed(token, index)
         for token in ready.reads_failed:
@@ -672,6 +701,7 @@ class Replica:
             duty.service = machine.services[duty.service.name]
         self._unfinished = False
         self._committed.clear()  # the core takes no checkpoint that is older than what is committed
+        self._committed_bytes = 0
         self._proposals.forget(meta.index)
         self.checkpoints.replaced()
         self._checkpoint_complete(meta)
@@ -682,8 +712,8 @@ class Replica:
         apply, take_proposal = self.applied.apply, self._proposals.take
         while self._committed and self._apply_room > 0:
             entry = self._committed.popleft()
-            size_bytes = len(entry.data) + ENTRY_OVERHEAD_BYTES
-            self._apply_room -= size_bytes
+            entry_bytes = size_bytes(entry)
+            self._apply_room -= entry_bytes
             try:
                 results = apply(entry)
             except Unfinished:  # the next turn goes on with it
@@ -691,9 +721,10 @@ class Replica:
                 self._unfinished, self._apply_room = True, 0
                 return
             self._unfinished = False
+            self._committed_bytes -= entry_bytes
             if entry.kind == KIND_FRAMES:
                 self.applied_total += len(results)
-                self.checkpoints.bytes_since += size_bytes
+                self.checkpoints.bytes_since += entry_bytes
                 if self.applied.machine.take_mark():
                     self._mark(entry.index)
             proposal = take_proposal(entry.index)
@@ -857,7 +888,7 @@ class Replica:
 
     @property
     def has_unapplied(self) -> bool:
-        return bool(self._committed)
+        return bool(self._committed) or self.core.has_committed
 
     # -- checkpoints --------------------------------------------------------------------------------------------------
     def _checkpoint(self, now: Nanoseconds) -> None:

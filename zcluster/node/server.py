@@ -5,8 +5,8 @@
 
 One thread at a time runs the loop and owns all sockets. It syncs the log by itself, after the messages to peers have
 left; while a sync takes long, another one runs the loop (see `watchdog`). Helper threads touch files only: one tidies
-the log, and one writes or receives a checkpoint; they report through an eventfd. So a stalled disk never stops
-heartbeats.
+the log, one reads entries back from it, and one writes or receives a checkpoint; they report through an eventfd. So a
+stalled disk never stops heartbeats.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import select
 import signal
 import time
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -22,11 +23,12 @@ import msgspec
 from zcluster import engine_words as words
 from zcluster import wire
 from zcluster.config import SNAPSHOT, ClusterSpec
-from zcluster.consensus.api import AnyMessage
-from zcluster.errors import Error, InvalidInput, NotLeader
+from zcluster.consensus.api import AnyMessage, Load
+from zcluster.errors import Error, InvalidInput, NotLeader, StorageError
 from zcluster.events import EventLog, last_leader
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.node.connections import Connections
+from zcluster.node.disk_thread import DiskThread
 from zcluster.node.meter import Meter
 from zcluster.node.observe import EventRecorder, describe_log, describe_node, log
 from zcluster.node.peers import AddressBook, DeathWatch
@@ -40,7 +42,7 @@ from zcluster.storage.writer import Completion, Writer
 from zcluster.transport.links import ClientRequest, Envelope
 from zcluster.transport.sockets import Inbox
 from zcluster.transport.waiting import Wakeup
-from zcluster.types import MS, NEVER, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
+from zcluster.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
 
 PEERS_A_TURN: Final = 512
 CLIENTS_A_TURN: Final = 1024
@@ -134,6 +136,7 @@ class Server:
         self._writer = writer
         self._wakeup = wakeup
         self._me = me
+        self._log_reads = DiskThread("zcluster-log-reader", wakeup.set)
         self._connections = connections = Connections(
             spec,
             node,
@@ -305,6 +308,7 @@ class Server:
     def _feed(self, now: Nanoseconds, peer_messages: Any, requests: Any) -> None:
         replica = self.replica
         completion = self._take_completion(now)
+        self._log_reads.deliver()
         for envelope, message in peer_messages:
             if self._deaths.watch(envelope):
                 self._poller.stale = self._death_seen = True
@@ -420,8 +424,18 @@ class Server:
         if not name or not self._senders.start(to, endpoint, envelope, self.replica.core.term, meta, now):
             self.replica.snapshot_status(to, False, now)
 
+    def load_entries(self, load: Load) -> None:
+        read = partial(self._store.log_reader.read, load.first, load.stop)
+        self._log_reads.submit(read, partial(self._loaded, load))
+
+    def _loaded(self, load: Load, result: list[Entry] | StorageError) -> None:
+        if isinstance(result, StorageError):
+            log(self._node, f"cannot read the log from entry {load.first} on: {result}")
+        self.replica.loaded(load, result)
+
     def trim_log(self) -> None:
-        self._writer.trim(self._prune)
+        keeps_from = self.replica.core.keeps_from
+        self._writer.trim(lambda: min(self._prune(), keeps_from))
 
     def _prune(self) -> Index:
         """In the log's helper thread: let old checkpoints go. Returns the first index that the log must keep."""
@@ -489,6 +503,7 @@ class Server:
     def _close(self) -> None:
         self._watchdog.close()
         self._snapshots.abort()
+        self._log_reads.close()
         self._connections.close()
         self._deaths.close()
         self._events.close()

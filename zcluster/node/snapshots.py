@@ -33,7 +33,7 @@ SPREAD_LEAD: Final = 3
 LOG_PER_CHECKPOINT: Final = 4
 """A checkpoint does not pause while the log has grown by more than this multiple of the bytes written so far.
 
-The log stays in memory until the checkpoint is complete, and one turn may add far more to it than a slice holds.
+Overwritten values stay in memory until the checkpoint is complete, and one turn may log far more than a slice holds.
 """
 SPACING_PER_BYTE: Final[Nanoseconds] = 200
 BUSY_FACTOR: Final = 4
@@ -108,9 +108,12 @@ class Checkpoints:
         self.awaited = True
         return True
 
-    def wanted(self, now: Nanoseconds, applied: Index) -> bool:
+    def wanted(self, now: Nanoseconds, applied: Index, needed: Index = 0) -> bool:
+        """Whether to begin a checkpoint. `needed`: another replica waits for one that covers this index."""
         if self.capturing is not None:
             return False
+        if self.index < needed <= applied and now >= self._retry_at:
+            return True
         if now >= self.due or (self._waiters and min(covering for _, covering in self._waiters) <= applied):
             return True
         # Writing the state again must not cost more than writing the log did: a large state waits for as large a log.

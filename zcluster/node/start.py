@@ -17,7 +17,7 @@ from zcluster import wire
 from zcluster.config import FORMAT, FRESH, LEAVING, MEMBER, ClusterSpec, command
 from zcluster.consensus import engine_class
 from zcluster.consensus.api import CoreSettings, Recovered
-from zcluster.consensus.log import size_bytes
+from zcluster.consensus.log import recovered_size_bytes
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
 from zcluster.node.features import duties_for, machine_for
@@ -66,8 +66,10 @@ class PumpedWriter(Protocol):
     def completed(self) -> Completion: ...
 
 
-def open_node_store(disk: Disk, spec: ClusterSpec, node: str, *, create: bool, boot_id: str) -> Store:
-    """Open the data directory of `node`.
+def open_node_store(
+    disk: Disk, spec: ClusterSpec, node: str, *, create: bool, boot_id: str, memory_bytes_max: int | None = None
+) -> Store:
+    """Open the data directory of `node`. For `memory_bytes_max`, see `open_store`.
 
     `create` is set for the nodes of a new cluster until all have been seen up, and likewise for a node that joins
     later. A process that died in between finds its store already created. A joining node starts with an empty
@@ -88,6 +90,7 @@ def open_node_store(disk: Disk, spec: ClusterSpec, node: str, *, create: bool, b
         boot_id=boot_id,
         create=not exists,
         segment_bytes=spec.settings.segment_bytes,
+        memory_bytes_max=memory_bytes_max,
     )
 
 
@@ -170,7 +173,9 @@ def drop_covered(recovered: RecoveredStore, retained_bytes_max: int) -> None:
     """Drop the entries that the checkpoint covers, except those that a replica keeps for slow followers."""
     covered = recovered.checkpoint.index if recovered.checkpoint else 0
     count = sum(entry.index < covered for entry in recovered.entries)
-    while count and (retained_bytes_max := retained_bytes_max - size_bytes(recovered.entries[count - 1])) >= 0:
+    while (
+        count and (retained_bytes_max := retained_bytes_max - recovered_size_bytes(recovered.entries[count - 1])) >= 0
+    ):
         count -= 1
     del recovered.entries[:count]
 

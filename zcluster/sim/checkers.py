@@ -53,6 +53,7 @@ from zcluster.types import (
     Nanoseconds,
     ReplicaId,
     SnapshotMeta,
+    StoredEntry,
     Term,
     WriteBatch,
 )
@@ -150,6 +151,13 @@ class Checkers:
         if not same or (previous_term is not None and previous_term != known.previous_term):
             raise Violation("log matching", f"{replica} has another entry {entry.index} of term {entry.epoch}")
 
+    def with_data(self, replica: ReplicaId, index: Index, epoch: Term) -> Entry:
+        """The entry that was written under this index and term, for a replica that has it only on disk."""
+        written = self._written.get((index, epoch))
+        if written is None:
+            raise Violation("log matching", f"{replica} has an entry {index} of term {epoch} that was never written")
+        return Entry(index, epoch, written.kind, written.data)
+
     def persisted(self, replica: ReplicaId, seq: int) -> None:
         """The disk has acknowledged all batches up to `seq`."""
         model = self.replicas[replica]
@@ -207,7 +215,8 @@ class Checkers:
         for entry in found.entries:
             if entry.kind == KIND_CONFIG:
                 model.members.append(configuration_of(entry))
-            self._match(replica, entry, terms.get(entry.index - 1))
+            whole = self.with_data(replica, entry.index, entry.epoch) if isinstance(entry, StoredEntry) else entry
+            self._match(replica, whole, terms.get(entry.index - 1))
             terms[entry.index] = entry.epoch
             key = (entry.index, entry.epoch)
             self._holders[key] = self._holders.get(key, 0) | 1 << replica

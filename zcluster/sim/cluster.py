@@ -123,7 +123,7 @@ class Cluster:
 
     def _begin(self, node: Node) -> Life:
         options, disk = self.options, node.disk
-        store = self.open_store(node, disk)
+        store = self.open_store(node, disk, options.core.memory_bytes_max)
         found = store.recovered
         start.check_usable(store, self.spec, node.name)
         self._checkers.recovered(node.id, found)
@@ -163,13 +163,15 @@ class Cluster:
         )
         return life
 
-    def open_store(self, node: Node, disk: SimulatedDisk) -> Store:
+    def open_store(self, node: Node, disk: SimulatedDisk, memory_bytes_max: int | None = None) -> Store:
         """`disk`: the node's, or a copy. Those that the cluster was made of agree on its first members; one that joins
         waits to be told."""
         boot_id, spec = f"boot-{self.boot}", self.spec
         if not node.joined:
             create = not all(other.created for other in self.nodes.values() if not other.joined)
-            return start.open_node_store(disk, spec, node.name, create=create, boot_id=boot_id)
+            return start.open_node_store(
+                disk, spec, node.name, create=create, boot_id=boot_id, memory_bytes_max=memory_bytes_max
+            )
         directory = spec.data_directory(node.name)
         return open_store(
             disk,
@@ -178,6 +180,7 @@ class Cluster:
             boot_id=boot_id,
             create=not node.created and not disk.exists(directory / "identity.json"),
             segment_bytes=spec.settings.segment_bytes,
+            memory_bytes_max=memory_bytes_max,
         )
 
     def join(self) -> ReplicaId:
@@ -281,7 +284,7 @@ class Cluster:
             self.crash(life.node.id, life.node.crash_keeps)
             self.restart_later(life.node)
         except StorageError as error:
-            if life.node.disk.errors == life.errors:
+            if life.node.disk.errors == life.errors and not life.node.rotten:
                 raise Violation("storage", f"{life.node.name} stops without a fault of its disk: {error}") from error
             self.crash(life.node.id)
             self.restart_later(life.node)

@@ -28,7 +28,7 @@ from zcluster.sim.cluster import Cluster
 from zcluster.sim.disk import UNIT
 from zcluster.sim.network import PARTITIONS, Network, partition
 from zcluster.sim.operator import Operator
-from zcluster.sim.process import Node, core_of
+from zcluster.sim.process import AMPLE_BYTES, Node, core_of
 from zcluster.sim.world import World
 from zcluster.storage.record import cluster_digest, find_frames
 from zcluster.storage.wal import SEGMENT_HEADER_BYTES, parse_segment_name
@@ -412,12 +412,24 @@ class Faults:
         self._later(fault.span, setattr, node, "slow_disk", 0)
 
     def _flip_log(self, fault: Fault, draw: Random) -> None:
-        """One bit of a segment, below the last proof that the bytes were synced; found at the next start."""
+        """One bit of a segment, below the last proof that the bytes were synced. The next start finds it, unless
+        the process reads those bytes back before."""
         node = self._fragile(draw)
         place = None if node is None else synced_region(node, self._cluster.spec.cluster_id, draw)
         if node is not None and place is not None:
             self._checkers.replicas[node.id].damaged = True
             node.disk.flip(*place, draw.randrange(8))
+            if self._cluster.options.core.memory_bytes_max < AMPLE_BYTES:
+                self._maybe_run_on(node, fault, draw)
+            else:
+                self._crash(node, None, fault)
+
+    def _maybe_run_on(self, node: Node, fault: Fault, draw: Random) -> None:
+        """Restart a node whose file was just damaged, or let it run on. With weak durability the damage must be known
+        before the next power cut."""
+        if self._loss_window is None and draw.random() < 0.5:
+            node.rotten = True
+        else:
             self._crash(node, None, fault)
 
     def _flip_checkpoint(self, fault: Fault, draw: Random) -> None:

@@ -25,7 +25,7 @@ from zcluster.sim.faults import Faults, Promise
 from zcluster.sim.network import Network
 from zcluster.sim.operator import Operator
 from zcluster.sim.paxos_checkers import PaxosCheckers
-from zcluster.sim.process import Options
+from zcluster.sim.process import AMPLE_BYTES, Options
 from zcluster.sim.world import START, Violation, World
 from zcluster.types import MS, PAXOS, Nanoseconds
 
@@ -37,7 +37,7 @@ VOTERS_MIN: Final = (1, 2, 3, 3)
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """What is the same in all clusters of a world. latency: of its links; None: that of a machine at rest. drifts: the
-    clocks of its nodes differ."""
+    clocks of its nodes differ. memory_bytes_max, catch_up_bytes_max: see `CoreSettings`."""
 
     election_timeout: Nanoseconds
     durability: str
@@ -45,6 +45,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     old_version: int = 1
     latency: tuple[Nanoseconds, Nanoseconds] | None
     drifts: bool
+    memory_bytes_max: int = AMPLE_BYTES
+    catch_up_bytes_max: int = 0
 
     @property
     def weak(self) -> bool:
@@ -137,6 +139,8 @@ def draw_options(plan: Plan, spec: ClusterSpec, core_class: EngineClass, draw: R
             batch_bytes_max=draw.choice((400, 4000, 1 << 20)),
             inflight_max=draw.choice((1, 2, 8)),
             retained_bytes_max=draw.choice((0, 500, 5000, 1 << 20)),
+            catch_up_bytes_max=plan.catch_up_bytes_max,
+            memory_bytes_max=plan.memory_bytes_max,
             thrifty_delay=draw.choice((0, MS, 5 * MS, 20 * MS)),
         ),
         core_class=core_class,
@@ -180,6 +184,15 @@ def draw_limits(settings: Settings, draw: Random) -> Settings:
         transaction_ops_max=draw.choice((6, 1_000)),
         history_changes=draw.choice((32, 32, 200, 100_000)),
         quota_bytes=draw.choice((0, 0, 1_500, 3_000)),
+    )
+
+
+def draw_memory(plan: Plan, draw: Random) -> Plan:
+    """In most worlds so little of the log stays in memory that entries are often read back from the disk."""
+    return msgspec.structs.replace(
+        plan,
+        memory_bytes_max=draw.choice((0, 600, 3000, AMPLE_BYTES)),
+        catch_up_bytes_max=draw.choice((0, 5000, AMPLE_BYTES)),
     )
 
 

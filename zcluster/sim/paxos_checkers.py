@@ -174,17 +174,23 @@ class PaxosCheckers(Checkers):
         self._check_promised(replica, core, proposer.opening)
         for index in range(slots.base_index + 1, self.highest + 1):
             chosen = self.committed.get(index, term)
-            entry = slots.get(index)
+            entry = self._held(replica, slots, index)
             if chosen < term and (entry is None or (entry.kind, entry.data) != self._values[index]):
                 raise Violation(
                     "completeness", f"{replica} leads in {ballot_text(term)} without the value of slot {index}"
                 )
 
+    def _held(self, replica: ReplicaId, slots: Slots, index: Index) -> Entry | None:
+        """The value that a replica holds in a slot, in memory or on disk."""
+        if index > slots.stored_index:
+            return slots.get(index)
+        return self.with_data(replica, index, slots.term(index) or 0)
+
     def _commit(self, replica: ReplicaId, core: Core, model: ReplicaModel, after: invariants.CoreSummary) -> None:
         slots = core.log
         assert isinstance(slots, Slots)
         for index in range(max(model.committed, slots.base_index) + 1, after.commit_index + 1):
-            entry = slots.get(index)
+            entry = self._held(replica, slots, index)
             assert entry is not None
             known = self._values.get(index)
             if known is None:

@@ -20,7 +20,7 @@ import msgspec
 
 from zcluster import wire
 from zcluster.config import ClusterSpec
-from zcluster.consensus.api import AnyMessage, CoreSettings, InstallSnapshot
+from zcluster.consensus.api import AnyMessage, CoreSettings, InstallSnapshot, Load
 from zcluster.consensus.core import Core
 from zcluster.consensus.raft import Raft
 from zcluster.errors import StorageError
@@ -31,14 +31,17 @@ from zcluster.node.replica import Effects, Replica
 from zcluster.sim.checkers import Checkers
 from zcluster.sim.disk import SimulatedDisk
 from zcluster.sim.network import Network
-from zcluster.sim.world import World
+from zcluster.sim.world import Violation, World
 from zcluster.storage.checkpoint import CheckpointWriter, prune
 from zcluster.storage.recover import Store
 from zcluster.storage.writer import InlineWriter
-from zcluster.types import MS, NEVER, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
+from zcluster.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
 
 if TYPE_CHECKING:
     from zcluster.consensus import EngineClass
+
+AMPLE_BYTES: Final = 16 << 20
+"""More than any simulated log has."""
 
 Received = tuple[ReplicaId, int, bytes]
 Request = tuple[bytes, int, int, bytes]
@@ -93,6 +96,7 @@ class Life:
         self.lost: list[tuple[ReplicaId, int]] = []
         self.statuses: list[tuple[ReplicaId, bool]] = []
         self.checkpoints: list[tuple[SnapshotMeta, Exception | None, int]] = []
+        self.loaded: list[tuple[Load, list[Entry] | StorageError]] = []
         self.installed: transfer.Installed | None = None
         self.installing: tuple[Any, ReplicaId, int, transfer.Piece] | None = None
         self.persisted_seq = 0
@@ -120,6 +124,7 @@ class Node:
         self.created = False
         self.joined = joined
         self.paused = False
+        self.rotten = False  # a file was damaged under a running process
         self.idle_since: Nanoseconds = NEVER
         self.out = ""
         self.crash_keeps: str | None = None  # of the unsynced data, in a crash in the middle of a call
@@ -177,9 +182,12 @@ class _Handler:
     def send_snapshot(self, to: ReplicaId, meta: SnapshotMeta) -> None:
         self._loop.transfers.send(self._life, to, meta, self._now)
 
+    def load_entries(self, load: Load) -> None:
+        self._loop.schedule_load(self._life, load)
+
     def trim_log(self) -> None:
         life = self._life
-        life.writer.trim(prune(life.node.disk, life.store.checkpoints, keep=2) + 1)
+        life.writer.trim(min(prune(life.node.disk, life.store.checkpoints, keep=2) + 1, life.replica.core.keeps_from))
 
     def write_checkpoint(self, meta: SnapshotMeta, snapshot: Snapshot) -> None:
         self._life.capture = Capture(meta, snapshot.chunks())
@@ -269,6 +277,8 @@ class Loop:
             replica.persisted(completion.seq, now)
         if completion.error is not None:
             raise completion.error
+        while life.loaded:
+            replica.loaded(*life.loaded.pop(0))
         if life.received:
             received, life.received = life.received, []
             for sender, incarnation, body in received:
@@ -356,12 +366,31 @@ class Loop:
         """Let the writer work after the time that a write takes, unless it is at work already."""
         if life.disk_due != NEVER:
             return
+        life.disk_due = self._world.now + self._disk_time(life.node)
+        self._world.at(life.disk_due, self._disk_works, life)
+
+    def _disk_time(self, node: Node) -> Nanoseconds:
         low, high = self._options.disk
         span = low + self._random.randrange(high - low + 1)
-        if life.node.slow_disk:
-            span += self._random.randrange(life.node.slow_disk)
-        life.disk_due = self._world.now + span
-        self._world.at(life.disk_due, self._disk_works, life)
+        return span + self._random.randrange(node.slow_disk) if node.slow_disk else span
+
+    def schedule_load(self, life: Life, load: Load) -> None:
+        """Read entries back from the log's files, after the time that the disk takes."""
+        self._world.after(self._disk_time(life.node), self._load, life, load)
+
+    def _load(self, life: Life, load: Load) -> None:
+        if life.node.life is not life:
+            return
+        self._world.trace.add(self._world.now, life.node.id, "load")
+        try:
+            life.loaded.append((load, life.store.log_reader.read(load.first, load.stop)))
+        except StorageError as error:
+            life.loaded.append((load, error))
+            harmed = life.node.disk.errors != life.errors or life.node.rotten
+            covered = life.replica.checkpoints.index  # the files may be trimmed up to here
+            if not harmed and covered < load.first and core_of(life).log.loads.awaits(load):
+                raise Violation("storage", f"{life.node.name} cannot read its own log: {error}") from error
+        self.poke(life)
 
     def _disk_works(self, life: Life) -> None:
         if life.node.life is not life:

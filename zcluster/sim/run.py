@@ -42,7 +42,15 @@ from zcluster.sim.faults import (
     draw_restores,
     draw_schedule,
 )
-from zcluster.sim.generation import Generation, Plan, draw_limits, draw_settings, finely_sliced_machine, spec_of
+from zcluster.sim.generation import (
+    Generation,
+    Plan,
+    draw_limits,
+    draw_memory,
+    draw_settings,
+    finely_sliced_machine,
+    spec_of,
+)
 from zcluster.sim.locks import CONTENDERS_MAX, Contender, check_tokens
 from zcluster.sim.operator import Operator
 from zcluster.sim.process import core_of
@@ -80,6 +88,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
         workload: Your own machine, to run instead of the store.
         check_history: An additional check of the history.
         later: Whether clients use features after cluster version 1 (leases, watches, transactions). None draws it.
+            False also keeps the whole log in memory, which makes the plainest worlds.
     """
 
     seed: int
@@ -136,6 +145,8 @@ class Run:
         if self.uses_later:
             settings = draw_limits(settings, later)
             self.plan = msgspec.structs.replace(self.plan, old_version=later.choice((1, wire.VERSION - 1)))
+        if case.later is not False and not case.calm:
+            self.plan = draw_memory(self.plan, self.world.random("memory"))
         spec = spec_of(f"simulated-{case.seed}", replicas, settings)
         if NETWORK in case.groups and not case.calm:
             self.plan = msgspec.structs.replace(self.plan, latency=draw.choice(LATENCIES))

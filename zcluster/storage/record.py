@@ -156,9 +156,10 @@ def encode_frame_header(
     return MAGIC + crc32(covered, seed).to_bytes(4, "little") + covered
 
 
-def decode_frame(data: bytes, offset: int, digest: bytes, segment_id: int) -> LogFrame | None:
+def decode_frame(data: bytes, offset: int, digest: bytes, segment_id: int, data_offset: int = 0) -> LogFrame | None:
     """The frame whose header begins at `offset`, or None if there is no valid header for this place.
 
+    `data` begins at `data_offset` of the segment; all other offsets count within `data`.
     Never reads or allocates by a length that is not under a valid checksum.
     """
     start = offset + FRAME_HEADER_BYTES
@@ -167,7 +168,7 @@ def decode_frame(data: bytes, offset: int, digest: bytes, segment_id: int) -> Lo
     _, header_crc, payload_crc, length, synced, incarnation, term, voted_for, flags, _ = FRAME_HEADER.unpack_from(
         data, offset
     )
-    seed = crc32(_SEED.pack(digest[:8], segment_id, offset))
+    seed = crc32(_SEED.pack(digest[:8], segment_id, data_offset + offset))
     if crc32(data[offset + _COVERED_FROM : start], seed) != header_crc:
         return None
     end = start + length

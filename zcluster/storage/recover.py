@@ -36,6 +36,7 @@ from __future__ import annotations
 import contextlib
 import zlib
 from collections.abc import Iterable
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -54,6 +55,7 @@ from zcluster.storage.checkpoint import (
     verify,
 )
 from zcluster.storage.disk import Disk, storage_error
+from zcluster.storage.log_reader import LogReader
 from zcluster.storage.record import WATERMARK, StartMark, SyncWatermark, WalState, cluster_digest, later_state
 from zcluster.storage.wal import (
     DEFAULT_SEGMENT_BYTES,
@@ -71,7 +73,19 @@ from zcluster.storage.wal import (
     read_watermark,
 )
 from zcluster.storage.writer import InlineWriter
-from zcluster.types import PAXOS, Entry, HardState, Identity, Index, Nanoseconds, SnapshotMeta, Term, WriteBatch
+from zcluster.types import (
+    KIND_FRAMES,
+    PAXOS,
+    Entry,
+    HardState,
+    Identity,
+    Index,
+    Nanoseconds,
+    SnapshotMeta,
+    StoredEntry,
+    Term,
+    WriteBatch,
+)
 
 STORE_FORMAT: Final = 1
 IDENTITY: Final = "identity.json"
@@ -94,7 +108,7 @@ class RecoveredStore(msgspec.Struct, frozen=True, kw_only=True):
 
     incarnation: of the last start; the caller adds one and submits it before its first message.
     entries: ascending by index, after replay; contiguous for Raft, possibly with holes for Paxos. They begin at or
-        before checkpoint.index + 1.
+        before checkpoint.index + 1. See `open_store` for those whose data is left on disk.
     checkpoint, checkpoint_path, checkpoint_size: the newest usable one.
     clean_stop, stopped_at: the last process stopped in order, at that moment (monotonic, of its boot).
     suspect_after: weak durability and a power cut: acknowledged entries of epochs up to this one may be missing.
@@ -134,6 +148,7 @@ class Store:
         self.checkpoints = directory / CHECKPOINTS
         self.identity = identity
         self.wal = wal
+        self.log_reader = LogReader(disk, wal.directory, cluster_digest(identity.cluster_id), wal.segments)
         self.recovered = recovered
         self._disk = disk
         self._lock = lock
@@ -153,6 +168,7 @@ def open_store(
     boot_id: str,
     create: bool,
     segment_bytes: int = DEFAULT_SEGMENT_BYTES,
+    memory_bytes_max: int | None = None,
 ) -> Store:
     """Open (or create) the data directory of one replica.
 
@@ -162,6 +178,8 @@ def open_store(
         create: only at the first creation of a cluster: the directory is absent, empty, or left over from a creation
             that did not get to its end.
         segment_bytes: size of a log segment.
+        memory_bytes_max: load the data of only so much of the log's end. Each KIND_FRAMES entry before it is a
+            `StoredEntry`, unless Paxos does not know it to be chosen. None loads everything.
     Raises: WrongCluster (not ours, or missing: a wiped replica must not vote under its old id), FormatTooNew, Conflict
         (in use, or already created), StorageError. Damage is not raised: see `RecoveredStore`.
     """
@@ -179,7 +197,7 @@ def open_store(
                 create_store(disk, directory, identity, boot_id, segment_bytes)
             found = read_identity(disk, directory)
             check_identity(found, identity, directory)
-            wal, recovered = _Recovery(disk, directory, identity, boot_id, segment_bytes).run()
+            wal, recovered = _Recovery(disk, directory, identity, boot_id, segment_bytes).run(memory_bytes_max)
             if create and not recovered.fresh:
                 wal.close()
                 raise Conflict(f"{directory}: already in use by this cluster; it can be created only once")
@@ -439,31 +457,37 @@ class Replay:
         self.stopped_at: Nanoseconds = 0
         self._last: Index = 0  # no entry is above it
 
-    def read(self, disk: Disk, kept: Kept) -> Index:
-        """Apply one segment's part; returns the highest index put there (0: none).
+    def read(self, disk: Disk, kept: Kept, data_from: int = 0) -> LiveSegment:
+        """Apply one segment's part, and return where its entries lie. Frames that end at or before the offset
+        `data_from` leave their clients' data on disk.
         Raises: Corrupt, FormatTooNew, OSError."""
         segment = kept.segment
         self.highest = max(self.highest, kept.header.floor)
         data = read_bytes(disk, segment.path)
         assert data is not None, "it was read before"
-        highest = 0
+        live = LiveSegment(segment.id, segment.path, size=segment.size)
         for start, end in zip(segment.scan.starts, segment.scan.ends, strict=True):
             if end > kept.end:
                 break
-            highest = max(highest, self._apply(segment.path, data, start, end))
-        self.highest = max(self.highest, highest)
-        return highest
+            if indices := self._apply(segment.path, data, start, end, with_data=end > data_from):
+                live.note_frame(start - record.FRAME_HEADER_BYTES, end, min(indices), max(indices))
+        self.highest = max(self.highest, live.max_index)
+        return live
 
-    def _apply(self, path: Path, data: bytes, start: int, end: int) -> Index:
+    def _apply(self, path: Path, data: bytes, start: int, end: int, *, with_data: bool) -> list[Index]:
+        """Apply one frame, and return the indices that it puts."""
         entries = self.entries
-        highest = 0
+        indices: list[Index] = []
         self.clean = False
         for type_, kind, index, epoch, body in record.decode_records(path, data, start, end):
             if type_ == record.PUT:
-                entries[index] = Entry(index, epoch, kind, body)
-                highest = max(highest, index)
+                if with_data or kind != KIND_FRAMES:
+                    entries[index] = Entry(index, epoch, kind, body)
+                else:
+                    entries[index] = StoredEntry(index, epoch, kind, b"", len(body))
+                indices.append(index)
+                self._last = max(self._last, index)
             elif type_ == record.TRUNCATE:
-                self._last = max(self._last, highest)
                 self.truncate(index)
                 entries = self.entries
             elif kind == record.MARK_START:
@@ -475,8 +499,7 @@ class Replay:
                 self.chosen = max(self.chosen, index)
             else:
                 self.clean, self.stopped_at = True, index
-        self._last = max(self._last, highest)
-        return highest
+        return indices
 
     def truncate(self, after: Index) -> None:
         """Forget all entries after this index."""
@@ -541,7 +564,7 @@ class _Recovery:
         self._live: list[LiveSegment] = []
         self._replay = Replay()
 
-    def run(self) -> tuple[Wal, RecoveredStore]:
+    def run(self, memory_bytes_max: int | None) -> tuple[Wal, RecoveredStore]:
         for subdirectory in (self._wal_directory, self._checkpoints):
             self._disk.make_directory(subdirectory)
         remove_leftovers(self._disk, self._checkpoints)
@@ -557,10 +580,13 @@ class _Recovery:
         state = newest_state(segments, watermark)
         if state is None:
             return self._wiped()
+        data_from = 0 if memory_bytes_max is None else sum(kept.end for kept in chain.kept) - memory_bytes_max
         for kept in chain.kept:
-            highest, found = self._replay.read(self._disk, kept), kept.segment
-            self._live.append(LiveSegment(found.id, found.path, highest, found.size))
+            self._live.append(self._replay.read(self._disk, kept, data_from))
+            data_from -= kept.end
         checkpoint = self._choose(chain)
+        if self._engine == PAXOS:
+            self._load_unchosen(checkpoint.meta.index if checkpoint else 0)
         if not chain.lost:
             last = chain.kept[-1].segment.scan.last
             assert last is not None, "a segment without a frame was never begun"
@@ -618,6 +644,18 @@ class _Recovery:
         self._live.clear()
         self._replay.entries.clear()
         return self._usable_checkpoint(0)
+
+    def _load_unchosen(self, covered: Index) -> None:
+        """Paxos reports the values that it does not know to be chosen, and proposes them again: load their data."""
+        entries = self._replay.entries
+        chosen = covered
+        while chosen < self._replay.chosen and chosen + 1 in entries:
+            chosen += 1
+        stored = sorted(index for index, entry in entries.items() if index > chosen and isinstance(entry, StoredEntry))
+        reader = LogReader(self._disk, self._wal_directory, self._digest, self._live)
+        for _, numbered in groupby(enumerate(stored), key=lambda pair: pair[1] - pair[0]):
+            run = [index for _, index in numbered]
+            entries.update((entry.index, entry) for entry in reader.read(run[0], run[-1] + 1))
 
     def _recovered(
         self, state: WalState, checkpoint: _Usable | None, chain: Chain, *, state_confirmed: bool

@@ -87,6 +87,8 @@ FILL_BYTES_MAX: Final = 1 << 20
 LARGE_FRAME_BYTES: Final = 768 << 10
 """Behind such a frame nothing is filled: to write its bytes twice costs more than to let the file grow."""
 SPARES_MAX: Final = 4
+SPAN_BYTES: Final = 256 << 10
+"""The grain at which the log remembers where its entries lie: a read takes whole spans."""
 
 _ZEROS: Final = bytes(ZERO_FILL_BYTES)
 
@@ -240,14 +242,32 @@ def _unread(strays: list[LogFrame], damaged: bool) -> Scan:
     return Scan(array("I"), array("I"), None, 0, strays, damaged)
 
 
+class Span(msgspec.Struct, gc=False):
+    """Whole frames in the bytes [start, end) of a segment, whose entries have indices from `first` to `last`."""
+
+    start: int
+    end: int
+    first: Index
+    last: Index
+
+
 class LiveSegment(msgspec.Struct):
     """A segment in use. max_index: the highest index ever put there (0: none). size: of the file, known once the next
-    segment has begun."""
+    segment has begun. spans: where its entries lie, for `log_reader`."""
 
     id: int
     path: Path
     max_index: Index = 0
     size: int = 0
+    spans: list[Span] = msgspec.field(default_factory=list)
+
+    def note_frame(self, start: int, end: int, first: Index, last: Index) -> None:
+        """Record that the frame in the bytes [start, end) puts entries with indices from `first` to `last`."""
+        self.max_index = max(self.max_index, last)
+        if self.spans and end - (span := self.spans[-1]).start <= SPAN_BYTES:
+            span.end, span.first, span.last = end, min(span.first, first), max(span.last, last)
+        else:
+            self.spans.append(Span(start, end, first, last))
 
 
 class WalPosition(msgspec.Struct, kw_only=True):
@@ -324,6 +344,11 @@ class Wal:
         )
 
     @property
+    def segments(self) -> Sequence[LiveSegment]:
+        """The segments in use, oldest first. The same list stays up to date."""
+        return self._segments
+
+    @property
     def segment_count(self) -> int:
         return len(self._segments)
 
@@ -348,7 +373,8 @@ class Wal:
         """Write the batches as one frame; returns its bytes. Accepted by the operating system, not yet synced."""
         parts: list[bytes] = []
         state = self.state
-        highest = put_highest = 0
+        highest = 0
+        indices: list[Index] = []
         for batch in batches:
             if batch.snapshot is not None:
                 parts.append(_installed_record(batch.snapshot))
@@ -358,7 +384,7 @@ class Wal:
                 parts.append(record.truncate_record(batch.truncate_after))
             for entry in batch.entries:
                 parts += record.put_record(entry)
-                put_highest = max(put_highest, entry.index)
+                indices.append(entry.index)
             if batch.chosen:
                 parts.append(record.mark_record(record.MARK_CHOSEN, batch.chosen))
             if batch.sound:
@@ -366,8 +392,11 @@ class Wal:
                 self.start = StartMark(self.start.boot_id, self.start.durability)
                 parts.append(record.start_record(self.start))
         written = self._write_frame(parts, state)
-        self._highest = max(self._highest, highest, put_highest)
-        self._segments[-1].max_index = max(self._segments[-1].max_index, put_highest)
+        segment = self._segments[-1]
+        if indices:
+            start = max(self._offset - written, SEGMENT_HEADER_BYTES)
+            segment.note_frame(start, self._offset, min(indices), max(indices))
+        self._highest = max(self._highest, highest, segment.max_index)
         return written
 
     def mark_clean_stop(self, now: Nanoseconds) -> None:

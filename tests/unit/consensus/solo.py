@@ -22,6 +22,7 @@ from zcluster.consensus.api import (
     CoreSettings,
     Heartbeat,
     HeartbeatReply,
+    Load,
     Prepare,
     PreVoteReply,
     PreVoteRequest,
@@ -91,6 +92,8 @@ class Solo(ABC):
         self.committed: list[Entry] = []
         self.reads: dict[int, int] = {}
         self.reads_failed: list[int] = []
+        self.loads: list[Load] = []
+        self.may_apply = True
         self.pump()
 
     @contextmanager
@@ -106,7 +109,7 @@ class Solo(ABC):
         readys: list[Ready] = []
         while not self.in_a_turn:
             before = invariants.summarize(self.core)
-            ready = self.core.ready()
+            ready = self.core.ready(may_apply=self.may_apply)
             invariants.check_state(self.core)
             invariants.check_step(before, invariants.summarize(self.core))
             if ready is None:
@@ -117,6 +120,7 @@ class Solo(ABC):
                 self.writes.append(ready.write)
             self.kept += [(ready.seq, to, message) for to, message in ready.messages_after_persist]
             self.committed += ready.committed
+            self.loads += ready.loads
             self.reads.update(ready.reads)
             self.reads_failed += ready.reads_failed
             if self.auto:

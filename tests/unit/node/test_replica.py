@@ -81,6 +81,7 @@ class ScriptedCore:
 
     def __init__(self) -> None:
         self.term, self.leader, self.commit_index, self.is_leader = 3, 1, 0, True
+        self.checkpoint_needed, self.has_committed = 0, False
         self.readys: list[Ready] = []
         self.told: list[tuple[Any, ...]] = []
         self.last_index = 0
@@ -137,7 +138,7 @@ class ScriptedCore:
     def next_deadline(self) -> int:
         return NEVER
 
-    def ready(self) -> Ready | None:
+    def ready(self, *, may_apply: bool = True) -> Ready | None:
         return self.readys.pop(0) if self.readys else None
 
     def status(self) -> Status:

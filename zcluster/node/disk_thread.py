@@ -1,0 +1,65 @@
+"""Runs disk jobs beside the event loop, one after the other, and hands their results back to it."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from queue import SimpleQueue
+from typing import TypeVar
+
+from zcluster.errors import StorageError
+
+T = TypeVar("T")
+Callback = Callable[[], None]
+
+
+class DiskThread:
+    """A thread that starts with its first job. All methods belong to the event loop.
+
+    Args:
+        notify: Called in the thread after each job. It must wake the loop, which then calls `deliver`.
+    """
+
+    def __init__(self, name: str, notify: Callback) -> None:
+        self._notify = notify
+        self._jobs: SimpleQueue[Callable[[], Callback] | None] = SimpleQueue()
+        self._finished: deque[Callback] = deque()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def submit(self, job: Callable[[], T], done: Callable[[T | StorageError], None]) -> None:
+        """Run `job` in the thread. `deliver` passes its result, or the `StorageError` that it raised, to `done`."""
+        if self._thread.ident is None:
+            self._thread.start()
+        self._jobs.put(partial(_attempt, job, done))
+
+    def deliver(self) -> None:
+        """Call `done` for each finished job. Any other exception of a job is raised here."""
+        while self._finished:
+            self._finished.popleft()()
+
+    def close(self) -> None:
+        """Wait for the submitted jobs, and end the thread."""
+        if self._thread.is_alive():
+            self._jobs.put(None)
+            self._thread.join()
+
+    def _run(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            self._finished.append(job())
+            del job  # it may hold a large buffer
+            self._notify()
+
+
+def _attempt(job: Callable[[], T], done: Callable[[T | StorageError], None]) -> Callback:
+    try:
+        return partial(done, job())
+    except StorageError as error:
+        return partial(done, error)
+    except Exception as error:
+        return partial(_raise, error)
+
+
+def _raise(error: Exception) -> None:
+    raise error
