@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.fuzz.mutations import effort, messages, numbers
+from tests.unit.node.no_files import NoFiles
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, meta
 from zcluster import wire
@@ -227,6 +228,7 @@ def test_chunks_in_any_order_install_the_true_checkpoint_or_nothing(story: list[
             security=None,
             node="n1",
             me=ME,
+            files=NoFiles(),
             new_machine=lambda: ClusterMachine(64, 1024, 10),
             notify=lambda: None,
         )

@@ -3,11 +3,15 @@
     peers                  messages among replicas; `network` stands before them while faults are ordered for it
     clients                requests, answers, announcements
     senders, receiver      checkpoints to and from replicas that are too far behind, in pieces
+    file_links             requests for the files that services own, to the peers' receivers
 
 Checkpoints have sockets of their own, so that they hold up nothing else, least of all heartbeats:
 
     leader   DEALER --> [envelope][term, meta, size, offset][bytes]      at most WINDOW pieces unanswered
     follower ROUTER --> [index, epoch, next offset, verdict]
+
+    any      DEALER --> [envelope][file, offset, size]                   see `file_fetch`
+    peer     ROUTER --> [request, verdict][bytes]
 
 Which piece is next and which one fits is decided in `snapshot_transfer`. Consensus hears of a checkpoint only when its
 file is complete and verified, and the state machine restored from it.
@@ -18,7 +22,9 @@ Threads: the event loop's (`server`), which alone uses the sockets; one verifies
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -29,16 +35,20 @@ from zcluster.config import CLIENT, PEER, SNAPSHOT, ClusterSpec
 from zcluster.consensus.api import AnyMessage, InstallSnapshot
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
+from zcluster.node.file_fetch import FETCHING_MAX, PIECE_BYTES, FileReply, FileRequest
+from zcluster.node.files import NodeFiles
 from zcluster.node.observe import log
 from zcluster.node.peers import InjectedFaults
 from zcluster.node.replica import NameOf
 from zcluster.node.snapshot_transfer import (
     CHUNK_BYTES,
     DONE,
+    MORE,
     REFUSED,
     SILENCE_MAX,
     SNAPSHOT_BYTES_MAX,
     WINDOW,
+    FileSource,
     Incoming,
     Installed,
     Outgoing,
@@ -47,6 +57,7 @@ from zcluster.node.snapshot_transfer import (
     open_outgoing,
     reply_to,
 )
+from zcluster.owned_files import OwnedFile
 from zcluster.storage.disk import Disk
 from zcluster.transport.limits import Admission
 from zcluster.transport.links import ClientSocket, Envelope, PeerLinks
@@ -57,6 +68,8 @@ Context = zmq.Context[zmq.Socket[bytes]]
 
 _decode_piece = msgspec.msgpack.Decoder(Piece).decode
 _decode_reply = msgspec.msgpack.Decoder(PieceReply).decode
+_decode_file_request = msgspec.msgpack.Decoder(FileRequest).decode
+_decode_file_reply = msgspec.msgpack.Decoder(FileReply).decode
 _decode_envelope = msgspec.msgpack.Decoder(Envelope).decode
 
 
@@ -66,6 +79,7 @@ class Connections:
     Args:
         node, me: whose they are, by name and as peers see it.
         checkpoints: the directory that checkpoints are sent from and received into.
+        files: fetches the files of a received checkpoint, and answers requests for files.
         new_machine, notify: to restore a received one, and to wake the loop when that is done.
         name_of, faults_ended: see `InjectedFaults`.
     """
@@ -78,6 +92,7 @@ class Connections:
         disk: Disk,
         checkpoints: Path,
         *,
+        files: NodeFiles,
         new_machine: Callable[[], Machine],
         notify: Callable[[], None],
         name_of: NameOf,
@@ -100,6 +115,7 @@ class Connections:
             self.context, bind=spec.endpoint(node, CLIENT), security=security, admission=Admission(spec.path, node)
         )
         self.senders = SnapshotSender(self.context, disk, checkpoints, security, is_cut=is_cut)
+        self.file_links = FileLinks(self.context, security, me, files, is_cut)
         self.receiver = SnapshotReceiver(
             self.context,
             disk,
@@ -108,6 +124,7 @@ class Connections:
             security=security,
             node=node,
             me=me,
+            files=files,
             new_machine=new_machine,
             notify=notify,
             is_cut=is_cut,
@@ -117,6 +134,7 @@ class Connections:
         """Links to every node of the description, members or not: who is added is reached when its address is known."""
         others = {n.replica_id: n.name for n in spec.nodes if n.replica_id != self._me.sender}
         self.peers.connect({replica: spec.endpoint(name, PEER) for replica, name in others.items()})
+        self.file_links.connect({replica: spec.endpoint(name, SNAPSHOT) for replica, name in others.items()})
 
     def counters(self) -> dict[str, int]:
         """Messages that came to nothing."""
@@ -131,6 +149,7 @@ class Connections:
 
     def close(self) -> None:
         self.senders.close()
+        self.file_links.close()
         self.receiver.close()
         self.peers.close()
         self.clients.close()
@@ -233,6 +252,11 @@ class SnapshotSender:
         if sending is not None:
             sending.close()
 
+    def files(self) -> Iterator[OwnedFile]:
+        """Yield the files that the checkpoints in transfer name."""
+        for sending in self._sending.values():
+            yield from sending.outgoing.files
+
     def inboxes(self) -> list[Inbox]:
         return [sending.inbox for sending in self._sending.values()]
 
@@ -263,8 +287,83 @@ class SnapshotSender:
             self.stop(replica)
 
 
+class FileLinks:
+    """The sockets by which this replica asks its peers for files. Each is opened by its first request.
+
+    Attributes:
+        is_open: Whether any socket has been opened.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        security: Security | None,
+        me: Envelope,
+        files: NodeFiles,
+        is_cut: Callable[[ReplicaId], bool],
+    ) -> None:
+        self.is_open = False
+        self.endpoints: dict[ReplicaId, str] = {}
+        self._context = context
+        self._security = security
+        self._me = me
+        self._files = files
+        self._is_cut = is_cut
+        self._links: dict[ReplicaId, tuple[zmq.Socket[bytes], Inbox]] = {}
+
+    def connect(self, endpoints: dict[ReplicaId, str]) -> None:
+        """Set the peers, and close the sockets of those that are gone."""
+        for peer in [peer for peer in self._links if endpoints.get(peer) != self.endpoints[peer]]:
+            self._links.pop(peer)[0].close()
+        self.endpoints = endpoints
+
+    def request(self, peer: ReplicaId, request: FileRequest) -> bool:
+        """Send a request, which is lost if the peer is unreachable. Return whether a socket was opened for it."""
+        if peer not in self.endpoints or self._is_cut(peer):
+            return False
+        is_new = peer not in self._links
+        if is_new:
+            socket = make_socket(
+                self._context,
+                zmq.DEALER,
+                connect=self.endpoints[peer],
+                security=self._security,
+                message_bytes_max=2 * PIECE_BYTES,
+                high_water=2 * FETCHING_MAX,
+                immediate=False,
+            )
+            self._links[peer], self.is_open = (socket, Inbox(socket)), True
+        socket, inbox = self._links[peer]
+        inbox.used = True
+        envelope = wire.encode(msgspec.structs.replace(self._me, receiver=peer))
+        with suppress(zmq.Again):
+            socket.send_multipart((envelope, wire.encode(request)), zmq.DONTWAIT)
+        return is_new
+
+    def receive(self, ready: Collection[int]) -> None:
+        """Pass on the answers that have arrived at the `ready` descriptors."""
+        for peer, (_, inbox) in list(self._links.items()):
+            for parts in inbox.receive(FETCHING_MAX) if inbox.fd in ready else ():
+                try:
+                    header, data = parts
+                    reply = _decode_file_reply(header)
+                except (ValueError, *wire.DecodeError):
+                    continue
+                if not self._is_cut(peer):
+                    self._files.answered(peer, reply, data)
+
+    def inboxes(self) -> list[Inbox]:
+        return [inbox for _, inbox in self._links.values()]
+
+    def close(self) -> None:
+        self.connect({})
+
+
 class SnapshotReceiver:
-    """The follower's end: one transfer at a time, then a thread that verifies and restores."""
+    """The follower's end: one transfer at a time, then a thread that verifies and restores.
+
+    Its socket also takes the peers' requests for files.
+    """
 
     def __init__(
         self,
@@ -276,6 +375,7 @@ class SnapshotReceiver:
         security: Security | None,
         node: str,
         me: Envelope,
+        files: FileSource,
         new_machine: Callable[[], Machine],
         notify: Callable[[], None],
         is_cut: Callable[[ReplicaId], bool] = lambda replica: False,
@@ -285,7 +385,8 @@ class SnapshotReceiver:
             context, zmq.ROUTER, bind=bind, security=security, message_bytes_max=2 * CHUNK_BYTES, high_water=100
         )
         self.inbox = Inbox(self.socket)
-        self._incoming = Incoming(disk, checkpoints, me.cluster_id, new_machine)
+        self._incoming = Incoming(disk, checkpoints, me.cluster_id, new_machine, files)
+        self._files = files
         self._node = node
         self._me = me
         self._notify = notify
@@ -296,6 +397,9 @@ class SnapshotReceiver:
     def receive(self, limit: int, leader: ReplicaId, now: Nanoseconds) -> None:
         """At most `limit` pieces. `leader`: whom this replica follows."""
         for parts in self.inbox.receive(limit):
+            if len(parts) == 3:
+                self._take_file_request(*parts)
+                continue
             try:
                 identity, raw_envelope, raw_piece, data = parts
                 envelope, piece = _decode_envelope(raw_envelope), _decode_piece(raw_piece)
@@ -311,6 +415,17 @@ class SnapshotReceiver:
                 continue
             self._take(identity, envelope, piece, data, leader, now)
 
+    def _take_file_request(self, identity: bytes, raw_envelope: bytes, raw_request: bytes) -> None:
+        try:
+            envelope, request = _decode_envelope(raw_envelope), _decode_file_request(raw_request)
+        except wire.DecodeError:
+            self.dropped += 1
+            return
+        if envelope.is_for(self._me) and not self._is_cut(envelope.sender):
+            self._files.serve(request, lambda reply, data: self._send(identity, wire.encode(reply), data))
+        else:
+            self.dropped += 1
+
     def _take(
         self, identity: bytes, envelope: Envelope, piece: Piece, data: bytes, leader: ReplicaId, now: Nanoseconds
     ) -> None:
@@ -318,10 +433,14 @@ class SnapshotReceiver:
         verdict = self._incoming.take(identity, sender, envelope.incarnation, piece, data, leader=leader, now=now)
         if verdict is not None:
             self._answer(identity, piece, verdict)
-        elif self._thread is None:
-            arguments = (identity, envelope, piece)
-            self._thread = threading.Thread(target=self._finish, args=arguments, name="install", daemon=True)
-            self._thread.start()
+        else:
+            keep_alive = partial(self._answer, identity, piece, MORE)
+            self._incoming.gather(keep_alive, partial(self._begin_finish, identity, envelope, piece))
+
+    def _begin_finish(self, identity: bytes, envelope: Envelope, piece: Piece) -> None:
+        arguments = (identity, envelope, piece)
+        self._thread = threading.Thread(target=self._finish, args=arguments, name="install", daemon=True)
+        self._thread.start()
 
     def _finish(self, identity: bytes, envelope: Envelope, piece: Piece) -> None:
         """In the thread."""
@@ -354,10 +473,12 @@ class SnapshotReceiver:
         return Installed(envelope.sender, envelope.incarnation, InstallSnapshot(piece.term, piece.meta), machine)
 
     def _answer(self, identity: bytes, piece: Piece, verdict: int) -> None:
-        encoded = wire.encode(reply_to(piece, self._incoming.offset, verdict))
+        self._send(identity, wire.encode(reply_to(piece, self._incoming.offset, verdict)))
+
+    def _send(self, *parts: bytes) -> None:
         self.inbox.used = True
         try:
-            self.socket.send_multipart((identity, encoded), zmq.DONTWAIT)
+            self.socket.send_multipart(parts, zmq.DONTWAIT)
         except zmq.ZMQError:
             self.dropped += 1
 

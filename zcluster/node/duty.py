@@ -22,6 +22,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 from zcluster import wire
 from zcluster.machines.service import Service
 from zcluster.node.requests import Parked, Reply, Waiter
+from zcluster.owned_files import OwnedFile, ReadAt
 from zcluster.types import Index, Nanoseconds, Term
 
 S = TypeVar("S", bound=Service)
@@ -81,6 +82,10 @@ class ReplicaView(Protocol):
     def has_unapplied(self) -> bool:
         """Whether committed entries are waiting to be applied."""
 
+    @property
+    def disk_is_low(self) -> bool:
+        """Whether the disk is nearly full. It is measured only while a service owns files."""
+
     def next_deadline(self) -> Nanoseconds:
         """Return the time by which the replica wants its next turn."""
 
@@ -89,6 +94,12 @@ class ReplicaView(Protocol):
 
     def after_barrier(self, waiter: Waiter, parked: Parked) -> None:
         """Answer a request once a read barrier has confirmed the leadership. Raises: NotLeader, Busy."""
+
+    def read_file(self, waiter: Waiter, file: OwnedFile, answer: Callable[[ReadAt], bytes]) -> None:
+        """Answer a request from a file of the service (see `file_effects.FileRead`). The duty is done with it.
+
+        The client gets the result; or BUSY, if it must ask again; or E_DAMAGED, if no node has an intact copy.
+        """
 
 
 class LeaderDuty(ABC, Generic[S]):

@@ -76,6 +76,13 @@ class HandoverPolicy:
         self._again_at = now + self._election_timeout  # an attempt is given up after that long
         return _transfer(core, NO_REPLICA, now)
 
+    def files_fail(self, core: Consensus, now: Nanoseconds) -> bool:
+        """The replica has stopped applying, because it cannot write its files. Returns: as `disk_stuck`."""
+        if not core.is_leader or now < self._lag_again_at:
+            return False
+        self._lag_again_at = now + LAG_REST  # the others may share the disk
+        return _transfer(core, NO_REPLICA, now)
+
     def lagged(self, core: Consensus, span: Nanoseconds, now: Nanoseconds) -> bool:
         """A turn of the loop took `span`, or came so much too late. Returns: as `disk_stuck`."""
         if span < self.tolerance:

@@ -29,6 +29,7 @@ from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, Storage
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.machines.service import Unfinished
 from zcluster.node.duty import LeaderDuty, Stage
+from zcluster.node.file_effects import FileRead, UnwrittenFiles
 from zcluster.node.handover import HandoverPolicy
 from zcluster.node.requests import (
     Backlog,
@@ -49,6 +50,7 @@ from zcluster.node.requests import (
     propose_change,
 )
 from zcluster.node.snapshots import CheckpointPolicy, Checkpoints, Digests
+from zcluster.owned_files import FileChanges, OwnedFile, ReadAt
 from zcluster.status import ChangeStep, text
 from zcluster.types import (
     KIND_CONFIG,
@@ -107,6 +109,10 @@ class EffectHandler(Protocol):
 
     def work_out_digest(self, index: Index, snapshot: Snapshot) -> None: ...
 
+    def change_files(self, changes: FileChanges) -> None: ...
+
+    def read_file(self, read: FileRead) -> None: ...
+
 
 class Effects:
     """The actions that the loop must carry out, in this order.
@@ -126,6 +132,8 @@ class Effects:
         compacted: The checkpoints before this one, and the log up to it and below `core.keeps_from`, may be deleted.
         capture: Write this checkpoint, then call `checkpoint_done`.
         digest: Compute this digest in slices, then call `digest_done`.
+        file_changes: Write the created files, then call `file_written` for each. The dropped ones may be deleted.
+        file_reads: Answer these requests from files.
     """
 
     __slots__ = (
@@ -135,6 +143,8 @@ class Effects:
         "compacted",
         "configuration",
         "digest",
+        "file_changes",
+        "file_reads",
         "hands_over",
         "loads",
         "messages",
@@ -154,6 +164,8 @@ class Effects:
         self.announce: tuple[ReplicaId, Term] | None = None
         self.capture: tuple[SnapshotMeta, Snapshot] | None = None
         self.digest: tuple[Index, Snapshot] | None = None
+        self.file_changes: list[FileChanges] = []
+        self.file_reads: list[FileRead] = []
         self.compacted: SnapshotMeta | None = None
         self.loads: tuple[Load, ...] = ()
 
@@ -177,6 +189,10 @@ class Effects:
             handler.write_checkpoint(*self.capture)
         if self.digest is not None:
             handler.work_out_digest(*self.digest)
+        for changes in self.file_changes:
+            handler.change_files(changes)
+        for read in self.file_reads:
+            handler.read_file(read)
 
     # -- answers ------------------------------------------------------------------------------------------------------
     def reply(self, waiter: Waiter, kind: int, body: bytes) -> None:
@@ -342,7 +358,9 @@ class Replica:
     """One member of the cluster. Every `now` is monotonic time, sampled after the last frame was received.
 
     Attributes:
-        applied, checkpoints, digests, duties: For the loop to read, not to change.
+        applied, checkpoints, digests, duties, unwritten: For the loop to read, not to change.
+        captured_files: The files that the checkpoint in progress names.
+        disk_is_low: See `ReplicaView`. The loop keeps this up to date.
         versions: The newest cluster version that each peer reports knowing. The loop keeps this up to date.
     """
 
@@ -382,6 +400,10 @@ class Replica:
         self.applied = Applied(machine, applied, knows)
         self.checkpoints = Checkpoints(policy, applied.index, now)
         self.digests = Digests(digest_interval, now)
+        self.unwritten = UnwrittenFiles()
+        self.captured_files: Sequence[OwnedFile] = ()
+        self.disk_is_low = False
+        self._held_capture: tuple[SnapshotMeta, Snapshot] | None = None  # until its files are written
         self._verify_death = verify_death
         self._name_of = name_of
         self._out = Effects(name_of)
@@ -474,7 +496,7 @@ class Replica:
         if ready is not None:
             self.now = now
             self._take_ready(ready, None, None)
-        return ready is not None or (bool(self._committed) and now >= self._apply_at)
+        return ready is not None or (bool(self._committed) and now >= self._apply_at and not self.unwritten.is_full)
 
     def peer_lost(self, replica: ReplicaId, incarnation: int, now: Nanoseconds) -> None:
         self.core.peer_lost(replica, incarnation, now)
@@ -490,6 +512,8 @@ class Replica:
 
     def strained(self, stuck_since: Nanoseconds, late: Nanoseconds, now: Nanoseconds) -> tuple[str, str] | None:
         """Report delays of the disk and the loop (see `HandoverPolicy`). Return the reason if a handover begins."""
+        if self.unwritten.is_full and self.unwritten.failure and self._handover.files_fail(self.core, now):
+            return "disk_stuck", self.unwritten.failure
         return self._handover.strained(self.core, stuck_since, late, now)
 
     def install(
@@ -503,6 +527,7 @@ class Replica:
         self, meta: SnapshotMeta, error: Exception | None, now: Nanoseconds, size_bytes: int = 0
     ) -> None:
         """Record that the checkpoint of `Effects.capture` is durable, or has failed; then the log is kept."""
+        self.captured_files = ()
         if error is None:
             self._checkpoint_complete(meta)
         waiters = self.checkpoints.end(now, meta.index, size_bytes=size_bytes, failed=error is not None)
@@ -511,6 +536,18 @@ class Replica:
                 self._out.result(waiter, [meta.index])
             else:
                 self._out.fail(waiter, f"checkpoint failed: {error}")
+
+    def file_written(self, file: OwnedFile) -> None:
+        """Record that a file of `Effects.file_changes` is durable."""
+        self.unwritten.written(file)
+        self._release_capture()
+
+    def file_failed(self, error: Exception, now: Nanoseconds) -> None:
+        """Record that a file could not be written. The loop will try again, but a checkpoint does not wait for that."""
+        self.unwritten.failure = str(error)
+        if self._held_capture is not None:
+            (meta, _), self._held_capture = self._held_capture, None  # dropping a snapshot closes it
+            self.checkpoint_done(meta, error, now)
 
     def digest_done(self, index: Index, digest: str | None) -> None:
         """Record the result of `Effects.digest`. None means that the digest was abandoned."""
@@ -527,12 +564,19 @@ class Replica:
         """
         if self.checkpoints.capturing is not None or self.digests.running is not None or self._unfinished:
             return False
-        if self.applied.index == self.checkpoints.index or not self.applied.configuration.voters:
+        is_wanted = self.applied.index > self.checkpoints.index or (self.checkpoints.repeat and self.applied.index > 0)
+        if not is_wanted or not self.applied.configuration.voters:
             return False
-        meta = self.applied.meta
+        meta, snapshot = self.applied.meta, self.applied.machine.capture()
         self.checkpoints.begin(meta)
-        self._out.capture = (meta, self.applied.machine.capture())
+        self._held_capture, self.captured_files = (meta, snapshot), snapshot.files
+        self._release_capture()
         return True
+
+    def _release_capture(self) -> None:
+        """Let the captured checkpoint be written, if the files that it names are durable."""
+        if self._held_capture is not None and self.unwritten.parts.keys().isdisjoint(self.captured_files):
+            self._out.capture, self._held_capture = self._held_capture, None
 
     @property
     def awaits_machine(self) -> bool:
@@ -542,7 +586,8 @@ class Replica:
     def next_deadline(self) -> Nanoseconds:
         if self._reads.deferred:
             return 0
-        due = min(self.core.next_deadline(), self.checkpoints.due, self._apply_at if self._committed else NEVER)
+        apply_at = self._apply_at if self._committed and not self.unwritten.is_full else NEVER
+        due = min(self.core.next_deadline(), self.checkpoints.due, apply_at)
         if self.core.is_leader:
             due = min(due, self.digests.next_deadline(self.applied_total), self._handover.next_deadline(self.core))
             for duty in self.duties:
@@ -709,6 +754,8 @@ class Replica:
     def _apply(self) -> None:
         """Apply committed entries up to this turn's budget, so that replaying a long log delays no heartbeat."""
         self._apply_at = 0
+        if self.unwritten.is_full:
+            return
         apply, take_proposal = self.applied.apply, self._proposals.take
         while self._committed and self._apply_room > 0:
             entry = self._committed.popleft()
@@ -719,7 +766,7 @@ class Replica:
             except Unfinished:  # the next turn goes on with it
                 self._committed.appendleft(entry)
                 self._unfinished, self._apply_room = True, 0
-                return
+                break
             self._unfinished = False
             self._committed_bytes -= entry_bytes
             if entry.kind == KIND_FRAMES:
@@ -730,6 +777,11 @@ class Replica:
             proposal = take_proposal(entry.index)
             if proposal is not None:
                 self._answer_proposal(proposal, entry, results)
+        for service in self.applied.machine.services.values():
+            if service.files.changed:
+                changes = service.files.take_changes()
+                self.unwritten.add(changes.created)
+                self._out.file_changes.append(changes)
 
     def _mark(self, index: Index) -> None:
         """Freeze the state for its digest here, in the middle of a batch: all replicas are to take it at this index."""
@@ -765,6 +817,8 @@ class Replica:
 
     # -- requests: each one answers, or raises an error that `client_message` sends -----------------------------------
     def _take_write(self, waiter: Waiter, body: bytes) -> None:
+        if self.unwritten.is_full:
+            raise self.unwritten.refusal()
         if self._backlog.full:
             raise Busy("too many writes are waiting")
         self._backlog.add(waiter, body)
@@ -862,6 +916,9 @@ class Replica:
         self._check_room_for_reads()
         self._reads.arrive(wire.LINEARIZABLE, (waiter, parked))
 
+    def read_file(self, waiter: Waiter, file: OwnedFile, answer: Callable[[ReadAt], bytes]) -> None:
+        self._out.file_reads.append(FileRead(waiter, file, answer))
+
     @property
     def leading_term(self) -> Term | None:
         return self.core.term if self.core.is_leader else None
@@ -902,3 +959,5 @@ class Replica:
         if self.checkpoints.complete(meta):
             self._out.compacted = meta
             self.core.compacted(meta)
+        elif meta.index == self.checkpoints.index:  # written again, to push out the older one
+            self._out.compacted = meta

@@ -14,7 +14,7 @@ from __future__ import annotations
 import select
 import signal
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -29,14 +29,20 @@ from zcluster.events import EventLog, last_leader
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.node.connections import Connections
 from zcluster.node.disk_thread import DiskThread
+from zcluster.node.file_effects import FileRead
+from zcluster.node.file_fetch import FileRequest
+from zcluster.node.files import NodeFiles
 from zcluster.node.meter import Meter
 from zcluster.node.observe import EventRecorder, describe_log, describe_node, log
 from zcluster.node.peers import AddressBook, DeathWatch
 from zcluster.node.replica import Effects, NameOf, Replica
+from zcluster.node.requests import decode_number
 from zcluster.node.snapshots import REST, SnapshotPump
 from zcluster.node.watchdog import StallWatchdog
+from zcluster.owned_files import FileChanges, OwnedFile
 from zcluster.storage.checkpoint import BackgroundCheckpoint, prune
 from zcluster.storage.disk import Disk
+from zcluster.storage.files import FileDirectory
 from zcluster.storage.recover import Store
 from zcluster.storage.writer import Completion, Writer
 from zcluster.transport.links import ClientRequest, Envelope
@@ -136,6 +142,12 @@ class Server:
         self._writer = writer
         self._wakeup = wakeup
         self._me = me
+        self._deaths = DeathWatch()
+        self._started = monotonic()
+        self.replica = make_replica(self._deaths.verify, self._name_of, self._started)
+        self._file_threads = DiskThread("zcluster-files", wakeup.set), DiskThread("zcluster-file-reader", wakeup.set)
+        directory = FileDirectory(disk, store.directory)
+        self._files = NodeFiles(self.replica, directory, store.checkpoints, self, *self._file_threads)
         self._log_reads = DiskThread("zcluster-log-reader", wakeup.set)
         self._connections = connections = Connections(
             spec,
@@ -143,6 +155,7 @@ class Server:
             me,
             disk,
             store.checkpoints,
+            files=self._files,
             new_machine=new_machine,
             notify=wakeup.set,
             name_of=self._name_of,
@@ -150,22 +163,11 @@ class Server:
         )
         self._peers, self._clients = connections.peers, connections.clients
         self._senders, self._receiver = connections.senders, connections.receiver
+        self._file_links = connections.file_links
         self._network, self._faults = connections.network, connections.network.faults
-        self._deaths = DeathWatch()
-        self._started = monotonic()
-        self.replica = make_replica(self._deaths.verify, self._name_of, self._started)
         self._meter = Meter()
         self._events = EventLog(spec.path)
-        self._recorder = EventRecorder(
-            self._events,
-            node,
-            me.sender,
-            self.replica,
-            self._name_of,
-            interruption=max(LATE, 5 * spec.settings.heartbeat_ms * MS // 2),
-            before=last_leader(spec.path),
-            on_lead=lambda leading: self._meter.leads(leading, self.replica.applied.machine),
-        )
+        self._recorder = self._new_recorder()
         self._snapshots = SnapshotPump(
             self._begin_checkpoint,
             self._checkpoint_written,
@@ -187,6 +189,18 @@ class Server:
         self._encode = msgspec.msgpack.Encoder().encode
         self._watchdog = StallWatchdog(self._turn, wakeup.set)
 
+    def _new_recorder(self) -> EventRecorder:
+        return EventRecorder(
+            self._events,
+            self._node,
+            self._me.sender,
+            self.replica,
+            self._name_of,
+            interruption=max(LATE, 5 * self._spec.settings.heartbeat_ms * MS // 2),
+            before=last_leader(self._spec.path),
+            on_lead=lambda leading: self._meter.leads(leading, self.replica.applied.machine),
+        )
+
     def run(self) -> None:
         """Serve until SIGTERM or SIGINT, then stop cleanly."""
         signal.signal(signal.SIGTERM, self._on_signal)
@@ -195,6 +209,7 @@ class Server:
         damage = self._store.recovered.damage
         self._recorder.started(self._me.incarnation, str(damage) if damage is not None else None)
         try:
+            self._files.start()
             self._carry_out(self.replica.turn(monotonic(), _wall_ms()))
             while not self._stopping:
                 self._turn()
@@ -211,6 +226,7 @@ class Server:
         try:
             if self._addresses.refresh(monotonic()):
                 self._connections.connect(self._spec)
+                self._poller.stale = True
                 self.replica.prefer(self._spec.preferred_replica())
         except (Error, OSError) as error:
             log(self._node, f"cannot learn of new members: {error}")
@@ -238,6 +254,8 @@ class Server:
         if self._faults.active:
             peer_messages = self._faults.inward(peer_messages, now)
         self._feed(now, peer_messages, requests)
+        if now >= self._files.due:
+            self._files.turn(now)
         if now >= replica_due:
             self.replica.deadline(now)
         self._carry_out(self.replica.turn(now, _wall_ms()))
@@ -252,7 +270,7 @@ class Server:
 
     def _next_deadline(self) -> Nanoseconds:
         """Of everything but the replica. The writer's is now if what followed from a write was another one."""
-        due = min(self._writer.next_deadline(), self._snapshots.due, self._senders.next_deadline())
+        due = min(self._writer.next_deadline(), self._snapshots.due, self._senders.next_deadline(), self._files.due)
         if self._maintaining:
             due = min(due, self._maintain_at)
         return min(due, self._faults.next_deadline()) if self._faults.active else due
@@ -266,6 +284,10 @@ class Server:
             requests += clients.receive(CLIENTS_A_TURN)
         if self._wakeup.fd in ready:
             self._wakeup.clear()
+            for thread in self._file_threads:
+                thread.deliver()
+        if self._file_links.is_open:
+            self._file_links.receive(ready)
         if self._receiver.inbox.fd in ready:
             self._receiver.receive(8, self.replica.core.leader, monotonic())
         if not self._process_fds.isdisjoint(ready):
@@ -326,6 +348,8 @@ class Server:
                 elif len(body) == wire.LOG_QUESTION.size:
                     status |= describe_log(replica, completion, *wire.LOG_QUESTION.unpack(body))
                 self._clients.send(client, wire.pack_head(wire.RESULT, request), self._encode(status))
+            elif kind == wire.CHECK_FILES:
+                self._check_files(client, request, body)
             elif kind == wire.FAULTS:
                 self._order_faults(client, request, body, now)
             else:
@@ -434,6 +458,7 @@ class Server:
         self.replica.loaded(load, result)
 
     def trim_log(self) -> None:
+        self._files.checkpoint_added()
         keeps_from = self.replica.core.keeps_from
         self._writer.trim(lambda: min(self._prune(), keeps_from))
 
@@ -447,6 +472,37 @@ class Server:
     def work_out_digest(self, index: Index, snapshot: Snapshot) -> None:
         self._snapshots.digest(index, snapshot)
 
+    def change_files(self, changes: FileChanges) -> None:
+        self._files.change(changes)
+
+    def read_file(self, read: FileRead) -> None:
+        self._files.read(read)
+
+    # -- for the files that services own: see `FileLoop` --------------------------------------------------------------
+    def now(self) -> Nanoseconds:
+        return monotonic()
+
+    def peers(self) -> Sequence[ReplicaId]:
+        return list(self._file_links.endpoints)
+
+    def request_file(self, peer: ReplicaId, request: FileRequest) -> None:
+        self._poller.stale |= self._file_links.request(peer, request)
+
+    def files_in_transfer(self) -> Iterable[OwnedFile]:
+        return self._senders.files()
+
+    def report(self, event: str, **facts: Any) -> None:
+        log(self._node, f"{event.replace('_', ' ')}: {facts.get('reason') or ', '.join(map(str, facts.values()))}")
+        self._recorder.record(event, **facts)
+
+    # -- requests that the replica does not see -----------------------------------------------------------------------
+    def _check_files(self, client: bytes, request: int, body: bytes) -> None:
+        try:
+            kind, content = wire.RESULT, self._encode(self._files.check(decode_number(body, "a check of files")))
+        except InvalidInput as error:
+            kind, content = wire.FAILED, self._encode([wire.E_BAD_REQUEST, str(error)])
+        self._clients.send(client, wire.pack_head(kind, request), content)
+
     def _order_faults(self, client: bytes, request: int, body: bytes, now: Nanoseconds) -> None:
         answer, content = self._network.order(body, now)
         self._poller.stale = True
@@ -457,13 +513,15 @@ class Server:
         """Return the inboxes and descriptors that may wake the loop."""
         self._process_fds = {*self._deaths.descriptors(), *self._network.descriptors()}
         inboxes = [self._peers.inbox, self._clients.inbox, self._receiver.inbox, *self._senders.inboxes()]
+        inboxes += self._file_links.inboxes()
         datagrams = [self._client_datagrams] if self._client_datagrams >= 0 else []
         return inboxes, [self._wakeup.fd, *datagrams, *self._process_fds]
 
     # -- checkpoints and digests, in the background -------------------------------------------------------------------
 
-    def _begin_checkpoint(self, meta: SnapshotMeta) -> BackgroundCheckpoint:
-        return BackgroundCheckpoint(self._disk, self._store.checkpoints, meta, self._spec.cluster_id, self._wakeup.set)
+    def _begin_checkpoint(self, meta: SnapshotMeta, files: Sequence[OwnedFile]) -> BackgroundCheckpoint:
+        directory, cluster_id = self._store.checkpoints, self._spec.cluster_id
+        return BackgroundCheckpoint(self._disk, directory, meta, cluster_id, self._wakeup.set, files)
 
     def _checkpoint_written(self, meta: SnapshotMeta, error: Exception | None, size_bytes: int) -> None:
         if error is None:
@@ -503,6 +561,8 @@ class Server:
     def _close(self) -> None:
         self._watchdog.close()
         self._snapshots.abort()
+        for thread in self._file_threads:
+            thread.close()
         self._log_reads.close()
         self._connections.close()
         self._deaths.close()
@@ -513,7 +573,7 @@ class Server:
     def describe(self, now: Nanoseconds) -> dict[str, Any]:
         """The answer to a STATUS request."""
         damage = self._store.recovered.damage
-        return describe_node(
+        return self._files.status() | describe_node(
             self._spec,
             self._node,
             self.replica,

@@ -1,7 +1,8 @@
 """Both ends of a checkpoint's way to a follower, without the sockets: which piece is next, and which one fits.
 
     Outgoing   next_piece() -> (Piece, bytes) ... answered(PieceReply) -> True: it has it all; False: refused
-    Incoming   take(...) -> MORE or REFUSED to be answered, or nothing: complete -> finish() -> `Installed`
+    Incoming   take(...) -> MORE or REFUSED to be answered, or nothing: all bytes are here
+               -> gather(...): the files that the checkpoint names are fetched -> finish() -> `Installed`
 
 At most WINDOW pieces are unanswered. A piece that does not continue the transfer in progress (other sender,
 incarnation, checkpoint or offset) is refused; the whole file is verified by its own checksums before anything is
@@ -15,15 +16,17 @@ Not here: sockets and threads (`connections`); the simulator has its own way of 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 
 from zcluster.consensus.api import InstallSnapshot
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
+from zcluster.node.file_fetch import FileReply, FileRequest
+from zcluster.owned_files import OwnedFile
 from zcluster.storage.checkpoint import CheckpointFile, CheckpointReceiver, list_checkpoints, read_checkpoint
 from zcluster.storage.disk import Disk
 from zcluster.types import MS, NO_REPLICA, Nanoseconds, ReplicaId, SnapshotMeta
@@ -31,6 +34,7 @@ from zcluster.types import MS, NO_REPLICA, Nanoseconds, ReplicaId, SnapshotMeta
 CHUNK_BYTES: Final = 256 << 10
 WINDOW: Final = 2
 SILENCE_MAX: Final[Nanoseconds] = 5000 * MS
+KEEP_ALIVE_EVERY: Final[Nanoseconds] = 500 * MS
 SNAPSHOT_BYTES_MAX: Final = 1 << 40
 
 MORE, DONE, REFUSED = 0, 1, 2
@@ -63,11 +67,28 @@ class Installed(msgspec.Struct, frozen=True):
     machine: Machine
 
 
+class FileSource(Protocol):
+    """The part of `node.files.NodeFiles` that the receiving end uses."""
+
+    def serve(self, request: FileRequest, reply: Callable[[FileReply, bytes], None]) -> None: ...
+
+    def obtain(
+        self,
+        files: Sequence[OwnedFile],
+        sender: ReplicaId,
+        progress: Callable[[Nanoseconds], None],
+        ready: Callable[[], None],
+    ) -> None: ...
+
+    def release(self) -> None: ...
+
+
 class Outgoing:
     """One checkpoint on its way to one replica. `heard`: when the follower last answered."""
 
     def __init__(self, file: CheckpointFile, term: int, now: Nanoseconds, chunk_bytes: int = CHUNK_BYTES) -> None:
         self.heard = now
+        self.files = file.files
         self._file = file
         self._term = term
         self._chunk_bytes = chunk_bytes
@@ -123,10 +144,14 @@ def open_outgoing(
 class Incoming:
     """The follower's end: one transfer at a time, then `finish` verifies and restores.
 
-    Between `take` saying that the file is complete and `finished`, pieces of other transfers are refused.
+    Between the end of `gather` and `finished`, pieces of other transfers are refused.
     """
 
-    def __init__(self, disk: Disk, checkpoints: Path, cluster_id: str, new_machine: Callable[[], Machine]) -> None:
+    def __init__(
+        self, disk: Disk, checkpoints: Path, cluster_id: str, new_machine: Callable[[], Machine], files: FileSource
+    ) -> None:
+        self._files = files
+        self._named: Sequence[OwnedFile] = ()
         self.offset = 0
         self.complete = False
         self._disk = disk
@@ -150,10 +175,10 @@ class Incoming:
         now: Nanoseconds,
     ) -> int | None:
         """One piece from `source` (a connection). `leader`: whom this replica follows. Returns the verdict to answer
-        with; None: nothing to say yet, and if `complete` has become true, it is time to `finish`."""
+        with; None: this was the last piece, and it is time to `gather`."""
         key = (source, sender, incarnation, piece.meta.index, piece.meta.epoch, piece.size)
         if self.complete:
-            return REFUSED if key != self._key else None
+            return REFUSED if key != self._key else MORE
         try:
             if piece.offset == 0 and key != self._key:
                 goes_on = self._file is not None and now - self._heard <= SILENCE_MAX
@@ -162,16 +187,33 @@ class Incoming:
                 self.abort()
                 self._file = CheckpointReceiver(self._disk, self._checkpoints, piece.meta, piece.size, self._cluster_id)
                 self._key, self._sender = key, sender
-            if self._file is None or key != self._key or piece.offset != self.offset:
+            if self._file is None or key != self._key or piece.offset != self.offset or self.offset == piece.size:
                 return REFUSED
             complete = self._file.write(piece.offset, data)
+            self._named = self._file.files() if complete else ()
         except StorageError:
             self.abort()
             return REFUSED
         self.offset += len(data)
         self._heard = now
-        self.complete = complete
         return None if complete else MORE
+
+    def gather(self, keep_alive: Callable[[], None], ready: Callable[[], None]) -> None:
+        """Fetch the files of the checkpoint that has arrived, then call `ready`, unless another transfer replaces it.
+
+        `keep_alive` is called while the files arrive, and must answer MORE so that the sender does not give up.
+        """
+
+        def progress(now: Nanoseconds) -> None:
+            if now - self._heard >= KEEP_ALIVE_EVERY:
+                self._heard = now
+                keep_alive()
+
+        def complete() -> None:
+            self.complete = True
+            ready()
+
+        self._files.obtain(self._named, self._sender, progress, complete)
 
     def finish(self) -> Machine | None:
         """Verify, sync and restore the checkpoint. Return None if it is invalid or the disk failed.
@@ -190,6 +232,7 @@ class Incoming:
     def finished(self) -> None:
         """After `finish`: ready for the next transfer. `offset` is zero from here on."""
         self.complete = False
+        self._files.release()
         self._file = self._key = None
         self.offset = 0
 
@@ -197,6 +240,7 @@ class Incoming:
         """Remove what was received."""
         if self._file is not None:
             self._file.abort()
+            self._files.release()
         self._file = self._key = None
         self.offset = 0
 

@@ -10,7 +10,7 @@ Not here: freezing the state (the machine), writing the file (`storage.checkpoin
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -18,6 +18,7 @@ import msgspec
 from zcluster.errors import StorageError
 from zcluster.machines.api import Snapshot
 from zcluster.node.requests import Waiter
+from zcluster.owned_files import OwnedFile
 from zcluster.storage.checkpoint import BackgroundCheckpoint
 from zcluster.types import MS, NEVER, Index, Nanoseconds, SnapshotMeta
 
@@ -41,12 +42,14 @@ BUSY_FACTOR: Final = 4
 
 Otherwise a busy cluster would write checkpoints back to back, and give them half of its disk's time.
 """
+RELEASE_SPACING: Final = 5
+"""A checkpoint that frees less than its own size waits for this multiple of the spacing: 1 s per MB of the last one."""
 RETRY_AFTER: Final[Nanoseconds] = 10_000 * MS
 """The wait after a failed checkpoint. The cause, usually a full disk, tends to last, and each attempt writes a lot."""
 
 
 class CheckpointPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """When to write a checkpoint. None is written unless an entry has been applied since the last one.
+    """When to write a checkpoint. Except to release files, none is written unless the state has changed.
 
     Attributes:
         checkpoint_bytes: After this many bytes of applied entries, or the size of the last checkpoint if that is
@@ -69,7 +72,7 @@ class Checkpoints:
 
     `index`: of the newest one that is complete. `bytes_since`: of entries applied since the last capture that became
     one. `capturing`: what is being written. `awaited`: a client waits for it.
-    `due`: when `wanted` turns True by time alone.
+    `due`: when `wanted` turns True by time alone. `repeat`: the next one is wanted even if nothing has changed.
     """
 
     __slots__ = (
@@ -84,12 +87,13 @@ class Checkpoints:
         "capturing",
         "due",
         "index",
+        "repeat",
     )
 
     def __init__(self, policy: CheckpointPolicy, index: Index, now: Nanoseconds) -> None:
         self.index = index
         self.bytes_since = 0
-        self.awaited = False
+        self.awaited = self.repeat = False
         self.capturing: SnapshotMeta | None = None
         self.due: Nanoseconds = NEVER
         self._policy = policy
@@ -107,6 +111,12 @@ class Checkpoints:
         self._waiters.append((waiter, covering))
         self.awaited = True
         return True
+
+    def release(self, held_bytes: int, now: Nanoseconds) -> None:
+        """Ask for another checkpoint, because the kept ones name dropped files of this total size."""
+        is_spaced = now >= self._spaced_at + (RELEASE_SPACING - 1) * SPACING_PER_BYTE * self._size_bytes
+        if self.capturing is None and now >= self._retry_at and (is_spaced or held_bytes >= self._size_bytes):
+            self.due, self.repeat = now, True
 
     def wanted(self, now: Nanoseconds, applied: Index, needed: Index = 0) -> bool:
         """Whether to begin a checkpoint. `needed`: another replica waits for one that covers this index."""
@@ -142,7 +152,7 @@ class Checkpoints:
     def end(self, now: Nanoseconds, index: Index, *, size_bytes: int = 0, failed: bool = False) -> list[Waiter]:
         """The capture at `index` was written, or failed, or there was nothing newer to write. Returns those who wait
         for that: all of them after a failure."""
-        self.capturing = None
+        self.capturing, self.repeat = None, False
         if size_bytes:
             self._size_bytes = size_bytes
             self._spaced_at = now + SPACING_PER_BYTE * size_bytes
@@ -252,7 +262,7 @@ class SnapshotPump:
 
     def __init__(
         self,
-        begin: Callable[[SnapshotMeta], BackgroundCheckpoint],
+        begin: Callable[[SnapshotMeta, Sequence[OwnedFile]], BackgroundCheckpoint],
         written: Callable[[SnapshotMeta, Exception | None, int], None],
         digested: Callable[[Index, str | None], None],
         clock: Callable[[], Nanoseconds],
@@ -272,7 +282,7 @@ class SnapshotPump:
         self._digest: tuple[Index, Iterator[str | None]] | None = None
 
     def checkpoint(self, meta: SnapshotMeta, snapshot: Snapshot) -> None:
-        self._capture = (meta, snapshot.chunks(), self._begin(meta))
+        self._capture = (meta, snapshot.chunks(), self._begin(meta, snapshot.files))
         self._fed = False
         self._bytes = 0
         self._logged_before = self._logged()

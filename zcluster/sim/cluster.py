@@ -155,11 +155,13 @@ class Cluster:
         )
         life = Life(node, store, writer, incarnation, replica)
         life.watched = watched
+        self.loop.add_files(life)
         life.incoming = transfer.Incoming(
             disk,
             store.checkpoints,
             self.spec.cluster_id,
             lambda: WatchedMachine(options.new_machine(self.spec), node.id, self._checkers.applied_log, None),
+            life.files,
         )
         return life
 

@@ -4,6 +4,7 @@
     Life                  one process, from its start to its end, and what has arrived for its next turn
     Loop                  that of `node.server`, over the clock, the links and the disks of a world
     CheckpointTransfer    what `node.connections` does with sockets and threads, by `node.snapshot_transfer`'s rules
+    SimulatedFileLoop     the same for the files that services own, with a `SimulatedDiskThread` for each thread
 
 Everything that has arrived, in the same order, one `turn`, then its effects, messages first. A node that is busy takes
 what arrives meanwhile in its next turn. The disk works beside it, and so do checkpoints: those that are written here,
@@ -12,9 +13,11 @@ and those that are sent. Which processes there are, and how they end, is decided
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -27,12 +30,17 @@ from zcluster.errors import StorageError
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.node import snapshot_transfer as transfer
 from zcluster.node import start
+from zcluster.node.file_effects import UNWRITTEN_BYTES_MAX, FileRead
+from zcluster.node.file_fetch import FileReply, FileRequest
+from zcluster.node.files import NodeFiles
 from zcluster.node.replica import Effects, Replica
+from zcluster.owned_files import FileChanges, OwnedFile
 from zcluster.sim.checkers import Checkers
 from zcluster.sim.disk import SimulatedDisk
 from zcluster.sim.network import Network
 from zcluster.sim.world import Violation, World
 from zcluster.storage.checkpoint import CheckpointWriter, prune
+from zcluster.storage.files import FileDirectory
 from zcluster.storage.recover import Store
 from zcluster.storage.writer import InlineWriter
 from zcluster.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
@@ -43,6 +51,7 @@ if TYPE_CHECKING:
 AMPLE_BYTES: Final = 16 << 20
 """More than any simulated log has."""
 
+T = TypeVar("T")
 Received = tuple[ReplicaId, int, bytes]
 Request = tuple[bytes, int, int, bytes]
 
@@ -62,6 +71,7 @@ class Options(msgspec.Struct, kw_only=True):
     service: Nanoseconds = MS // 10
     disk: tuple[Nanoseconds, Nanoseconds] = (MS // 10, MS // 2)
     chunk_bytes: int = 2048
+    unwritten_bytes_max: int = UNWRITTEN_BYTES_MAX
     sector: int = 512
     drift: dict[ReplicaId, int] = {}
     notices_lost: float = 0.0
@@ -72,9 +82,10 @@ class Options(msgspec.Struct, kw_only=True):
 class Capture:
     """A checkpoint being written."""
 
-    __slots__ = ("chunks", "meta", "size_bytes", "writer")
+    __slots__ = ("chunks", "files", "meta", "size_bytes", "writer")
 
-    def __init__(self, meta: SnapshotMeta, chunks: Iterator[bytes]) -> None:
+    def __init__(self, meta: SnapshotMeta, chunks: Iterator[bytes], files: Sequence[OwnedFile]) -> None:
+        self.files = files
         self.meta = meta
         self.chunks = chunks
         self.writer: CheckpointWriter | None = None
@@ -83,6 +94,9 @@ class Capture:
 
 class Life:
     """One process. What has arrived and waits for the next turn is in the lists."""
+
+    files: NodeFiles
+    file_loop: SimulatedFileLoop
 
     def __init__(self, node: Node, store: Store, writer: InlineWriter, incarnation: int, replica: Replica) -> None:
         self.node = node
@@ -96,6 +110,7 @@ class Life:
         self.lost: list[tuple[ReplicaId, int]] = []
         self.statuses: list[tuple[ReplicaId, bool]] = []
         self.checkpoints: list[tuple[SnapshotMeta, Exception | None, int]] = []
+        self.file_inputs: list[Callable[[], None]] = []
         self.loaded: list[tuple[Load, list[Entry] | StorageError]] = []
         self.installed: transfer.Installed | None = None
         self.installing: tuple[Any, ReplicaId, int, transfer.Piece] | None = None
@@ -187,14 +202,21 @@ class _Handler:
 
     def trim_log(self) -> None:
         life = self._life
+        life.files.checkpoint_added()
         life.writer.trim(min(prune(life.node.disk, life.store.checkpoints, keep=2) + 1, life.replica.core.keeps_from))
 
     def write_checkpoint(self, meta: SnapshotMeta, snapshot: Snapshot) -> None:
-        self._life.capture = Capture(meta, snapshot.chunks())
+        self._life.capture = Capture(meta, snapshot.chunks(), snapshot.files)
 
     def work_out_digest(self, index: Index, snapshot: Snapshot) -> None:
         *_, digest = snapshot.digest()
         self._life.replica.digest_done(index, digest)
+
+    def change_files(self, changes: FileChanges) -> None:
+        self._life.files.change(changes)
+
+    def read_file(self, read: FileRead) -> None:
+        self._life.files.read(read)
 
 
 class Loop:
@@ -220,7 +242,7 @@ class Loop:
         self.network = network
         self.checkers = checkers
         self._options = options
-        self._nodes = nodes
+        self.nodes = nodes
         self._random = draw
         self.transfers = CheckpointTransfer(world, network, nodes, options, self, draw)
 
@@ -229,8 +251,20 @@ class Loop:
         now = self._world.now
         return now + now * node.drift // 1_000_000_000 if node.drift else now
 
+    def add_files(self, life: Life) -> None:
+        """Give a new process the keeper of its services' files."""
+        world, store, options = self._world, life.store, self._options
+        life.replica.unwritten.bytes_max = options.unwritten_bytes_max
+        life.file_loop = SimulatedFileLoop(world, self, life)
+        writer, reader = (SimulatedDiskThread(world, self, life, partial(self._disk_time, life.node)) for _ in "wr")
+        directory = FileDirectory(life.node.disk, store.directory)
+        life.files = NodeFiles(
+            life.replica, directory, store.checkpoints, life.file_loop, writer, reader, options.chunk_bytes
+        )
+
     def begin(self, life: Life) -> None:
         """The first turn of a process."""
+        life.files.start()
         self.guard(life, self._turn, life)
 
     # -- turns --------------------------------------------------------------------------------------------------------
@@ -257,6 +291,8 @@ class Loop:
 
     def _turn(self, life: Life) -> None:
         node, replica = life.node, life.replica
+        while life.file_inputs:
+            life.file_inputs.pop(0)()
         if life.pieces:
             self.transfers.take_pieces(life)
         now = self.local_time(node)
@@ -307,6 +343,8 @@ class Loop:
             checkpoints, life.checkpoints = life.checkpoints, []
             for meta, error, size in checkpoints:
                 replica.checkpoint_done(meta, error, now, size)
+        if now >= life.files.due:
+            life.files.turn(now)
         if now >= replica.next_deadline():
             self._world.trace.add(self._world.now, life.node.id, "deadline")
             replica.deadline(now)
@@ -322,7 +360,7 @@ class Loop:
 
     def _schedule_wake(self, life: Life) -> None:
         """One wake-up is on the heap at most; one that comes too early finds the new time."""
-        due = life.replica.next_deadline()
+        due = min(life.replica.next_deadline(), life.files.due)
         node = life.node
         if node.drift:
             due = due * 1_000_000_000 // (1_000_000_000 + node.drift) + 1
@@ -338,7 +376,7 @@ class Loop:
         life.wake_at = NEVER
         if life.node.paused:
             return
-        if self.local_time(life.node) >= life.replica.next_deadline():
+        if self.local_time(life.node) >= min(life.replica.next_deadline(), life.files.due):
             self.poke(life)
         else:
             self._schedule_wake(life)
@@ -346,14 +384,14 @@ class Loop:
     # -- what arrives -------------------------------------------------------------------------------------------------
 
     def peer_arrived(self, to: ReplicaId, received: Received) -> None:
-        life = self._nodes[to].life
+        life = self.nodes[to].life
         if life is not None:
             self._world.trace.add(self._world.now, to, "message", received[2])
             life.received.append(received)
             self.poke(life)
 
     def client_arrived(self, to: ReplicaId, request: Request) -> None:
-        life = self._nodes[to].life
+        life = self.nodes[to].life
         if life is not None:
             self._world.trace.add(self._world.now, to, "request", request[3])
             life.clients[request[0]] = None
@@ -424,7 +462,7 @@ class Loop:
         try:
             if capture.writer is None:
                 capture.writer = CheckpointWriter(
-                    life.node.disk, life.store.checkpoints, capture.meta, self._options.spec.cluster_id
+                    life.node.disk, life.store.checkpoints, capture.meta, self._options.spec.cluster_id, capture.files
                 )
             chunk = next(capture.chunks, None)
             if chunk is not None:
@@ -534,9 +572,13 @@ class CheckpointTransfer:
             verdict = incoming.take(source, sender, incarnation, piece, data, leader=leader, now=now)
             if verdict is not None:
                 self._answer(life, source, piece, incoming.offset, verdict)
-            elif life.installing is None:
-                life.installing = (source, sender, incarnation, piece)
-                self._world.after(self._random.randrange(MS, 5 * MS), self._finish_install, life)
+            else:
+                keep_alive = partial(self._answer, life, source, piece, piece.size, transfer.MORE)
+                incoming.gather(keep_alive, partial(self._begin_install, life, (source, sender, incarnation, piece)))
+
+    def _begin_install(self, life: Life, installing: tuple[Any, ReplicaId, int, transfer.Piece]) -> None:
+        life.installing = installing
+        self._world.after(self._random.randrange(MS, 5 * MS), self._finish_install, life)
 
     def _answer(self, life: Life, source: Any, piece: transfer.Piece, offset: int, verdict: int) -> None:
         sender, outgoing = source
@@ -580,4 +622,87 @@ class CheckpointTransfer:
         if machine is not None:
             message = InstallSnapshot(piece.term, piece.meta)
             life.installed = transfer.Installed(sender, incarnation, message, machine)
+            self._loop.poke(life)
+
+
+# -- the files that services own --------------------------------------------------------------------------------------
+
+
+class SimulatedDiskThread:
+    """A `node.files.DiskQueue`. A job runs as one event after `duration`; the disk may end the process in it."""
+
+    def __init__(self, world: World, loop: Loop, life: Life, duration: Callable[[], Nanoseconds]) -> None:
+        self._world = world
+        self._loop = loop
+        self._life = life
+        self._duration = duration
+        self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
+
+    def submit(self, job: Callable[[], T], done: Callable[[T | StorageError], None]) -> None:
+        self._jobs.append((job, done))
+        if len(self._jobs) == 1:
+            self._world.after(self._duration(), self._step)
+
+    def _step(self) -> None:
+        life = self._life
+        if life.node.life is not life:
+            return
+        if life.node.paused:
+            self._world.after(ASLEEP, self._step)
+            return
+        self._world.trace.add(self._world.now, life.node.id, "file")
+        self._loop.guard(life, self._run)
+        if life.node.life is life:
+            self._loop.poke(life)
+
+    def _run(self) -> None:
+        job, done = self._jobs.popleft()
+        try:
+            self._life.file_inputs.append(partial(done, job()))
+        except StorageError as error:
+            self._life.file_inputs.append(partial(done, error))
+        if self._jobs:
+            self._world.after(self._duration(), self._step)
+
+
+class SimulatedFileLoop:
+    """The `node.files.FileLoop` of one process. `events` holds its reports."""
+
+    def __init__(self, world: World, loop: Loop, life: Life) -> None:
+        self.events: list[tuple[str, dict[str, Any]]] = []
+        self._world = world
+        self._loop = loop
+        self._life = life
+
+    def now(self) -> Nanoseconds:
+        return self._loop.local_time(self._life.node)
+
+    def peers(self) -> Sequence[ReplicaId]:
+        return [node.id for node in self._loop.nodes.values() if node is not self._life.node and not node.out]
+
+    def request_file(self, peer: ReplicaId, request: FileRequest) -> None:
+        self._loop.network.stream(self._life.node.id, peer, self._request_arrived, peer, request)
+
+    def files_in_transfer(self) -> Iterable[OwnedFile]:
+        return [file for outgoing in self._life.sending.values() for file in outgoing.files]
+
+    def send_replies(self, replies: list[tuple[bytes, bytes, bytes]]) -> None:
+        for client, head, body in replies:
+            self._loop.on_reply(client, self._life.node.id, head, body)
+
+    def report(self, event: str, **facts: Any) -> None:
+        self._world.trace.add(self._world.now, self._life.node.id, event)
+        self.events.append((event, facts))
+
+    def _request_arrived(self, peer: ReplicaId, request: FileRequest) -> None:
+        server = self._loop.nodes[peer].life
+        if server is not None:
+            send = partial(self._loop.network.stream, peer, self._life.node.id, self._reply_arrived, peer)
+            server.file_inputs.append(partial(server.files.serve, request, send))
+            self._loop.poke(server)
+
+    def _reply_arrived(self, peer: ReplicaId, reply: FileReply, data: bytes) -> None:
+        life = self._life
+        if life.node.life is life:
+            life.file_inputs.append(partial(life.files.answered, peer, reply, data))
             self._loop.poke(life)

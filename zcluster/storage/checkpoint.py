@@ -1,8 +1,9 @@
 """Checkpoint files: the state of the machines after one index, complete or not there at all.
 
     0            8        10         12              16    20
-    | "zcckpt\\r\\n" | format | reserved | header length | crc | msgpack(cluster id, meta) | block … | footer |
+    | "zcckpt\\r\\n" | format | reserved | header length | crc | msgpack head | block … | footer |
 
+    head    [cluster id, meta]                              format 2 adds the files that the state names (`files`)
     block   | "C" | length u32 | crc u32 | bytes |          one chunk, as it was handed to `CheckpointWriter.write`
     footer  | "F" | chunks u32 | bytes u64 | crc u32 |      nothing may follow
 
@@ -14,6 +15,8 @@ told from a file that a newer version wrote.
 A file is written as `<name>.tmp`, synced, renamed to `<index>-<epoch>.ckpt`, and the directory is synced: a file with
 the final name is whole. A received checkpoint goes the same way, after all of it was verified; it *counts* only once
 the log agrees with it or says INSTALLED (see `recover`). Damaged files are set aside as `*.damaged`.
+A second checkpoint of the same index is named `<index>-<epoch>.again.ckpt`. It pushes out the older of the two that
+are kept although no entry was applied, so that an idle node can delete the files that only the older one names.
 
 Not here: what the chunks mean, when to take a checkpoint.
 Threads: one per object; only `BackgroundCheckpoint` has a thread of its own.
@@ -24,7 +27,7 @@ from __future__ import annotations
 import contextlib
 import re
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from queue import SimpleQueue
 from struct import Struct
@@ -35,12 +38,14 @@ import msgspec
 from zcluster import wire
 from zcluster.checksum import crc32
 from zcluster.errors import Corrupt, FormatTooNew, StorageError, WrongCluster
+from zcluster.owned_files import OwnedFile
 from zcluster.storage.disk import Buffer, Disk, storage_error
 from zcluster.types import Index, SnapshotMeta, Term
 
-CHECKPOINT_FORMAT: Final = 1
+CHECKPOINT_FORMAT: Final = 2
+"""A checkpoint that names no files is written in format 1, which every release can read."""
 CHUNK_BYTES_MAX: Final = 128 << 20
-HEADER_BYTES_MAX: Final = 1 << 20
+HEADER_BYTES_MAX: Final = 128 << 20
 SYNC_EVERY_BYTES: Final = 256 << 10
 """The log's syncs wait for these: one of 4 MB held up all writes for 12 ms, again and again."""
 TEMPORARY: Final = ".tmp"
@@ -53,7 +58,7 @@ DAMAGED: Final = ".damaged"
 QUEUE_CHUNKS: Final = 32
 """Chunks between the event loop and the thread of a `BackgroundCheckpoint`."""
 
-_NAME: Final = re.compile(r"(\d{20})-(\d{20})\.ckpt")
+_NAME: Final = re.compile(r"(\d{20})-(\d{20})(?:\.again)?\.ckpt")
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True):
@@ -61,6 +66,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
     cluster_id: str
     meta: SnapshotMeta
+    files: tuple[OwnedFile, ...] = ()
 
 
 def checkpoint_name(index: Index, epoch: Term) -> str:
@@ -70,16 +76,9 @@ def checkpoint_name(index: Index, epoch: Term) -> str:
 class TemporaryFile:
     """A file that is written under a temporary name, then published under its final one."""
 
-    def __init__(
-        self,
-        disk: Disk,
-        directory: Path,
-        meta: SnapshotMeta,
-        suffix: str = "",
-        sync_every_bytes: int = SYNC_EVERY_BYTES,
-    ) -> None:
+    def __init__(self, disk: Disk, final: Path, suffix: str = "", sync_every_bytes: int = SYNC_EVERY_BYTES) -> None:
         self._disk = disk
-        self._final = directory / checkpoint_name(meta.index, meta.epoch)
+        self._final = final
         self.path = self._final.with_name(self._final.name + suffix + TEMPORARY)
         self.offset = 0
         self._sync_every_bytes = sync_every_bytes
@@ -125,10 +124,13 @@ class TemporaryFile:
 
 
 class CheckpointReader:
-    """An open checkpoint file whose header was read and checked. `base`: where in the file it begins; it goes on to
-    the file's end."""
+    """An open checkpoint file whose header was read and checked.
 
-    def __init__(self, disk: Disk, path: Path, base: int = 0) -> None:
+    Args:
+        base, size: The part of the file that it occupies; by default all of it.
+    """
+
+    def __init__(self, disk: Disk, path: Path, base: int = 0, size: int | None = None) -> None:
         self.path = path
         self._disk = disk
         self._base = base
@@ -137,8 +139,9 @@ class CheckpointReader:
         except OSError as error:
             raise storage_error("open", path, error) from error
         try:
-            self.size = max(0, disk.size(self._handle) - base)
-            self.cluster_id, self.meta = self._read_header()
+            self.size = max(0, disk.size(self._handle) - base) if size is None else size
+            head = self._read_header()
+            self.cluster_id, self.meta, self.files = head.cluster_id, head.meta, head.files
         except OSError as error:
             self.close()
             raise storage_error("read", path, error) from error
@@ -159,7 +162,7 @@ class CheckpointReader:
 
     def read(self, offset: int, size: int) -> bytes:
         try:
-            return self._disk.pread(self._handle, size, self._base + offset)
+            return self._disk.pread(self._handle, max(min(size, self.size - offset), 0), self._base + offset)
         except OSError as error:
             raise storage_error("read", self.path, error) from error
 
@@ -187,7 +190,7 @@ class CheckpointReader:
         if offset + FOOTER.size != self.size:
             raise self._corrupt(offset + FOOTER.size, "extra bytes after the footer")
 
-    def _read_header(self) -> tuple[str, SnapshotMeta]:
+    def _read_header(self) -> Head:
         fixed = self._exactly(0, HEADER.size)
         magic, format_, _, length, expected = HEADER.unpack(fixed)
         if magic != MAGIC:
@@ -205,10 +208,9 @@ class CheckpointReader:
                 f"{CHECKPOINT_FORMAT}; start it with the version that wrote it"
             )
         try:
-            decoded = msgspec.msgpack.decode(head, type=Head)
+            return msgspec.msgpack.decode(head, type=Head)
         except wire.DecodeError as error:
             raise self._corrupt(HEADER.size, f"unreadable header: {error}") from error
-        return decoded.cluster_id, decoded.meta
 
     def _exactly(self, offset: int, size: int) -> bytes:
         data = self.read(offset, size)
@@ -290,12 +292,15 @@ def verify(disk: Disk, path: Path, cluster_id: str | None = None) -> SnapshotMet
 class CheckpointWriter:
     """One checkpoint being written. Either `finish` or `abort` ends it; after a StorageError only `abort` is left."""
 
-    def __init__(self, disk: Disk, directory: Path, meta: SnapshotMeta, cluster_id: str) -> None:
-        self._file = TemporaryFile(disk, directory, meta)
+    def __init__(
+        self, disk: Disk, directory: Path, meta: SnapshotMeta, cluster_id: str, files: Sequence[OwnedFile] = ()
+    ) -> None:
+        final = directory / checkpoint_name(meta.index, meta.epoch)
+        self._file = TemporaryFile(disk, final.with_suffix(".again.ckpt") if disk.exists(final) else final)
         self._chunks = 0
         self._bytes = 0
-        head = msgspec.msgpack.encode(Head(cluster_id, meta))
-        covered = HEADER.pack(MAGIC, CHECKPOINT_FORMAT, 0, len(head), 0)[:-4]
+        head = msgspec.msgpack.encode((cluster_id, meta, files) if files else (cluster_id, meta))
+        covered = HEADER.pack(MAGIC, CHECKPOINT_FORMAT if files else 1, 0, len(head), 0)[:-4]
         self._crc = crc32(head, crc32(covered))
         try:
             self._file.append([covered, self._crc.to_bytes(4, "little"), head])
@@ -333,6 +338,7 @@ class CheckpointFile:
         self.path = path
         self.meta = self._reader.meta
         self.size = self._reader.size
+        self.files = self._reader.files
 
     def read_at(self, offset: int, size: int) -> bytes:
         """At most `size` bytes from `offset`; fewer only at the end. Raises: StorageError."""
@@ -360,7 +366,8 @@ class CheckpointReceiver:
         self._cluster_id = cluster_id
         self._disk = disk
         # Pieces are written by the event loop, which must not wait for a sync; `finish` has a thread for that.
-        self._file = TemporaryFile(disk, directory, meta, suffix=".received", sync_every_bytes=1 << 62)
+        final = directory / checkpoint_name(meta.index, meta.epoch)
+        self._file = TemporaryFile(disk, final, suffix=".received", sync_every_bytes=1 << 62)
 
     @property
     def received(self) -> int:
@@ -373,6 +380,11 @@ class CheckpointReceiver:
             raise Corrupt(self._file.path, offset, f"a piece of {len(data)} bytes came at {self._file.offset}")
         self._file.append([data])
         return self._file.offset == self.size
+
+    def files(self) -> Sequence[OwnedFile]:
+        """Return the files that the checkpoint names, once its header has arrived. Raises: StorageError."""
+        with CheckpointReader(self._disk, self._file.path) as reader:
+            return reader.files
 
     def finish(self) -> Path:
         """Verify the whole, sync, rename. Raises: Corrupt, FormatTooNew, WrongCluster, StorageError; then the
@@ -403,7 +415,13 @@ class BackgroundCheckpoint:
     """
 
     def __init__(
-        self, disk: Disk, directory: Path, meta: SnapshotMeta, cluster_id: str, notify: Callable[[], None]
+        self,
+        disk: Disk,
+        directory: Path,
+        meta: SnapshotMeta,
+        cluster_id: str,
+        notify: Callable[[], None],
+        files: Sequence[OwnedFile] = (),
     ) -> None:
         self.meta = meta
         self._notify = notify
@@ -414,7 +432,7 @@ class BackgroundCheckpoint:
         self._aborted = False
         self._path: Path | None = None
         self._error: StorageError | None = None
-        self._writer_arguments = (disk, directory, meta, cluster_id)
+        self._writer_arguments = (disk, directory, meta, cluster_id, files)
         self._thread = threading.Thread(target=self._run, name="zcluster-checkpoint", daemon=True)
         self._thread.start()
 

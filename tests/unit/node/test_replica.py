@@ -40,6 +40,7 @@ class EchoMachine:
         self.marked = False
         self.busy = False
         self.is_merging = False
+        self.services: dict[str, Any] = {}
 
     def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
         self.applied.append((index, log_time_ms, frames))
@@ -52,6 +53,8 @@ class EchoMachine:
         machine = self
 
         class View:
+            files = ()
+
             def chunks(self) -> Iterator[bytes]:
                 yield wire.encode(len(machine.applied))
 

@@ -12,6 +12,7 @@ from queue import SimpleQueue
 import pytest
 import zmq
 
+from tests.unit.node.no_files import NoFiles
 from zcluster import wire
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
@@ -51,6 +52,7 @@ class Bench:
             security=None,
             node="n1",
             me=Envelope(wire.PROTOCOL, CLUSTER, 1, 1, 0, 1, 1),
+            files=NoFiles(),
             new_machine=lambda: self.made,
             notify=self.finished.set,
         )

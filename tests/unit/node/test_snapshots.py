@@ -97,6 +97,8 @@ class Thread:
 
 
 class Frozen:
+    files = ()
+
     def chunks(self) -> Iterator[bytes]:
         yield from (b"%d" % number for number in range(5))
 
@@ -105,7 +107,7 @@ def test_checkpoint_resumes_when_its_thread_has_room() -> None:
     thread = Thread(room=2)
     done: list[SnapshotMeta] = []
     pump = SnapshotPump(
-        lambda meta: cast(BackgroundCheckpoint, thread),
+        lambda meta, files: cast(BackgroundCheckpoint, thread),
         lambda meta, error, size: done.append(meta),
         lambda *_: None,
         time.monotonic_ns,
@@ -131,7 +133,7 @@ def test_checkpoint_keeps_pace_with_the_log() -> None:
     thread, logged = Thread(room=100), [1000]
     clock = count()
     pump = SnapshotPump(
-        lambda meta: cast(BackgroundCheckpoint, thread),
+        lambda meta, files: cast(BackgroundCheckpoint, thread),
         lambda *_: None,
         lambda *_: None,
         clock.__next__,
@@ -148,7 +150,7 @@ def test_checkpoint_keeps_pace_with_the_log() -> None:
 def test_routine_checkpoint_is_spread_until_it_is_awaited_or_the_log_gains() -> None:
     thread, logged, now = Thread(room=100), [0], [0]
     pump = SnapshotPump(
-        lambda meta: cast(BackgroundCheckpoint, thread),
+        lambda meta, files: cast(BackgroundCheckpoint, thread),
         lambda *_: None,
         lambda *_: None,
         lambda: now[0],

@@ -145,13 +145,13 @@ def test_another_cluster_and_newer_format_are_told_apart() -> None:
     path = only(disk).path
     with pytest.raises(WrongCluster, match="expected other"):
         verify(disk, path, "other")
-    disk.overwrite(path, 8, (2).to_bytes(2, "little"))
+    disk.overwrite(path, 8, (3).to_bytes(2, "little"))
     with pytest.raises(Corrupt, match="checksum of the header"):
         verify(disk, path)
     _, _, _, length, _ = HEADER.unpack(disk.read(path)[: HEADER.size])
     covered = disk.read(path)[: HEADER.size - 4] + disk.read(path)[HEADER.size : HEADER.size + length]
     disk.overwrite(path, HEADER.size - 4, zlib.crc32(covered).to_bytes(4, "little"))
-    with pytest.raises(FormatTooNew, match="checkpoint format 2"):
+    with pytest.raises(FormatTooNew, match="checkpoint format 3"):
         verify(disk, path)
 
 

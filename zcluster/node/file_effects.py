@@ -1,0 +1,67 @@
+"""A replica's side of the files that its services own: those still to be written, and requests to read them. Pure.
+
+The loop carries both out with `node.files`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from zcluster.errors import Busy
+from zcluster.node.requests import Waiter
+from zcluster.owned_files import NewFile, OwnedFile, ReadAt
+
+UNWRITTEN_BYTES_MAX: Final = 32 << 20
+"""While more than this waits to be written, the replica applies nothing and refuses writes."""
+
+
+class FileRead(NamedTuple):
+    """A request whose answer comes from a file.
+
+    Attributes:
+        answer: Returns the encoded result. It runs in another thread, and again if the file had to be repaired, so it
+            must use nothing but its argument and immutable values.
+    """
+
+    waiter: Waiter
+    file: OwnedFile
+    answer: Callable[[ReadAt], bytes]
+
+
+class UnwrittenFiles:
+    """The files that applied entries have created and that are not durable yet.
+
+    Attributes:
+        parts: The content of each.
+        is_full: Whether they exceed `bytes_max`.
+        failure: The reason why the last write failed, until one succeeds.
+    """
+
+    def __init__(self, bytes_max: int = UNWRITTEN_BYTES_MAX) -> None:
+        self.bytes_max = bytes_max
+        self.parts: dict[OwnedFile, Sequence[bytes]] = {}
+        self.size_bytes = 0
+        self.is_full = False
+        self.failure: str | None = None
+
+    def add(self, created: Iterable[NewFile]) -> None:
+        for file, parts in created:
+            if file not in self.parts:
+                self.parts[file] = parts
+                self._count(file.size_bytes)
+
+    def written(self, file: OwnedFile) -> None:
+        self.failure = None
+        if self.parts.pop(file, None) is not None:
+            self._count(-file.size_bytes)
+
+    def refusal(self) -> Busy:
+        """Return the error for a write that arrives while `is_full`."""
+        if self.failure is not None:
+            return Busy(f"writes are paused, because the node cannot write its files: {self.failure}")
+        return Busy(f"the disk is behind: {self.size_bytes >> 20} MiB of records are waiting to be written")
+
+    def _count(self, size_bytes: int) -> None:
+        self.size_bytes += size_bytes
+        self.is_full = self.size_bytes > self.bytes_max

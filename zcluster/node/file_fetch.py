@@ -1,0 +1,192 @@
+"""Fetch owned files from peers, by name: which piece to ask for next, and whom. Pure.
+
+    want(file) --> FileRequest(offset) --+-- INTACT, bytes --> next piece ... --> `fetched` --> stored(file)
+                                         +-- ABSENT, DAMAGED or silence --> the same piece, from the next peer
+                                                  +-- no peer is left --> try again later; `lost` if all copies are bad
+
+Repairs and checkpoint transfers both get their files this way. A file has the same bytes on every replica, so its
+pieces may come from different peers. Each file has one request under way, and several files are fetched at once.
+
+Not here: sockets (`connections`), answering requests and writing the files (`files`).
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import msgspec
+
+from zcluster.machines.service import Natural
+from zcluster.owned_files import NewFile, OwnedFile
+from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
+
+PIECE_BYTES: Final = 1 << 20
+FETCHING_BYTES_MAX: Final = 16 << 20
+FETCHING_MAX: Final = 16
+"""Bounds on the files that are arriving or being written. They are held in memory."""
+ANSWER_WITHIN: Final[Nanoseconds] = 1500 * MS
+RETRY_AFTER: Final[Nanoseconds] = 1000 * MS
+RETRY_LOST_AFTER: Final[Nanoseconds] = 10_000 * MS
+
+INTACT, ABSENT, DAMAGED = 0, 1, 2
+"""A peer's copy. ABSENT: its state does not name the file, yet or any more, or it is too busy to answer."""
+
+
+class FileRequest(msgspec.Struct, frozen=True, array_like=True):
+    """Asks for `size` bytes of a file's content."""
+
+    file: OwnedFile
+    offset: Natural
+    size: Natural
+
+    @property
+    def is_valid(self) -> bool:
+        return 0 < self.size <= min(PIECE_BYTES, self.file.size_bytes - self.offset)
+
+
+class FileReply(msgspec.Struct, frozen=True, array_like=True):
+    """The header of an answer. The bytes travel beside it."""
+
+    request: FileRequest
+    verdict: int
+
+
+class _Fetch:
+    """A file that is arriving. `untried`, `all_damaged`: the peers that are left for this piece, and the answers."""
+
+    __slots__ = ("all_damaged", "due", "parts", "peer", "request", "untried")
+
+    def __init__(self, request: FileRequest) -> None:
+        self.request = request
+        self.parts: list[bytes] = []
+        self.peer: ReplicaId = NO_REPLICA
+        self.due: Nanoseconds = NEVER
+        self.untried: list[ReplicaId] = []
+        self.all_damaged = True
+
+
+class Fetcher:
+    """The files that this replica lacks, and the requests for them.
+
+    Args:
+        send: Sends a request to a peer. It may be lost.
+        peers: Returns the other replicas.
+        fetched: Called with a whole file, which is still to be checked. Answer with `stored` or `retry`.
+        lost: Called whenever every peer has reported its copy as damaged, or there is no peer.
+
+    Attributes:
+        source: The peer to ask first.
+    """
+
+    def __init__(
+        self,
+        send: Callable[[ReplicaId, FileRequest], None],
+        peers: Callable[[], Sequence[ReplicaId]],
+        fetched: Callable[[NewFile], None],
+        lost: Callable[[OwnedFile], None],
+        piece_bytes: int = PIECE_BYTES,
+    ) -> None:
+        self.source: ReplicaId = NO_REPLICA
+        self.wanted: dict[OwnedFile, None] = {}
+        self._send = send
+        self._peers = peers
+        self._fetched = fetched
+        self._lost = lost
+        self._piece_bytes = piece_bytes
+        self._queue: deque[OwnedFile] = deque()
+        self._resting: list[tuple[Nanoseconds, OwnedFile]] = []  # a heap
+        self._arriving: dict[OwnedFile, _Fetch] = {}
+        self._in_memory: dict[OwnedFile, None] = {}  # arriving, or being written
+
+    def want(self, file: OwnedFile, *, urgent: bool = False) -> None:
+        """Fetch a file until it is stored or forgotten. An urgent one overtakes those that wait for their turn."""
+        if urgent and file not in self._in_memory:
+            self._queue.appendleft(file)
+        elif file not in self.wanted:
+            self._queue.append(file)
+        self.wanted[file] = None
+
+    def forget(self, file: OwnedFile) -> None:
+        """Stop fetching a file."""
+        self.wanted.pop(file, None)
+        if self._arriving.pop(file, None) is not None:
+            del self._in_memory[file]
+
+    def stored(self, file: OwnedFile) -> None:
+        """Record that a fetched file is written."""
+        del self._in_memory[file]
+        self.wanted.pop(file, None)
+
+    def retry(self, file: OwnedFile, at: Nanoseconds) -> None:
+        """Drop what has arrived of a file, and start again at that time."""
+        self._arriving.pop(file, None)
+        del self._in_memory[file]
+        heapq.heappush(self._resting, (at, file))
+
+    def next_deadline(self) -> Nanoseconds:
+        if not self.wanted:
+            return NEVER
+        if self._queue and self._has_room():
+            return 0
+        return min([self._resting[0][0] if self._resting else NEVER, *(one.due for one in self._arriving.values())])
+
+    def turn(self, now: Nanoseconds) -> None:
+        """Give up on silent peers, and begin the next files."""
+        for fetch in [one for one in self._arriving.values() if now >= one.due]:
+            fetch.all_damaged = False
+            self._ask_next_peer(fetch, now)
+        while self._resting and self._resting[0][0] <= now:
+            self._queue.append(heapq.heappop(self._resting)[1])
+        begun: set[OwnedFile] = set()
+        while self._queue and self._has_room():
+            file = self._queue.popleft()
+            if file in self.wanted and file not in self._in_memory and file not in begun:
+                begun.add(file)
+                self._in_memory[file] = None
+                self._arriving[file] = fetch = _Fetch(self._request(file, 0))
+                self._begin_piece(fetch, now)
+
+    def answered(self, peer: ReplicaId, reply: FileReply, data: bytes, now: Nanoseconds) -> bool:
+        """Take a peer's answer. Return whether it brought a piece that was awaited."""
+        request = reply.request
+        file, fetch = request.file, self._arriving.get(request.file)
+        if fetch is None or fetch.request != request:
+            return False
+        if reply.verdict != INTACT or len(data) != request.size:
+            if peer == fetch.peer:
+                fetch.all_damaged &= reply.verdict == DAMAGED
+                self._ask_next_peer(fetch, now)
+            return False
+        self.source = peer
+        fetch.parts.append(data)
+        if request.offset + request.size < file.size_bytes:
+            fetch.request = self._request(file, request.offset + request.size)
+            self._begin_piece(fetch, now)
+        else:
+            del self._arriving[file]
+            self._fetched(NewFile(file, fetch.parts))
+        return True
+
+    def _has_room(self) -> bool:
+        size_bytes = sum(file.size_bytes for file in self._in_memory)
+        return len(self._in_memory) < FETCHING_MAX and size_bytes < FETCHING_BYTES_MAX
+
+    def _request(self, file: OwnedFile, offset: int) -> FileRequest:
+        return FileRequest(file, offset, min(self._piece_bytes, file.size_bytes - offset))
+
+    def _begin_piece(self, fetch: _Fetch, now: Nanoseconds) -> None:
+        fetch.untried = sorted(self._peers(), key=lambda peer: peer != self.source)
+        fetch.all_damaged = True
+        self._ask_next_peer(fetch, now)
+
+    def _ask_next_peer(self, fetch: _Fetch, now: Nanoseconds) -> None:
+        if fetch.untried:
+            fetch.peer, fetch.due = fetch.untried.pop(0), now + ANSWER_WITHIN
+            self._send(fetch.peer, fetch.request)
+            return
+        self.retry(fetch.request.file, now + (RETRY_LOST_AFTER if fetch.all_damaged else RETRY_AFTER))
+        if fetch.all_damaged:
+            self._lost(fetch.request.file)
