@@ -10,6 +10,7 @@ nav: # in the order of docs/README.md
   - Guides:
       - docs/store.md
       - docs/coordination.md
+      - docs/streams.md
       - docs/tasks.md
       - docs/command-line.md
       - docs/faults.md

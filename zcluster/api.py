@@ -33,6 +33,10 @@ if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
     from zcluster.client.kv.lease import AsyncLease, Lease
     from zcluster.coordination.services import Registration, Services
+    from zcluster.streams.aio import AsyncStream
+    from zcluster.streams.backend import StreamBackend
+    from zcluster.streams.blocking import Stream
+    from zcluster.streams.records import StreamInfo
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.pool import TaskPool
@@ -109,6 +113,25 @@ class Client:
         from zcluster.coordination.services import Services
 
         return Services(self, service)
+
+    def stream(self, name: str) -> Stream:
+        """Return the stream of this name, which its first append creates. See docs/streams.md."""
+        from zcluster.streams.blocking import Stream
+
+        return Stream(self, name)
+
+    def streams(self, *, timeout: float = 10) -> list[StreamInfo]:
+        """Describe all streams, in the order of their names."""
+        from zcluster.coordination.steps import run
+
+        return run(None, self.stream_backend.streams(timeout))
+
+    @property
+    def stream_backend(self) -> StreamBackend:
+        """The backend behind `stream` and `streams`."""
+        from zcluster.streams.cluster import ClusterStreams
+
+        return ClusterStreams(self.kv.backend)
 
     @property
     def aio(self) -> AsyncClient:
@@ -293,6 +316,25 @@ class AsyncClient:
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> AsyncLease:
         """Like `Client.lease`. Await the result, or use `async with client.aio.lease(ttl=10) as lease`."""
         return self.kv.lease(ttl, timeout=timeout)
+
+    def stream(self, name: str) -> AsyncStream:
+        """Like `Client.stream`."""
+        from zcluster.streams.aio import AsyncStream
+
+        return AsyncStream(self, name)
+
+    async def streams(self, *, timeout: float = 10) -> list[StreamInfo]:
+        """Like `Client.streams`."""
+        from zcluster.coordination.steps import run_async
+
+        return await run_async(None, self.stream_backend.streams(timeout))
+
+    @property
+    def stream_backend(self) -> StreamBackend:
+        """Like `Client.stream_backend`."""
+        from zcluster.streams.cluster import ClusterStreams
+
+        return ClusterStreams(self.kv.backend)
 
     @property
     def tasks(self) -> AsyncTasks:

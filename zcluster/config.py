@@ -83,6 +83,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     history_changes: int = 100_000  # the last changes of keys, for watchers; also bounded by checkpoint_bytes
     watchers_max: int = 10_000
     quota_bytes: int = 0  # size of the store beyond which writes that add data are refused; 0: derived from memory
+    streams_max: int = 1_000
+    streams_bytes_max: int = 4 << 30  # size of all streams, on each node, beyond which appends are refused
+    record_bytes_max: int = 1 << 20  # key and value of one record of a stream
+    stream_segment_bytes: int = 4 << 20  # a stream's newest records move from memory to a file at this size
     queue_max: int = 100_000  # tasks waiting in the router; then `submit` blocks
     attempts_max: int = 3  # starts of one task whose worker died under it
     worker_memory_bytes: int = 0  # a task that makes its processes need more is ended; 0: no limit
@@ -210,6 +214,10 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "history_changes": (16, 10_000_000),
     "watchers_max": (1, 1_000_000),
     "quota_bytes": (0, 1 << 50),
+    "streams_max": (1, 10_000),
+    "streams_bytes_max": (1024, 1 << 50),
+    "record_bytes_max": (16, 15 << 20),
+    "stream_segment_bytes": (128, 16 << 20),
     "queue_max": (1, 10_000_000),
     "attempts_max": (1, 100),
     "worker_memory_bytes": (0, 1 << 50),

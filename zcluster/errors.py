@@ -117,19 +117,25 @@ class LeaseExpired(Error):
 
 
 class Compacted(Error):
-    """The history no longer has all changes that a watch requested. Read the keys, then watch `since=revision`."""
+    """What a watch or the reader of a stream asked for is gone.
+
+    Attributes:
+        revision: for a watch: read the keys, then watch `since=revision`.
+        first, end: for a stream: the offset of its oldest record, and the offset that its next record will get.
+    """
 
     exit_code = 6
 
-    def __init__(self, revision: int = 0) -> None:
+    def __init__(self, revision: int = 0, text: str = "", first: int = 0, end: int = 0) -> None:
         super().__init__(
-            "the cluster's history no longer has all requested changes: read the keys again, then watch from "
+            text
+            or "the cluster's history no longer has all requested changes: read the keys again, then watch from "
             f"revision {revision}"
         )
-        self.revision = revision
+        self.revision, self.first, self.end = revision, first, end
 
-    def __reduce__(self) -> tuple[type[Compacted], tuple[int]]:
-        return Compacted, (self.revision,)
+    def __reduce__(self) -> tuple[type[Compacted], tuple[int, str, int, int]]:
+        return Compacted, (self.revision, str(self), self.first, self.end)
 
 
 class Timeout(Error, TimeoutError):

@@ -24,13 +24,14 @@ import msgspec
 PROTOCOL: Final = 1
 """Version of everything in this module; peers and clients exchange it in their first message."""
 
-VERSION: Final = 4
+VERSION: Final = 5
 """The newest *cluster version* that this code knows. The version fixes what replicas apply and store.
 
     1   put, get, delete, cas, append, list
     2   increment
     3   revisions of values, transactions, leases, watches
     4   listings of one revision, count, delete_prefix, ttls that outlast leaders and can be renewed, the quota
+    5   streams, and the files that hold their segments
 
 A cluster begins at version 1. Its leader raises the version through a log entry once every member has reported that
 it knows the new one. Older code stops at that entry instead of applying what it does not understand. Any change to the
@@ -50,6 +51,7 @@ WATCH: Final = 9  # body: [number, prefix, revision]; see `node.kv.watches`
 DATAGRAMS: Final = 10  # body: the client's name for `transport.datagrams`; RESULT [true]: they may be used
 WATCH_PREVIOUS: Final = 11  # as WATCH, and the answer has the previous values too; since cluster version 4
 UNWATCH: Final = 12  # body: [[number, its last request], ...]: these watches are closed; not answered
+FETCH: Final = 13  # body and RESULT: `streams.operations.Fetch` and `Fetched`; since cluster version 5
 FAULTS: Final = 16  # body: an order for the replica's network (transport.faults); RESULT: the rules in force
 VERIFY: Final = 20  # body: [index of a mark]; RESULT [index, digest of the state there, or nil: none was made]
 CHECK_FILES: Final = 21  # body: [a number that names the check]; starts it, or asks again; RESULT `node.files.Check`
@@ -120,6 +122,7 @@ E_BAD_ARGUMENTS: Final = 9  # of an operation of version 3 or later; E_BAD_REQUE
 E_LIMIT: Final = 8  # a limit that is a setting, named in the text; nothing was changed
 E_NO_SCAN: Final = 10  # this replica does not hold the revision of that listing; start again
 E_DAMAGED: Final = 11  # the data lie in a file of which no node has an intact copy
+E_CONFLICT: Final = 12  # the state is not what the operation expects; nothing was changed
 
 TTL_MS_MIN: Final = 100
 TTL_MS_MAX: Final = 30 * 24 * 3600 * 1000

@@ -53,9 +53,19 @@ def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypa
                         assert [next(changes).previous for _ in range(4)] == [None, None, b"a", b"b"]
                     with pytest.raises(zcluster.LimitReached, match="quota"):
                         client.kv.put("large", bytes(1 << 20))
+                if version > 4:
+                    check_stored_streams(client)
                 expected["n"] = b"%d" % client.kv.increment("n", number)
         finally:
             down(name)
+
+
+def check_stored_streams(client: zcluster.Client) -> None:
+    """The sample's records lie in stream segments, in its checkpoint and in its log."""
+    (info,) = client.streams()
+    assert info._replace(size_bytes=0) == ("orders", 2, 5, 30, 0, 36_500 * DAY_S, 1 << 20, True)
+    records = [(record.offset, record.key, record.value) for record in client.stream("orders").read()]
+    assert records == [(i, f"k{i % 3}" if i % 2 else None, b"%d" % i * 20) for i in range(5, 30)]
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
@@ -104,6 +114,34 @@ def test_upgrade_from_version_3_keeps_ttls_leases_and_watches(monkeypatch: pytes
             assert kv.ttl("a/ttl") == pytest.approx(DAY_S, abs=600) and lease.alive
             assert kv.delete_prefix("a/") == 3
             assert changes.next(timeout=60).value is None
+
+
+def test_streams_name_the_nodes_to_restart_until_all_know_version_5(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OLDER_VERSION", "4")
+    monkeypatch.setattr(control, "COMMANDS", {**control.DEFAULT_COMMANDS, "replica": (OLDER,)})
+    monkeypatch.setattr("zcluster.client.kv.cluster.VERSION_WAIT_NS", 1)
+    with zcluster.LocalCluster(nodes=2, workers=0, streams_max=1) as cluster, cluster.connect() as client:
+        stream, old = client.stream("s"), list(cluster.nodes)
+
+        def append_in_a_transaction() -> None:
+            transaction = client.kv.transaction()
+            transaction.put("k", b"never")
+            stream.append(b"", transaction=transaction)
+            transaction.commit()
+
+        while old:
+            for call in (lambda: stream.append(b""), append_in_a_transaction, stream.fetch, client.streams):
+                with pytest.raises(NotSupported, match=f"{' '.join(old)} still .* restart {old[0]}"):
+                    call()
+            assert client.kv.get("k") is None and cluster.verify()["equal"]
+            (cluster.directory / f"{old[0]}.new").touch()
+            cluster.restart(old.pop(0))
+        monkeypatch.setattr("zcluster.client.kv.cluster.VERSION_WAIT_NS", 60 * 10**9)
+        assert stream.fetch(timeout=60).records == []
+        assert stream.append(b"") == 0
+        with pytest.raises(zcluster.LimitReached, match="streams_max"):
+            client.stream("second").append(b"")
+        assert cluster.verify()["equal"]
 
 
 LATE = """

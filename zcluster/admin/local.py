@@ -56,6 +56,10 @@ class OtherSettings(TypedDict, total=False):
     lease_keys_max: int
     history_changes: int
     watchers_max: int
+    streams_max: int
+    streams_bytes_max: int
+    record_bytes_max: int
+    stream_segment_bytes: int
     queue_max: int
     attempts_max: int
     worker_memory_bytes: int

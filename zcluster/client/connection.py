@@ -21,6 +21,7 @@ from zcluster import wire
 from zcluster.client.channel import Channel, Shield
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import Lookup
+from zcluster.client.question import Question
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
 from zcluster.client.session import ClientSession, LogMessage
 from zcluster.config import ClusterSpec
@@ -165,6 +166,9 @@ class Slot:
     def is_done(self) -> bool:
         return self.done
 
+    def fill(self, value: Any) -> None:
+        self.value, self.done = value, True
+
 
 class ThreadConnection(Connection):
     """The connection for the threads of one process. Its Channel decides which thread drives the sockets."""
@@ -196,6 +200,23 @@ class ThreadConnection(Connection):
         if only_reads(ops):
             return self._call(lambda slot, until: self.session.read_all(ops, slot, until), timeout)
         return self._call(lambda slot, until: self.session.write_all(ops, slot, until, size_bytes), timeout)
+
+    def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
+        """See Backend.ask."""
+        timeout_ns(timeout)
+        slot = Slot()
+        question = Question(kind, body, int(wait * 1e9), slot.fill)
+        try:
+            self.with_session(question.ask)
+            self.channel.wait(slot.is_done, wait + min(timeout, 1e8))
+        finally:
+            if not slot.done:
+                with Shield(), self.channel.lock:
+                    question.withdraw()
+        answer = slot.value if slot.done else self.session.read_timeout()
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
 
     def with_session(self, action: Callable[[ClientSession, Nanoseconds], None]) -> None:
         with Shield():

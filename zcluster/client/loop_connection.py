@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from zcluster.client.channel import SocketSet, close_at_exit
 from zcluster.client.connection import Connection
+from zcluster.client.question import Question
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistency_code, only_reads, timeout_ns
 from zcluster.client.session import ClientSession, LogMessage
 from zcluster.config import ClusterSpec
@@ -99,6 +100,26 @@ class LoopConnection(Connection):
             self._flush_due = True
             self.loop.call_soon(self._end_turn)
         return future
+
+    async def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
+        """See Backend.ask."""
+        future: asyncio.Future[Any] = self.loop.create_future()
+
+        def settle(answer: Any) -> None:
+            if not future.done():  # else its task was cancelled
+                future.set_result(answer)
+
+        question = Question(kind, body, int(wait * 1e9), settle)
+        timer = self.loop.call_later(wait + timeout_ns(timeout) / 1e9, lambda: settle(self.session.read_timeout()))
+        try:
+            self.with_session(question.ask)
+            answer = await future
+        finally:
+            timer.cancel()
+            question.withdraw()
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
 
     def call_soon(self, function: Callable[..., object], *arguments: Any) -> None:
         self.loop.call_soon(function, *arguments)

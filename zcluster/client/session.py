@@ -58,12 +58,14 @@ from zcluster.client.standing import StandingRequest, StandingRequests
 from zcluster.errors import (
     Busy,
     Closed,
+    Conflict,
     Error,
     InvalidInput,
     LeaseExpired,
     LimitReached,
     NoQuorum,
     NotSupported,
+    StorageError,
     Timeout,
     TooLarge,
     Unknown,
@@ -467,6 +469,10 @@ class ClientSession:
             kind, maybe_applied=maybe_applied, advice=self._advice, reason=self._reason(), complaint=self._complaint
         )
 
+    def read_timeout(self) -> Error:
+        """Return the error for a caller that has given up waiting for the answer to a standing request."""
+        return self._timeout_error(wire.READ, maybe_applied=False)
+
     def _finish(self, token: Any, value: Any) -> None:
         self.results.append((token, value))
 
@@ -772,6 +778,10 @@ def make_error(code: int, text: str) -> Error:
         return ScanLost(text)
     if code == wire.E_NO_LEASE:
         return LeaseExpired(text)
+    if code == wire.E_CONFLICT:
+        return Conflict(text)
+    if code == wire.E_DAMAGED:
+        return StorageError(text)
     if code in (wire.E_BAD_REQUEST, wire.E_NOT_A_NUMBER, wire.E_BAD_ARGUMENTS):
         return InvalidInput(text)
     return Error(f"the cluster answered with error {code}: {text}")

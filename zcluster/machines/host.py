@@ -146,8 +146,8 @@ class SessionMachine:
 class ServiceHost(SessionMachine):
     """A `Machine` that routes each operation to the service that owns its code.
 
-    Within a frame, each service gets its own operations in one call, in their order. Services share no state, so the
-    order between them cannot be observed.
+    Every frame goes to the first service, whose tables of handlers include the operations of the others. So operations
+    run in their order, a transaction may span services, and further services cost the first one's operations nothing.
 
     Args:
         first: The service that the snapshot format stores inline. It also refuses the codes that no service owns.
@@ -158,9 +158,8 @@ class ServiceHost(SessionMachine):
     """
 
     def __init__(self, first: FirstService, others: Sequence[Service], sessions_max: int) -> None:
-        super().__init__(self._apply_shared, sessions_max)
+        super().__init__(first.apply, sessions_max)
         self._unfinished = False
-        self._finished_parts: dict[Service, list[Any]] = {}  # results so far of a frame that is `Unfinished`
         self._host(first, others)
 
     def _host(self, first: FirstService, others: Sequence[Service]) -> None:
@@ -169,13 +168,16 @@ class ServiceHost(SessionMachine):
             raise ValueError("a service is registered twice; remove one of the registrations")
         self.first, self._others, self._all = first, others, (first, *others)
         self._owners = {code: service for service in others for code in service.operations.rows}
-        self._apply_operations = self._apply_shared if others else first.apply
+        self._apply_operations = first.apply
         self._begin(self.version)
 
     def _begin(self, version: int) -> None:
         super()._begin(version)
-        for service in self._all:
+        self.first.set_version(version)
+        for service in self._others:
+            service.journal = self.first.journal
             service.set_version(version)
+            self.first.add_routes(service.routes(version))
 
     def _is_by_leader(self, code: Any) -> bool:
         row = self._owners.get(code, self.first).operations.rows.get(code)
@@ -197,33 +199,6 @@ class ServiceHost(SessionMachine):
                     return frame
         return super()._decode(data)
 
-    def _apply_shared(self, ops: list[Any]) -> list[Any]:
-        finished = self._finished_parts
-
-        def apply_once(service: Service, part: list[Any]) -> list[Any]:
-            if service not in finished:
-                finished[service] = service.apply(part)
-            return finished[service]
-
-        results = self._route(ops, apply_once)
-        finished.clear()
-        return results
-
-    def _route(self, ops: list[Any], run: Callable[[Service, list[Any]], list[Any]]) -> list[Any]:
-        """Call `run` once for each service that has operations in `ops`, and return the results in their order."""
-        first, owner_of = self.first, self._owners.get
-        owners = [
-            owner_of(op[0], first) if type(op) in (list, tuple) and op and type(op[0]) is int else first for op in ops
-        ]
-        services = dict.fromkeys(owners)
-        if len(services) == 1:
-            return run(owners[0], ops)
-        results = {
-            service: iter(run(service, [op for op, owner in zip(ops, owners, strict=True) if owner is service]))
-            for service in services
-        }
-        return [next(results[owner]) for owner in owners]
-
     def query(self, ops: list[Any]) -> bytes | None:
         """See Machine.query."""
         if type(ops) is not list or len(ops) > OPS_MAX:
@@ -231,7 +206,7 @@ class ServiceHost(SessionMachine):
         if self._unfinished:
             return None
         try:
-            results = self._route(ops, _query) if self._others else self.first.query(ops)
+            results = self.first.query(ops)
         except NotNow:
             return None
         if [OP_HASH] in ops:
@@ -245,8 +220,6 @@ class ServiceHost(SessionMachine):
     def figures(self) -> Figures:
         """See Machine.figures."""
         applied, queried, keys, _ = self.first.figures()
-        for service in self._others:
-            applied, queried = {**service.applied, **applied}, {**service.queried, **queried}
         return Figures(applied, queried, keys, len(self.sessions))
 
     def maintain(self) -> bool:
@@ -288,7 +261,7 @@ class ServiceHost(SessionMachine):
         """See Machine.restore. After an error the state is unchanged."""
         state = read_snapshot(chunks, self.first, self._others, self.sessions.sessions_max)
         self.version, self.index, self.sessions = state.version, state.last_index, state.sessions
-        self._results, self._finished_parts, self._unfinished = [], {}, False
+        self._results, self._unfinished = [], False
         self._host(state.first, state.others)
 
     def start_new_cluster(self, cluster_id: str) -> None:
@@ -303,10 +276,6 @@ class ServiceHost(SessionMachine):
         self.sessions.registrations = ended.registrations + 1 + crc32(cluster_id.encode()) % NEW_IDS
         for service in self._all:
             service.start_new_cluster()
-
-
-def _query(service: Service, ops: list[Any]) -> list[Any]:
-    return service.query(ops)
 
 
 class ClusterMachine(ServiceHost):

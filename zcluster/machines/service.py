@@ -78,12 +78,57 @@ class Capture(NamedTuple):
     close: Callable[[], None] = lambda: None
 
 
+class Routes(NamedTuple):
+    """The handlers of a service for operations in the log, in a read, and in a transaction."""
+
+    logged: Handlers
+    queries: Handlers
+    steps: Handlers
+
+
+class Journal:
+    """Makes the steps of a transaction atomic, whichever services they belong to.
+
+    A handler that a transaction may use changes its state at once, so that later steps see the change, and registers
+    how to undo it. Work that cannot be undone waits for the commit. Outside a transaction every change is final.
+    """
+
+    def __init__(self) -> None:
+        self._is_open = False
+        self._undos: list[Callable[[], object]] = []
+        self._deferred: list[Callable[[], object]] = []
+
+    def on_rollback(self, undo: Callable[[], object]) -> None:
+        """Call `undo` if the transaction fails. The latest change is undone first."""
+        if self._is_open:
+            self._undos.append(undo)
+
+    def on_commit(self, work: Callable[[], object]) -> None:
+        """Call `work` once the change is final. It must not fail."""
+        if self._is_open:
+            self._deferred.append(work)
+        else:
+            work()
+
+    def begin(self) -> None:
+        self._is_open = True
+
+    def end(self, *, committed: bool) -> None:
+        self._is_open = False
+        if self._undos or self._deferred:
+            actions = self._deferred if committed else self._undos[::-1]
+            self._undos, self._deferred = [], []
+            for action in actions:
+                action()
+
+
 class Service(ABC):
     """The base class of services. A subclass defines `operations`, `handlers`, `capture` and `restored`.
 
     Attributes:
         applied, queried: How often each operation code ran in this process. For metrics; not replicated.
         files: The immutable files that are part of the state (see `zcluster.owned_files`).
+        journal: Used by the handlers of `transaction_handlers`. All services of a machine share one.
     """
 
     operations: ClassVar[OperationSet]
@@ -92,6 +137,7 @@ class Service(ABC):
         self.applied: defaultdict[int, int] = defaultdict(int)
         self.queried: defaultdict[int, int] = defaultdict(int)
         self.files = FileSet()
+        self.journal = Journal()
         self._logged: Handlers = {}
         self._queries: Handlers = {}
 
@@ -109,10 +155,22 @@ class Service(ABC):
         rows = self.operations.rows
         return {code: handler for code, handler in self.handlers().items() if rows[code].read_only}
 
+    def transaction_handlers(self) -> Handlers:
+        """Return the handlers that a transaction of the store may use: by default none. See `Journal`."""
+        return {}
+
     def set_version(self, version: int) -> None:
         """Serve the operations of this cluster version, and treat newer ones as unknown, as older code does."""
         self._logged = self._in_force(self.handlers(), version)
         self._queries = self._in_force(self.query_handlers(), version)
+
+    def routes(self, version: int) -> Routes:
+        """Return the handlers through which another service passes this one's operations on."""
+        return Routes(
+            dict.fromkeys(self._logged, lambda op: self.apply([op])[0]),
+            dict.fromkeys(self._queries, lambda op: self.query([op])[0]),
+            self._in_force(self.transaction_handlers(), version),
+        )
 
     def _in_force(self, handlers: Handlers, version: int) -> Handlers:
         rows = self.operations.rows
@@ -127,10 +185,11 @@ class Service(ABC):
         return None
 
     def apply(self, ops: list[Any]) -> list[Any]:
-        """Run this service's operations of one committed frame in order, and return one result for each.
+        """Run operations of one committed frame in order, and return one result for each.
 
         Raises:
-            Unfinished: Allowed only if calling again with the same operations repeats no effect.
+            Unfinished: Allowed only to the first service, which sees whole frames, and only if calling again with the
+                same operations repeats no effect.
         """
         return [run_operation(op, self._logged, self.applied) for op in ops]
 

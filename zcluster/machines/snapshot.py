@@ -30,7 +30,7 @@ import msgspec
 from zcluster.checksum import crc32
 from zcluster.errors import FormatTooNew
 from zcluster.machines.api import Figures
-from zcluster.machines.service import Capture, Natural, Section, Service
+from zcluster.machines.service import Capture, Natural, Routes, Section, Service
 from zcluster.machines.sessions import Sessions, session_rows
 from zcluster.owned_files import OwnedFile
 from zcluster.wire import (
@@ -53,7 +53,7 @@ SERVICE: Final = 6
 
 
 class FirstService(Service):
-    """The service whose sections are stored inline.
+    """The service whose sections are stored inline, and through which all operations pass.
 
     Its first section is `HEADER` with [revision, further counters ...], and its last one is `END` with its key count.
     """
@@ -62,6 +62,10 @@ class FirstService(Service):
     @abstractmethod
     def revision(self) -> int:
         """The number of changes so far, which the header, OP_HASH and OP_INDEX report."""
+
+    @abstractmethod
+    def add_routes(self, routes: Routes) -> None:
+        """Pass another service's operations on to it, until the next `set_version`."""
 
     @abstractmethod
     def figures(self) -> Figures:

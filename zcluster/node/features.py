@@ -20,7 +20,7 @@ from zcluster.node.duty import LeaderDuty, S
 from zcluster.node.kv.duties import store_duties
 from zcluster.node.kv.quota import QuotaOf
 
-MODULES: Final[list[str]] = []
+MODULES: Final[list[str]] = ["zcluster.streams.feature"]
 """The modules that define a `FEATURE`, one line each. Append only: the order is part of the state hash."""
 
 

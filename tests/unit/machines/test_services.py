@@ -11,7 +11,7 @@ from zcluster import wire
 from zcluster.errors import FormatTooNew
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import StateLimits
-from zcluster.machines.service import Service, Unfinished
+from zcluster.machines.service import Service
 
 SESSION = 1 << 32 | 7
 
@@ -53,12 +53,14 @@ def test_only_leader_operations_need_no_session() -> None:
 def test_long_operation_does_not_repeat_another_services_part_of_its_frame() -> None:
     machine = new_machine(Tally())
     write(machine, 1, *([wire.OP_PUT, f"k{number}", b""] for number in range(5)))
-    ops = [ADD.code, "n", 1], [wire.OP_DELETE_PREFIX, "k"]
-    for _ in range(2):
-        with pytest.raises(Unfinished):
-            write(machine, 2, *ops)
-        assert machine.query([[TOTAL.code, "n"]]) is None
-    assert write(machine, 2, *ops) == [1, 5]
+    assert write(machine, 2, [ADD.code, "n", 1], [wire.OP_DELETE_PREFIX, "k"]) == [1, 5]
+
+
+def test_transaction_takes_only_the_operations_that_a_service_allows() -> None:
+    machine = new_machine(Tally())
+    steps = [[wire.OP_PUT, "k", b"v"], [ADD.code, "n", 1]]
+    ((code, _),) = write(machine, 1, [wire.OP_TRANSACT, wire.encode([[], steps, []])])
+    assert (code, read(machine, [wire.OP_GET, "k"], [TOTAL.code, "n"])) == (wire.E_BAD_REQUEST, [None, 0])
 
 
 def test_service_leaves_no_trace_before_its_cluster_version() -> None:

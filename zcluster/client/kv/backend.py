@@ -17,11 +17,14 @@ from typing import TYPE_CHECKING, Any
 from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops
 from zcluster.config import Settings
+from zcluster.errors import NotSupported
 
 if TYPE_CHECKING:
     from asyncio import Future
 
     from zcluster.client.kv.watch import AsyncWatch, Feed, Watch
+
+_NO_LEADER = "only a zcluster cluster answers this request"
 
 
 class BaseBackend(ABC):
@@ -67,6 +70,13 @@ class Backend(BaseBackend):
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
         """Run operations in order, and return their results. The error of an operation takes its result's place."""
 
+    def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
+        """Send a request to a duty of the leader, which may hold it for `wait` seconds, and return the answer.
+
+        Raises: Timeout, after `wait` and `timeout` together; NotSupported, if the request is not known.
+        """
+        raise NotSupported(_NO_LEADER)
+
     def new_lease(self, ttl: float) -> Lease:
         """Return a lease that has not been granted yet."""
         return Lease(self, ttl)
@@ -89,6 +99,9 @@ class AsyncBackend(BaseBackend):
 
     @abstractmethod
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> Awaitable[list[Any]]: ...
+
+    def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Awaitable[Any]:
+        raise NotSupported(_NO_LEADER)
 
     def new_lease(self, ttl: float, timeout: float = 10) -> AsyncLease:
         return AsyncLease(self, ttl, timeout)

@@ -127,6 +127,9 @@ class ClusterBackend(BaseClusterBackend, Backend):
                 results[i] = self._advise(result, first_version(ops[i][0]))
         return results
 
+    def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
+        return self._connected().ask(kind, body, wait, timeout)
+
     def _retry_unknown(self, op: Op, error: NotSupported, send: Callable[[], Any], timeout: float) -> Any:
         """Repeat `send` while a new cluster may still be raising its version. Raises: NotSupported."""
         deadline = version_deadline(op, timeout)

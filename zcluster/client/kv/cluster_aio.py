@@ -81,6 +81,9 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
                 results[i] = await asyncio.to_thread(self._advise, result, first_version(ops[i][0]))
         return results
 
+    def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Awaitable[Any]:
+        return self._connected().ask(kind, body, wait, timeout)
+
     async def _send_newer(self, send: Callable[[Op, T, float], Awaitable[Any]], op: Op, how: T, timeout: float) -> Any:
         """Send an operation, and repeat it while a new cluster may still be raising its version."""
         try:

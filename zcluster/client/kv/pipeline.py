@@ -16,10 +16,10 @@ from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 
 from zcluster import wire
 from zcluster.client.kv.lease import GRANT_BYTES, AsyncLease, HeldLease, Lease
-from zcluster.client.kv.operations import OperationBuilder, Versioned, checked_range, list_page, take_page
+from zcluster.client.kv.operations import OperationBuilder, Versioned, build_call, checked_range, list_page, take_page
 from zcluster.client.requests import OP_BYTES, Op, Ops
 from zcluster.errors import InvalidInput, TooLarge
-from zcluster.operations import TABLE
+from zcluster.operations import TABLE, Operation
 from zcluster.types import Nanoseconds
 
 T = TypeVar("T")
@@ -123,6 +123,10 @@ class Operations(ABC):
         result = self._add((list_page(prefix, after, limit), len(prefix) + len(after or "") + OP_BYTES))
         result._limit = limit
         return result
+
+    def call(self, operation: Operation, *arguments: object) -> PipelineResult[Any]:
+        """Queue a `KV.call`. A transaction takes only the operations that their service allows in one."""
+        return self._add(build_call(operation, arguments))
 
     def _add(self, sized: tuple[Op, int]) -> PipelineResult[Any]:
         op, size_bytes = sized

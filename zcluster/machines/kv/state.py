@@ -77,7 +77,7 @@ class StoreState:
     Attributes:
         undo: While a transaction runs, the previous stored value and tie of each changed key.
         reply_bytes: The size of the answer to the current frame so far.
-        alone: Whether the store has only one operation in the current frame.
+        alone: Whether the current frame has only one operation.
     """
 
     def __init__(self, key_bytes_max: int, value_bytes_max: int, limits: StateLimits) -> None:

@@ -37,6 +37,7 @@ from zcluster.machines.service import (
     Capture,
     CheckedFrame,
     Handlers,
+    Routes,
     Section,
     run_operation,
 )
@@ -94,7 +95,7 @@ class KvStore(FirstService):
         self._values = ValueOperations(state)
         self._expiry = ExpiryOperations(state, self._values)
         self._listings = RangeOperations(state)
-        self._transactions = Transactions(state)
+        self._transactions = Transactions(state, self.journal)
         self.set_version(state.version)
 
     @property
@@ -135,6 +136,12 @@ class KvStore(FirstService):
         excluded = _NOT_IN_TRANSACTIONS if version >= QUOTA_SINCE else _NOT_IN_TRANSACTIONS | {OP_LIST}
         self._transactions.steps = {code: handler for code, handler in self._logged.items() if code not in excluded}
         self._state.set_version(version)
+
+    def add_routes(self, routes: Routes) -> None:
+        """See FirstService.add_routes."""
+        self._logged |= routes.logged
+        self._queries |= routes.queries
+        self._transactions.steps |= routes.steps
 
     def handlers(self) -> Handlers:
         """See Service.handlers."""

@@ -10,6 +10,7 @@ from zcluster.machines.kv.state import (
 )
 from zcluster.machines.service import (
     Handlers,
+    Journal,
     run_operation,
 )
 from zcluster.wire import (
@@ -20,10 +21,14 @@ from zcluster.wire import (
 
 
 class Transactions:
-    """The handler for OP_TRANSACT. `steps` holds the handlers that a transaction may use."""
+    """The handler for OP_TRANSACT. `steps` holds the handlers that a transaction may use.
 
-    def __init__(self, state: StoreState) -> None:
+    The store undoes its own changes, and `journal` undoes those of other services.
+    """
+
+    def __init__(self, state: StoreState, journal: Journal) -> None:
         self._state = state
+        self._journal = journal
         self._map = state.map
         self.steps: Handlers = {}
 
@@ -40,6 +45,7 @@ class Transactions:
         before, changes = self._state.revision, self._state.changes.latest
         length, size_bytes, starts = len(changes), self._state.usage.size_bytes, self._state.leases.starts
         undo = self._state.undo = []
+        self._journal.begin()
         results: list[Any] = []
         uncounted: defaultdict[int, int] = defaultdict(int)  # a transaction is one operation
         for step in branches[0 if succeeded else 1]:
@@ -49,6 +55,7 @@ class Transactions:
         self._state.undo = None
         growth_bytes, self._state.usage.size_bytes = self._state.usage.size_bytes - size_bytes, size_bytes
         error = results[-1] if results and _is_error(results[-1]) else self._state.usage.refusal(growth_bytes)
+        self._journal.end(committed=error is None)
         if error is None:
             self._state.usage.size_bytes += growth_bytes
             return [succeeded, results]

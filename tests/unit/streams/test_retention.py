@@ -1,0 +1,114 @@
+"""Retention by age, size and consumption."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.streams.leader import Leader
+
+both_places = pytest.mark.parametrize("segment_bytes", [4 << 20, 1000], ids=["tail", "segments"])
+
+
+def hold(leader: Leader, group: str, partition: int, offset: int) -> int:
+    """Note a group's commit, and return the stream's first offset."""
+    transaction = leader.kv.transaction()
+    leader.stream_backend.hold(transaction, "s", leader.stream().info().id, group, partition, offset)
+    transaction.commit()
+    return leader.stream().info().first
+
+
+def test_configure_changes_only_what_it_names() -> None:
+    stream = Leader().stream()
+    stream.configure(max_age=1.5)
+    assert stream.configure(max_bytes=10)[-3:] == (1.5, 10, False)
+    assert stream.configure(max_age=None, until_consumed=True)[-3:] == (None, 10, True)
+    assert stream.configure(max_bytes=None) == stream.info()
+
+
+@both_places
+def test_records_go_at_their_age_without_further_writes(segment_bytes: int) -> None:
+    leader = Leader(stream_segment_bytes=segment_bytes)
+    stream = leader.stream()
+    stream.configure(max_age=100)
+    for _ in range(10):
+        stream.append(bytes(200))
+        leader.sleep(10)
+    leader.sleep(25)
+    assert stream.info().first == 3
+    index = leader.applied_index
+    leader.sleep(200)
+    assert (stream.info()[2:5], leader.contents) == ((10, 10, 0), {})
+    assert leader.applied_index - index == 7, "the leader writes only when a record is due"
+    assert stream.append(b"") == 10
+
+
+def test_new_leader_removes_what_grew_old_while_the_cluster_was_down() -> None:
+    leader = Leader()
+    leader.stream().configure(max_age=100)
+    leader.stream().append(b"")
+    leader.now += 101 * 10**9
+    leader.take_over()
+    assert leader.stream().info().first == 1
+
+
+def test_old_batch_does_not_shield_itself_behind_a_new_record_of_its_segment() -> None:
+    leader = Leader(stream_segment_bytes=10_000)
+    stream = leader.stream()
+    stream.append(b"old")
+    leader.sleep(90)
+    stream.append(bytes(10_000))
+    assert stream.configure(max_age=80).first == 1
+
+
+@both_places
+def test_size_stays_within_max_bytes_and_the_newest_append_stays(segment_bytes: int) -> None:
+    leader = Leader(stream_segment_bytes=segment_bytes)
+    stream = leader.stream()
+    stream.configure(max_bytes=3000)
+    for number in range(100):
+        stream.append(bytes(71))  # 100 bytes as it is stored
+        assert stream.info().size_bytes == min(3000, 100 * (number + 1))
+    assert len(leader.contents) <= 4
+    stream.append(bytes(5000))
+    assert [record.offset for record in stream.read()] == [100]
+
+
+@both_places
+def test_until_consumed_removes_what_every_partition_of_every_group_has_passed(segment_bytes: int) -> None:
+    leader = Leader(stream_segment_bytes=segment_bytes)
+    stream = leader.stream()
+    stream.configure(until_consumed=True)
+    stream.append_all([bytes(200)] * 10)
+    assert [hold(leader, *holder, 0) for holder in [("a", 0), ("a", 1), ("b", 0)]] == [0, 0, 0]
+    leader.take_over()
+    assert [hold(leader, "a", 0, 9), hold(leader, "b", 0, 4), hold(leader, "a", 1, 7)] == [0, 0, 4]
+    transaction = leader.kv.transaction()
+    leader.stream_backend.release(transaction, "s", "b")
+    transaction.commit()
+    assert stream.info().first == 7
+
+
+def test_until_consumed_keeps_unread_records_beyond_their_age_and_size() -> None:
+    leader = Leader()
+    stream = leader.stream()
+    stream.configure(max_age=10, max_bytes=100, until_consumed=True)
+    for _ in range(5):
+        stream.append(bytes(200))
+    leader.sleep(20)
+    assert stream.info().first == 0, "no group has read them"
+    assert hold(leader, "a", 0, 2) == 2
+    stream.append(b"young")
+    assert hold(leader, "a", 0, 6) == 5, "consumed, but within both limits"
+
+
+def test_hold_of_a_deleted_stream_does_not_reach_its_successor() -> None:
+    leader = Leader()
+    stream = leader.stream()
+    old_id = stream.configure().id
+    stream.delete()
+    stream.configure(until_consumed=True)
+    stream.append(b"unread")
+    transaction = leader.kv.transaction()
+    leader.stream_backend.hold(transaction, "s", old_id, "a", 0, 1)
+    transaction.commit()
+    assert stream.info().first == 0

@@ -1,0 +1,51 @@
+"""Streams: named sequences of records, replicated by the same log as the keys and kept on disk. See docs/streams.md.
+
+An append is an operation of the state machine, so sessions, transactions and both engines need nothing new. Its records
+gather in the stream's *tail*, which is ordinary state. A large tail is *sealed* into an immutable file, a *stream
+segment*, which the node writes, checks, transfers and backs up (`zcluster.owned_files`).
+
+    shared      records      the values that callers see
+                blocks       the formats of records, blocks and stream segments
+                operations   the operations and the read request, as they are sent
+
+    replica     state        one stream: its tail, the rows of its segments, its retention
+                service      all streams: the handlers, the limits, sealing; `sections` is its part of a checkpoint
+                fetches      the leader answers readers
+                upkeep       the leader logs the limits, and the time for `max_age`
+                feature      registers these
+
+    client      blocking     `Stream` and `Reader`; `aio` has their async twins
+                handle       the logic that both share; `arguments` has the checks
+                backend      the interface to a system that holds streams; `cluster` is a zcluster cluster's
+
+Replicas import this package too, so each public name is imported on first use.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from zcluster.streams.aio import AsyncReader, AsyncStream
+    from zcluster.streams.blocking import Reader, Stream
+    from zcluster.streams.records import Page, Record, StreamInfo
+
+__all__ = ["AsyncReader", "AsyncStream", "Page", "Reader", "Record", "Stream", "StreamInfo"]
+
+_MODULES = {
+    "AsyncReader": "aio",
+    "AsyncStream": "aio",
+    "Page": "records",
+    "Reader": "blocking",
+    "Record": "records",
+    "Stream": "blocking",
+    "StreamInfo": "records",
+}
+
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
+
+    def __getattr__(name: str) -> object:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

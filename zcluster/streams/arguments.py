@@ -1,0 +1,122 @@
+"""Checks of the arguments of a stream's methods, which raise WrongType, InvalidInput or TooLarge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from types import EllipsisType
+from typing import Any, Final
+
+from zcluster.client.kv.pipeline import Operations
+from zcluster.client.requests import text
+from zcluster.errors import InvalidInput, TooLarge, WrongType
+from zcluster.streams.operations import NAME_BYTES_MAX, NUMBER_MAX
+from zcluster.streams.records import NewRecords, RetentionChange
+
+SECONDS_MAX: Final = 1e12
+
+Item = bytes | tuple[str | None, bytes]
+"""A record to append: a value, or a key and a value."""
+
+
+def checked_name(name: object, what: str = "a stream's name") -> str:
+    plain = text(name, what)
+    if not plain or not plain.isprintable() or len(plain.encode()) > NAME_BYTES_MAX:
+        raise InvalidInput(f"{what} must be printable text of 1 to {NAME_BYTES_MAX} bytes, not {plain[:300]!r}")
+    return plain
+
+
+def checked_number(number: object, what: str, least: int = 0) -> int:
+    if isinstance(number, bool) or not isinstance(number, int):
+        raise WrongType(f"{what} must be a whole number, not {type(number).__name__}")
+    if not least <= number <= NUMBER_MAX:
+        raise InvalidInput(f"{what} must be from {least} to {NUMBER_MAX}, not {number}")
+    return int(number)
+
+
+def checked_expect(expect: object) -> int | None:
+    return None if expect is None else checked_number(expect, "expect")
+
+
+def checked_seconds(seconds: object, what: str) -> float:
+    """Check a duration of 0 or more. Infinity becomes a very long time."""
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        raise WrongType(f"{what} must be a number of seconds, not {type(seconds).__name__}")
+    if not seconds >= 0:
+        raise InvalidInput(f"{what} must be 0 or more seconds, not {seconds}")
+    return min(seconds, SECONDS_MAX)
+
+
+def checked_start(start: object) -> int | datetime | None:
+    """Check where a read starts. A time without a time zone is local time, as for `datetime.timestamp`."""
+    if start is None:
+        return None
+    if isinstance(start, datetime):
+        try:
+            return start if start.utcoffset() is not None else start.astimezone()
+        except (ValueError, OverflowError, OSError):
+            raise InvalidInput(f"start: {start} cannot be read as local time; give it a time zone") from None
+    if isinstance(start, bool) or not isinstance(start, int):
+        raise WrongType(f"start must be an offset, a datetime or None, not {type(start).__name__}")
+    return checked_number(start, "start")
+
+
+def checked_transaction(transaction: object) -> Operations:
+    if not isinstance(transaction, Operations):
+        raise WrongType(f"transaction must come from kv.transaction(), not be a {type(transaction).__name__}")
+    return transaction
+
+
+def checked_retention(
+    max_age: float | EllipsisType | None, max_bytes: int | EllipsisType | None, until_consumed: bool | EllipsisType
+) -> RetentionChange:
+    change = RetentionChange()
+    if max_age is not ...:
+        change["max_age"] = None if max_age is None else checked_seconds(max_age, "max_age")
+        if max_age == 0:
+            raise InvalidInput("max_age must be above 0 seconds, or None for no limit")
+    if max_bytes is not ...:
+        change["max_bytes"] = None if max_bytes is None else checked_number(max_bytes, "max_bytes", least=1)
+    if until_consumed is not ...:
+        if type(until_consumed) is not bool:
+            raise WrongType(f"until_consumed must be True or False, not {until_consumed!r}")
+        change["until_consumed"] = until_consumed
+    return change
+
+
+def checked_record(key: object, value: object, bytes_max: int) -> NewRecords:
+    plain_key, plain_value = _checked_pair(key, value, bytes_max)
+    return NewRecords(None if plain_key is None else [plain_key], [plain_value])
+
+
+def checked_records(records: Iterable[Item], bytes_max: int) -> NewRecords:
+    """Check a batch. The usual ones, plain values or plain pairs, take no Python code for each record."""
+    if isinstance(records, str | bytes | bytearray | Mapping) or not isinstance(records, Iterable):
+        raise WrongType(f"append_all takes a list of values or of (key, value) pairs, not {type(records).__name__}")
+    items: list[Any] = list(records)
+    types = set(map(type, items))
+    if types <= {bytes} and max(map(len, items), default=0) <= bytes_max:
+        return NewRecords(None, items)
+    if types == {tuple} and set(map(len, items)) == {2}:
+        keys, values = map(list, zip(*items, strict=True))
+        if _are_plain(keys, values, bytes_max):
+            return NewRecords(keys, values)
+    pairs = [item if isinstance(item, tuple) and len(item) == 2 else (None, item) for item in items]
+    plain = [_checked_pair(key, value, bytes_max) for key, value in pairs]
+    return NewRecords([key for key, _ in plain], [value for _, value in plain])
+
+
+def _are_plain(keys: list[Any], values: list[Any], bytes_max: int) -> bool:
+    if set(map(type, keys)) != {str} or set(map(type, values)) != {bytes} or not all(map(str.isascii, keys)):
+        return False
+    return max(map(len, keys)) + max(map(len, values)) <= bytes_max
+
+
+def _checked_pair(key: object, value: object, bytes_max: int) -> tuple[str | None, bytes]:
+    if not isinstance(value, bytes):
+        raise WrongType(f"a record's value must be bytes, not {type(value).__name__}")
+    plain_key = None if key is None else text(key, "a record's key")
+    size_bytes = len(value) + (len(plain_key.encode()) if plain_key else 0)
+    if size_bytes > bytes_max:
+        raise TooLarge(f"a record has {size_bytes} bytes, and record_bytes_max is {bytes_max}; nothing was appended")
+    return plain_key, bytes(value)

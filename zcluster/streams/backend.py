@@ -1,0 +1,119 @@
+"""The interface between the handles (`Stream`, `AsyncStream`) and the system that holds the records.
+
+    streams.cluster     a zcluster cluster
+    adapters.nats       NATS JetStream
+
+A backend is written once for threads and event loops. Its methods are recipes (`coordination.steps`) that yield one
+`call` for each request. An instance is bound to either a blocking or an async connection, and the matching driver
+carries its calls out. The handles check all arguments first.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from datetime import datetime
+from typing import ParamSpec
+
+from zcluster.client.kv.pipeline import Operations, PipelineResult
+from zcluster.coordination.steps import Step, Steps
+from zcluster.errors import NotSupported
+from zcluster.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
+
+P = ParamSpec("P")
+
+
+def call(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> Step:
+    """Make a step that calls `function`, which blocks or returns an awaitable. The step does not use the store."""
+    return lambda kv, seconds: function(*args, **kwargs)
+
+
+class StreamBackend(ABC):
+    """The streams of one system. Every `timeout` is in seconds.
+
+    Attributes:
+        record_bytes_max: The limit on a record's key and value together, which the handles check.
+    """
+
+    record_bytes_max: int
+
+    @abstractmethod
+    def append(
+        self, name: str, records: NewRecords, expect: int | None, timeout: float, stream_id: int = NO_STREAM
+    ) -> Steps[range]:
+        """Append the records atomically and at most once, creating the stream if needed. Return their offsets.
+
+        Without records, change nothing and return the empty range at the stream's end.
+
+        Raises:
+            Conflict: The first offset would not be `expect`, or `stream_id` is neither NO_STREAM nor the stream's.
+            LimitReached, TooLarge: See `Stream.append`.
+        """
+
+    @abstractmethod
+    def fetch(
+        self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float
+    ) -> Steps[Page]:
+        """Read about a megabyte of records, and at least one if there is one.
+
+        Args:
+            start: An offset, a time with a time zone (the first record that is not older), or None (the oldest record).
+            stream_id: The id that the stream must have, or NO_STREAM for any. A missing stream counts as empty.
+            wait: The longest time to wait for a record, in addition to `timeout`. An empty page may come earlier. If
+                this is 0, the page's `end` covers every append that was acknowledged before the call.
+
+        Raises: Compacted, made by `records.compacted`.
+        """
+
+    @abstractmethod
+    def info(self, name: str, timeout: float) -> Steps[StreamInfo]:
+        """Describe a stream, which need not exist."""
+
+    @abstractmethod
+    def streams(self, timeout: float) -> Steps[list[StreamInfo]]:
+        """Describe all streams, in the order of their names."""
+
+    @abstractmethod
+    def configure(self, name: str, change: RetentionChange, timeout: float) -> Steps[StreamInfo]:
+        """Change the retention, creating the stream if needed."""
+
+    @abstractmethod
+    def trim(self, name: str, before: int, stream_id: int, timeout: float) -> Steps[int]:
+        """Remove the records below an offset, and return the stream's first offset.
+
+        Raises: InvalidInput (`before` is beyond the end), Conflict (`stream_id` is neither NO_STREAM nor the stream's).
+        """
+
+    @abstractmethod
+    def delete(self, name: str, timeout: float) -> Steps[bool]:
+        """Delete a stream, and return whether it existed."""
+
+    # -- parts of a transaction: these only queue an operation --------------------------------------------------------
+    def append_in(
+        self, transaction: Operations, name: str, record: NewRecords, expect: int | None
+    ) -> PipelineResult[int]:
+        """Queue the append of one record."""
+        raise NotSupported(_NO_TRANSACTIONS)
+
+    def append_all_in(
+        self, transaction: Operations, name: str, records: NewRecords, expect: int | None
+    ) -> PipelineResult[range]:
+        """Queue an `append`."""
+        raise NotSupported(_NO_TRANSACTIONS)
+
+    def hold(self, transaction: Operations, name: str, stream_id: int, group: str, partition: int, offset: int) -> None:
+        """Queue the note that a partition of a group has consumed the records below `offset`, for `until_consumed`.
+
+        The note is ignored unless the stream has this id. A backend without `until_consumed` queues nothing.
+        """
+        return
+
+    def release(self, transaction: Operations, name: str, group: str) -> None:
+        """Queue the removal of all that `hold` has noted for a group."""
+        return
+
+
+_NO_TRANSACTIONS = (
+    "these streams and the keys are in different systems, so an append cannot be part of a transaction; "
+    "append after the commit, or keep the stream in a zcluster cluster"
+)

@@ -1,0 +1,177 @@
+"""`Stream` and `Reader`, the blocking facades of a stream."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+from types import EllipsisType
+from typing import Self, overload
+
+from zcluster.client.kv.pipeline import Operations, PipelineResult
+from zcluster.coordination.steps import run
+from zcluster.streams.arguments import Item, checked_retention
+from zcluster.streams.handle import BaseReader, BaseStream
+from zcluster.streams.records import NO_STREAM, Page, Record, StreamInfo
+
+
+class Stream(BaseStream):
+    """A named sequence of records that grows at its end. Get one with `client.stream(name)`; see docs/streams.md.
+
+    The first append or `configure` creates the stream; until then it reads as empty. A `Stream` is thread-safe, and
+    can be pickled. Every call takes a `timeout` in seconds, and raises the errors of the store's calls: after the
+    timeout a read raises Timeout, and a write raises Unknown, or NoQuorum if it was certainly not applied.
+    """
+
+    @overload
+    def append(
+        self,
+        value: bytes,
+        *,
+        key: str | None = None,
+        expect: int | None = None,
+        transaction: None = None,
+        timeout: float = 10,
+    ) -> int: ...
+    @overload
+    def append(
+        self, value: bytes, *, key: str | None = None, expect: int | None = None, transaction: Operations
+    ) -> PipelineResult[int]: ...
+    def append(
+        self,
+        value: bytes,
+        *,
+        key: str | None = None,
+        expect: int | None = None,
+        transaction: Operations | None = None,
+        timeout: float = 10,
+    ) -> int | PipelineResult[int]:
+        """Append one record, and return its offset once it is as durable as a put.
+
+        Args:
+            key: A consumer group hands out the records of one key in order.
+            expect: The offset that the record must get.
+            transaction: Queue the append in this `kv.transaction()`, and return a placeholder for the offset. The
+                record is appended together with the transaction's other operations, or not at all.
+
+        Raises:
+            Conflict: The record would not get the offset `expect`.
+            TooLarge: Its key and value exceed `record_bytes_max`.
+            LimitReached: The streams have reached `streams_max` or `streams_bytes_max`, or the disk is nearly full.
+        """
+        if transaction is not None:
+            return self._append_in(transaction, value, key, expect)
+        return run(None, self._append(value, key, expect, timeout))
+
+    @overload
+    def append_all(
+        self, records: Iterable[Item], *, expect: int | None = None, transaction: None = None, timeout: float = 10
+    ) -> range: ...
+    @overload
+    def append_all(
+        self, records: Iterable[Item], *, expect: int | None = None, transaction: Operations
+    ) -> PipelineResult[range]: ...
+    def append_all(
+        self,
+        records: Iterable[Item],
+        *,
+        expect: int | None = None,
+        transaction: Operations | None = None,
+        timeout: float = 10,
+    ) -> range | PipelineResult[range]:
+        """Append all of the records or none, and return their consecutive offsets. See `append`.
+
+        Args:
+            records: Values, or `(key, value)` pairs; up to 16 MiB in all.
+            expect: The offset that the first record must get.
+        """
+        if transaction is not None:
+            return self._append_all_in(transaction, records, expect)
+        return run(None, self._append_all(records, expect, timeout))
+
+    def read(self, start: int | datetime | None = None, *, follow: bool = False, timeout: float = 10) -> Reader:
+        """Return an iterator over the records, which sees all that were acknowledged before this call.
+
+        Args:
+            start: An offset, or a time (the first record that is not older). By default the oldest record.
+            follow: At the end of the stream, wait for further records. Such a reader also waits through outages.
+            timeout: The limit on each request of a reader that does not follow.
+
+        The iterator raises Compacted if the next record has been removed, if `start` lies beyond the end, or if the
+        stream was deleted. The error's `first` and `end` are the offsets that exist.
+        """
+        return Reader(self, start, follow, timeout)
+
+    def fetch(
+        self, start: int | datetime | None = None, *, stream_id: int = NO_STREAM, wait: float = 0, timeout: float = 10
+    ) -> Page:
+        """Read about a megabyte of records in one request. `read` is a loop around this call.
+
+        Args:
+            start: As for `read`.
+            stream_id: The `stream_id` of an earlier page. Compacted is raised if that stream has been deleted.
+            wait: If there is no record at `start` yet, wait up to this many seconds, and at most two, for one.
+        """
+        return run(None, self._fetch(start, stream_id, wait, timeout))
+
+    def info(self, *, timeout: float = 10) -> StreamInfo:
+        """Return the stream's offsets, size and retention."""
+        return run(None, self.backend.info(self.name, timeout))
+
+    def configure(
+        self,
+        *,
+        max_age: float | EllipsisType | None = ...,
+        max_bytes: int | EllipsisType | None = ...,
+        until_consumed: bool | EllipsisType = ...,
+        timeout: float = 10,
+    ) -> StreamInfo:
+        """Change the retention, creating the stream if needed, and return its description.
+
+        A new stream keeps everything. An argument that is left out keeps its value, and None removes a limit.
+
+        Args:
+            max_age: Remove records that are older than this many seconds.
+            max_bytes: Remove the oldest records while the stream is larger.
+            until_consumed: Remove no record before all consumer groups have committed it. Without another limit,
+                remove it as soon as they have.
+        """
+        change = checked_retention(max_age, max_bytes, until_consumed)
+        return run(None, self.backend.configure(self.name, change, timeout))
+
+    def trim(self, before: int, *, timeout: float = 10) -> int:
+        """Remove the records below an offset, whether or not they were consumed. Return the stream's first offset.
+
+        Raises: InvalidInput, if `before` lies beyond the end.
+        """
+        return run(None, self._trim(before, timeout))
+
+    def delete(self, *, timeout: float = 10) -> bool:
+        """Delete the stream with its records and its retention, and return whether it existed.
+
+        The next append creates a new stream, whose offsets start at 0. Readers of the old one get Compacted.
+        """
+        return run(None, self.backend.delete(self.name, timeout))
+
+
+class Reader(BaseReader):
+    """An iterator over a stream's records, for one thread at a time. Get one with `Stream.read`."""
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Record:
+        if self._records and not self._closed:
+            return self._records.popleft()
+        return self.next()
+
+    def next(self, timeout: float | None = None) -> Record:
+        """Return the next record.
+
+        Raises:
+            Timeout: None has arrived within `timeout` seconds. The reader can be used further.
+            StopIteration: The reader is closed, or has reached the end and does not follow.
+        """
+        record = run(None, self._advance(timeout))
+        if record is None:
+            raise StopIteration
+        return record

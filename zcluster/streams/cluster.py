@@ -1,0 +1,119 @@
+"""The backend of a zcluster cluster. It shares the store's connection, and with it the session and the batching."""
+
+from __future__ import annotations
+
+import math
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from zcluster import wire
+from zcluster.client.kv.backend import AsyncBackend, Backend
+from zcluster.client.kv.operations import decode
+from zcluster.client.kv.pipeline import Operations, PipelineResult
+from zcluster.client.requests import OP_BYTES
+from zcluster.coordination.steps import Steps
+from zcluster.errors import NotSupported, TooLarge
+from zcluster.operations import Operation
+from zcluster.streams import operations
+from zcluster.streams.backend import StreamBackend, call
+from zcluster.streams.blocks import decode_records, encode_payload
+from zcluster.streams.operations import PAYLOAD_BYTES_MAX, WAIT_MS_MAX, Fetch, Fetched
+from zcluster.streams.records import (
+    NO_STREAM,
+    NewRecords,
+    Page,
+    RetentionChange,
+    StreamInfo,
+    compacted,
+    milliseconds_of,
+)
+
+
+class ClusterStreams(StreamBackend):
+    """The streams of the cluster behind a blocking or an async backend of the store."""
+
+    def __init__(self, store: Backend | AsyncBackend) -> None:
+        self.store = store
+        self.record_bytes_max = store.settings.record_bytes_max
+
+    def append(
+        self, name: str, records: NewRecords, expect: int | None, timeout: float, stream_id: int = NO_STREAM
+    ) -> Steps[range]:
+        payload, count = _payload(records), len(records.values)
+        op = operations.APPEND.code, name, payload, count, expect, stream_id
+        first: int = yield call(self.store.write, op, len(name) + len(payload) + 2 * OP_BYTES, timeout)
+        return range(first, first + count)
+
+    def fetch(
+        self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float
+    ) -> Steps[Page]:
+        offset, time_ms = (None, max(0, milliseconds_of(start))) if isinstance(start, datetime) else (start, None)
+        wait_ms = math.ceil(min(wait * 1000, WAIT_MS_MAX))
+        body = wire.encode(Fetch(name, stream_id, offset, time_ms, wait_ms))
+        ask = call(self.store.ask, wire.FETCH, body, wait_ms / 1000, timeout)
+        try:
+            answer = yield ask
+        except NotSupported:
+            answer = None
+        if answer is None:
+            yield from self.info(name, timeout)  # waits for a new cluster's version, or names the nodes to restart
+            answer = yield ask
+        page = msgspec.convert(answer, Fetched)
+        if page.start is None:
+            raise compacted(name, start, page.first, page.end, deleted=stream_id not in (NO_STREAM, page.stream_id))
+        return Page(page.stream_id, page.start, decode_records(page.index, page.payloads, page.start), page.end)
+
+    def info(self, name: str, timeout: float) -> Steps[StreamInfo]:
+        info: StreamInfo = yield from self._run(operations.INFO, name, timeout=timeout)
+        return info
+
+    def streams(self, timeout: float) -> Steps[list[StreamInfo]]:
+        infos: list[StreamInfo] = yield from self._run(operations.LIST, timeout=timeout)
+        return infos
+
+    def configure(self, name: str, change: RetentionChange, timeout: float) -> Steps[StreamInfo]:
+        max_age_ms = math.ceil((change["max_age"] or 0) * 1000) if "max_age" in change else None
+        max_bytes = (change["max_bytes"] or 0) if "max_bytes" in change else None
+        retention = max_age_ms, max_bytes, change.get("until_consumed")
+        info: StreamInfo = yield from self._run(operations.CONFIGURE, name, *retention, timeout=timeout)
+        return info
+
+    def trim(self, name: str, before: int, stream_id: int, timeout: float) -> Steps[int]:
+        return int((yield from self._run(operations.TRIM, name, before, stream_id, timeout=timeout)))
+
+    def delete(self, name: str, timeout: float) -> Steps[bool]:
+        return bool((yield from self._run(operations.DELETE, name, timeout=timeout)))
+
+    def _run(self, operation: Operation, *arguments: object, timeout: float) -> Steps[Any]:
+        op = operation.code, *arguments
+        if operation.read_only:
+            return decode(op, (yield call(self.store.read, op, "linearizable", timeout)))
+        return decode(op, (yield call(self.store.write, op, operations.NAME_BYTES_MAX + OP_BYTES, timeout)))
+
+    def append_in(
+        self, transaction: Operations, name: str, record: NewRecords, expect: int | None
+    ) -> PipelineResult[int]:
+        return transaction.call(operations.APPEND, name, _payload(record), 1, expect)
+
+    def append_all_in(
+        self, transaction: Operations, name: str, records: NewRecords, expect: int | None
+    ) -> PipelineResult[range]:
+        return transaction.call(operations.APPEND_ALL, name, _payload(records), len(records.values), expect)
+
+    def hold(self, transaction: Operations, name: str, stream_id: int, group: str, partition: int, offset: int) -> None:
+        transaction.call(operations.HOLD, name, stream_id, group, partition, offset)
+
+    def release(self, transaction: Operations, name: str, group: str) -> None:
+        transaction.call(operations.RELEASE, name, group)
+
+
+def _payload(records: NewRecords) -> bytes:
+    payload = encode_payload(records)
+    if len(payload) > PAYLOAD_BYTES_MAX:
+        raise TooLarge(
+            f"these {len(records.values)} records take {len(payload)} bytes, and one append holds at most "
+            f"{PAYLOAD_BYTES_MAX}; nothing was appended. Split them among several calls"
+        )
+    return payload

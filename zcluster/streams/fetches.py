@@ -1,0 +1,186 @@
+"""The leader duty that answers readers: from a stream's tail, from a stream segment, or after the next append. Pure.
+
+    FETCH --(read barrier)--> records in the tail     -> reply
+                              records in a segment    -> the replica reads the file in a thread, and replies
+                              no record yet           -> parked until an append, or until its wait is over
+
+Only applied, and hence committed, records are sent. A reader that may wait and names the stream's id skips the barrier
+unless it would be refused: committed records are the same on every leader, and a leader that lags only delays them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+from zcluster import wire
+from zcluster.errors import Busy, InvalidInput
+from zcluster.node.duty import LeaderDuty, ReplicaView, Stage, Work
+from zcluster.node.requests import Parked, Reply, Waiter
+from zcluster.owned_files import ReadAt
+from zcluster.streams.blocks import Blocks, SegmentFile
+from zcluster.streams.operations import VERSION, Fetch, Fetched
+from zcluster.streams.records import NO_STREAM
+from zcluster.streams.service import Streams
+from zcluster.streams.state import Head, Segment, StreamState
+from zcluster.types import MS, NEVER, Nanoseconds
+
+PAGE_BYTES: Final = 1 << 20
+EXPIRY_STEP: Final[Nanoseconds] = 20 * MS
+"""Waits end at multiples of this, so that many readers cost few passes over the parked requests."""
+
+_decode_fetch = msgspec.msgpack.Decoder(Fetch).decode
+
+
+class Waiting(NamedTuple):
+    """A parked request."""
+
+    waiter: Waiter
+    fetch: Fetch
+    until: Nanoseconds
+
+
+class Readers(NamedTuple):
+    """The parked requests of one stream, and the stream's id and end when the first of them arrived."""
+
+    position: tuple[int, int]
+    requests: list[Waiting]
+
+
+class Fetches(LeaderDuty[Streams]):
+    """Answers FETCH requests. At most `parked_max` wait at a time."""
+
+    stage = Stage.LAST
+    request_kinds = (wire.FETCH,)
+
+    def __init__(self, service: Streams, parked_max: int) -> None:
+        super().__init__(service)
+        self._parked_max = parked_max
+        self._parked: dict[str, Readers] = {}
+        self._parked_count = 0
+        self._change_count = 0
+        self._expire_at: Nanoseconds = NEVER
+
+    def take(self, replica: ReplicaView, waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Reply | None:
+        """See LeaderDuty.take."""
+        replica.check_leader()
+        if replica.version < VERSION:
+            raise InvalidInput(f"streams need cluster version {VERSION}")
+        try:
+            fetch = _decode_fetch(body)
+        except wire.DecodeError:
+            return Reply(waiter, wire.FAILED, wire.encode([wire.E_BAD_ARGUMENTS, "not a request for records"]))
+        if fetch.wait_ms and self._parked_count >= self._parked_max:
+            raise Busy(f"{self._parked_count} readers are waiting for records, as many as the setting watchers_max")
+        until = -(-(now + fetch.wait_ms * MS) // EXPIRY_STEP) * EXPIRY_STEP if fetch.wait_ms else 0
+        request = Waiting(waiter, fetch, until)
+        if fetch.wait_ms and fetch.stream_id and not _is_gone(self._stream(fetch.name).head, fetch):
+            return self._answer(replica, request)
+        replica.after_barrier(waiter, Parked(partial(self._answer, replica, request)))
+        return None
+
+    def next_deadline(self) -> Nanoseconds:
+        return self._expire_at
+
+    def turn(self, replica: ReplicaView) -> Work | None:
+        """Answer the readers of the streams that have changed, and those whose wait is over."""
+        if not self._parked:
+            return None
+        if replica.now >= self._expire_at:
+            names, self._expire_at = list(self._parked), NEVER
+        elif self._change_count != self.service.change_count:
+            names = [name for name, readers in self._parked.items() if readers.position != self._position(name)]
+        else:
+            return None
+        self._change_count = self.service.change_count
+        replies = []
+        for name in names:
+            readers = self._parked.pop(name)
+            self._parked_count -= len(readers.requests)
+            replies += self._answer_all(replica, readers.requests, unchanged=readers.position == self._position(name))
+        if not self._parked:
+            self._expire_at = NEVER
+        return Work(replies=replies)
+
+    def step_down(self) -> Sequence[Waiter]:
+        waiters = [request.waiter for readers in self._parked.values() for request in readers.requests]
+        self._parked, self._parked_count, self._expire_at = {}, 0, NEVER
+        return waiters
+
+    def _stream(self, name: str) -> StreamState:
+        return self.service.streams.get(name) or StreamState(Head(name, NO_STREAM))
+
+    def _position(self, name: str) -> tuple[int, int]:
+        stream = self.service.streams.get(name)
+        return (stream.head.id, stream.head.end) if stream else (NO_STREAM, 0)
+
+    def _answer_all(self, replica: ReplicaView, requests: list[Waiting], *, unchanged: bool) -> list[Reply]:
+        """Answer one stream's parked requests, or park them again. Equal requests share one encoded answer."""
+        replies: list[Reply] = []
+        bodies: dict[Fetch, bytes] = {}
+        for request in requests:
+            if unchanged and replica.now < request.until:
+                self._park(request)
+            elif request.fetch in bodies:
+                replies.append(Reply(request.waiter, wire.RESULT, bodies[request.fetch]))
+            elif reply := self._answer(replica, request):
+                bodies[request.fetch] = reply.body
+                replies.append(reply)
+        return replies
+
+    def _answer(self, replica: ReplicaView, request: Waiting) -> Reply | None:
+        """Return the reply, or None if the request is parked or a file is being read for it."""
+        waiter, fetch, until = request
+        stream = self._stream(fetch.name)
+        head = stream.head
+        if _is_gone(head, fetch):
+            return Reply(waiter, wire.RESULT, wire.encode(Fetched(head.id, head.first, head.end, None)))
+        if fetch.offset is None and fetch.time_ms is not None:
+            segment = stream.segment_since(fetch.time_ms)
+        else:
+            segment = stream.segment_holding(head.first if fetch.offset is None else fetch.offset)
+        if segment is not None:
+            frozen = msgspec.structs.replace(head)
+            replica.read_file(waiter, segment.file, partial(_read_segment, frozen, fetch, segment))
+            return None
+        page = _page(head, fetch, stream.tail)
+        if page.start == head.end and fetch.wait_ms and replica.now < until and replica.leading_term is not None:
+            self._park(request)
+            return None
+        return Reply(waiter, wire.RESULT, wire.encode(page))
+
+    def _park(self, request: Waiting) -> None:
+        name = request.fetch.name
+        self._parked.setdefault(name, Readers(self._position(name), [])).requests.append(request)
+        self._parked_count += 1
+        self._expire_at = min(self._expire_at, request.until)
+
+
+def _is_gone(head: Head, fetch: Fetch) -> bool:
+    """Return whether the stream certainly lacks the start of what is asked for."""
+    if fetch.stream_id not in (NO_STREAM, head.id):
+        return True
+    if fetch.offset is not None:
+        return not head.first <= fetch.offset <= head.end
+    return fetch.time_ms is not None and fetch.time_ms <= head.trimmed_ms
+
+
+def _page(head: Head, fetch: Fetch, blocks: Blocks | SegmentFile) -> Fetched:
+    """Answer from the blocks in which the fetch starts."""
+    if fetch.offset is None and fetch.time_ms is not None:
+        number = blocks.index.since(fetch.time_ms)
+        start = blocks.index[number].offset if number < len(blocks.index) else head.end
+        if start < head.first:  # a trim has ended within this block or its span
+            return Fetched(head.id, head.first, head.end, None)
+    else:
+        start = head.first if fetch.offset is None else fetch.offset
+        number = len(blocks.index) if start == head.end else blocks.index.holding(start)
+    return Fetched(head.id, head.first, head.end, start, *blocks.slice(number, PAGE_BYTES))
+
+
+def _read_segment(head: Head, fetch: Fetch, segment: Segment, read_at: ReadAt) -> bytes:
+    """Return the encoded answer from a file. This runs in a thread, so its arguments must not change."""
+    return wire.encode(_page(head, fetch, SegmentFile(read_at, segment.file.size_bytes, segment.block_count)))

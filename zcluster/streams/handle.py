@@ -1,0 +1,152 @@
+"""The parts of a stream's handle and of its reader that threads and event loops share, as recipes."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Any, Final, Protocol, Self
+
+from zcluster.client.kv.pipeline import PipelineResult
+from zcluster.client.requests import timeout_ns
+from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
+from zcluster.errors import Error, Timeout
+from zcluster.streams.arguments import (
+    Item,
+    checked_expect,
+    checked_name,
+    checked_number,
+    checked_record,
+    checked_records,
+    checked_seconds,
+    checked_start,
+    checked_transaction,
+)
+from zcluster.streams.backend import StreamBackend
+from zcluster.streams.records import NO_STREAM, Page, Record
+
+WAIT_S: Final = 2.0
+"""The longest wait of one fetch of a reader, after which it notices that it has been closed."""
+
+
+class StreamClient(Protocol):
+    """The part of `Client` and `AsyncClient` that streams use."""
+
+    @property
+    def kv(self) -> Any: ...
+
+    @property
+    def stream_backend(self) -> StreamBackend: ...
+
+
+class BaseStream:
+    """The base of `Stream` and `AsyncStream`.
+
+    Attributes:
+        client: The client that it came from.
+        name: The stream's name.
+    """
+
+    def __init__(self, client: StreamClient, name: str) -> None:
+        self.client = client
+        self.name = checked_name(name)
+
+    @property
+    def backend(self) -> StreamBackend:
+        """The client's backend, which is another one in a forked child."""
+        return self.client.stream_backend
+
+    def __repr__(self) -> str:
+        return f"<zcluster.{type(self).__name__} {self.name!r}>"
+
+    def _append(self, value: bytes, key: str | None, expect: int | None, timeout: float) -> Steps[int]:
+        backend = self.backend
+        record = checked_record(key, value, backend.record_bytes_max)
+        return (yield from backend.append(self.name, record, checked_expect(expect), timeout)).start
+
+    def _append_all(self, records: Iterable[Item], expect: int | None, timeout: float) -> Steps[range]:
+        backend = self.backend
+        checked = checked_records(records, backend.record_bytes_max)
+        return backend.append(self.name, checked, checked_expect(expect), timeout)
+
+    def _append_in(self, transaction: object, value: bytes, key: str | None, expect: int | None) -> PipelineResult[int]:
+        backend = self.backend
+        record = checked_record(key, value, backend.record_bytes_max)
+        return backend.append_in(checked_transaction(transaction), self.name, record, checked_expect(expect))
+
+    def _append_all_in(self, transaction: object, records: Iterable[Item], expect: int | None) -> PipelineResult[range]:
+        backend = self.backend
+        checked = checked_records(records, backend.record_bytes_max)
+        return backend.append_all_in(checked_transaction(transaction), self.name, checked, checked_expect(expect))
+
+    def _fetch(self, start: int | datetime | None, stream_id: int, wait: float, timeout: float) -> Steps[Page]:
+        stream_id, wait = checked_number(stream_id, "stream_id"), checked_seconds(wait, "wait")
+        return self.backend.fetch(self.name, checked_start(start), stream_id, wait, timeout)
+
+    def _trim(self, before: int, timeout: float) -> Steps[int]:
+        return self.backend.trim(self.name, checked_number(before, "before"), NO_STREAM, timeout)
+
+
+class BaseReader:
+    """The base of `Reader` and `AsyncReader`: the position in a stream, and the records that were fetched ahead.
+
+    The position changes only when a page has arrived, so a reader can go on after any exception.
+    """
+
+    def __init__(self, stream: BaseStream, start: int | datetime | None, follow: bool, timeout: float) -> None:
+        timeout_ns(timeout)
+        self._stream = stream
+        self._follow = follow
+        self._timeout = timeout
+        self._records: deque[Record] = deque()
+        self._start = checked_start(start)  # of the next fetch
+        self._stream_id = NO_STREAM
+        self._end: int | None = None  # the stream's end at the first fetch
+        self._closed = False
+
+    @property
+    def offset(self) -> int | None:
+        """The offset of the next record. None until the first answer, unless the reader started at an offset."""
+        if self._records:
+            return self._records[0].offset
+        return self._start if isinstance(self._start, int) else None
+
+    def close(self) -> None:
+        """End the iteration. Any thread may call this; one that waits for a record stops within two seconds."""
+        self._closed = True
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _advance(self, timeout: float | None) -> Steps[Record | None]:
+        """Return the next record, or None at the end. Raises: Timeout, after `timeout` seconds."""
+        deadline = math.inf if timeout is None else time.monotonic() + checked_seconds(timeout, "timeout")
+        while not self._records and not self._is_done():
+            remaining = max(0.0, deadline - time.monotonic())
+            try:
+                yield from self._fetch(remaining)
+            except Error as error:
+                if not (self._follow and is_outage(error)) or time.monotonic() >= deadline:
+                    raise
+                yield Sleep(min(POLL_S, remaining))
+            if not self._records and not self._is_done() and time.monotonic() >= deadline:
+                raise Timeout(f"stream {self._stream.name!r} got no further record within {timeout:g} s")
+        return self._records.popleft() if self._records and not self._closed else None
+
+    def _is_done(self) -> bool:
+        return self._closed or (not self._follow and self._end is not None and self._start == self._end)
+
+    def _fetch(self, remaining: float) -> Steps[None]:
+        wait = 0.0 if self._end is None else min(WAIT_S, remaining)
+        timeout = min(self._timeout, max(1.0, remaining - wait), WAIT_S if self._follow else math.inf)
+        stream = self._stream
+        page = yield from stream.backend.fetch(stream.name, self._start, self._stream_id, wait, timeout)
+        end = page.end if self._end is None else self._end
+        records = page.records if self._follow else page.records[: end - page.start]
+        self._records, self._start = deque(records), page.start + len(records)
+        self._stream_id, self._end = page.stream_id, end

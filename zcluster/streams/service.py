@@ -1,0 +1,270 @@
+"""The streams as a `Service`: the handlers of their operations, the limits, and when tails are sealed. Pure.
+
+A handler changes a stream and tells the journal how to undo that, in case it is a step of a transaction that fails.
+What cannot be undone, which is sealing and retention, waits until the change is final (`_settle`).
+
+Sealing follows from the log alone, so a stream segment has the same name and bytes on every replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final, Self, TypeVar
+
+import msgspec
+
+from zcluster.machines.service import Capture, Handler, Handlers, Section, Service
+from zcluster.streams import operations
+from zcluster.streams.blocks import stored_size
+from zcluster.streams.operations import Append, Configure, Fields, Hold, Limits, Named, Release, Trim
+from zcluster.streams.records import NO_STREAM
+from zcluster.streams.sections import Totals, checked, read_sections, write_sections
+from zcluster.streams.state import Head, StreamState
+from zcluster.wire import E_BAD_ARGUMENTS, E_CONFLICT, E_LIMIT
+
+TAILS_PER_SEGMENT: Final = 4
+"""When all tails together have the size of this many stream segments, the largest one is sealed."""
+GROUPS_MAX: Final = 1_000
+PARTITIONS_MAX: Final = 4_096
+"""The bounds on the holds of one stream."""
+
+Arguments = TypeVar("Arguments", bound=Fields)
+
+
+def _handler(kind: type[Arguments], handle: Callable[[Arguments], Any]) -> Handler:
+    """Make a handler that checks an operation's arguments before it passes them on."""
+
+    def handler(op: list[Any]) -> Any:
+        try:
+            arguments = checked(op[1:], kind)
+        except msgspec.ValidationError:  # its text is left out: results are state, and must not depend on a library
+            return [E_BAD_ARGUMENTS, "wrong number or type of arguments"]
+        return handle(arguments)
+
+    return handler
+
+
+class Streams(Service):
+    """All streams of a cluster.
+
+    Attributes:
+        streams: By name, in the order of their creation.
+        stored_bytes: The size of all tails and stream segments, which `limits.bytes_max` bounds.
+        ageing: The names of the streams that have a `max_age`.
+        now_ms: The log time of the last entry. Not replicated: it is 0 after a restore.
+        change_count: Rises whenever a reader may have something new to learn. Not replicated.
+    """
+
+    operations = operations.OPERATIONS
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.streams: dict[str, StreamState] = {}
+        self.limits = Limits()
+        self.stored_bytes = 0
+        self.ageing: set[str] = set()
+        self.now_ms = 0
+        self.change_count = 0
+        self._last_id = 0
+        self._tails_bytes = 0
+
+    def transaction_handlers(self) -> Handlers:
+        """See Service.transaction_handlers."""
+        return {
+            operations.APPEND.code: _handler(Append, self._append),
+            operations.APPEND_ALL.code: _handler(Append, self._append_all),
+            operations.HOLD.code: _handler(Hold, self._hold),
+            operations.RELEASE.code: _handler(Release, self._release),
+        }
+
+    def handlers(self) -> Handlers:
+        """See Service.handlers."""
+        return self.transaction_handlers() | {
+            operations.CONFIGURE.code: _handler(Configure, self._configure),
+            operations.TRIM.code: _handler(Trim, self._trim),
+            operations.DELETE.code: _handler(Named, self._delete),
+            operations.INFO.code: _handler(Named, self._info),
+            operations.LIST.code: _handler(Fields, self._list),
+            operations.EXPIRE.code: _handler(Fields, self._expire),
+            operations.LIMITS.code: _handler(Limits, self._set_limits),
+        }
+
+    def begin_entry(self, log_time_ms: int) -> None:
+        """See Service.begin_entry."""
+        self.now_ms = log_time_ms
+
+    # -- operations that a transaction may use ------------------------------------------------------------------------
+    def _append(self, append: Append) -> Any:
+        stream = self.streams.get(append.name)
+        offset = stream.head.end if stream else 0
+        if append.stream_id not in (NO_STREAM, stream.head.id if stream else NO_STREAM):
+            return [E_CONFLICT, f"stream {append.name} has been deleted meanwhile; nothing was appended"]
+        if append.expect not in (None, offset):
+            text = f"the next offset of stream {append.name} is {offset}, not {append.expect}; nothing was appended"
+            return [E_CONFLICT, text]
+        if not append.count:
+            return offset
+        size_bytes = stored_size(append.payload)
+        if refusal := self._lack_of_room(size_bytes) or (None if stream else self._too_many_streams()):
+            return refusal
+        stream = stream or self._create(append.name)
+        stream.tail.append(offset, self.now_ms, append.count, append.payload)
+        stream.head.end += append.count
+        self.stored_bytes += size_bytes
+        self._tails_bytes += size_bytes
+        self.journal.on_rollback(partial(self._undo_append, stream, offset, size_bytes))
+        self.journal.on_commit(partial(self._settle, stream))
+        return offset
+
+    def _undo_append(self, stream: StreamState, offset: int, size_bytes: int) -> None:
+        stream.tail.remove(len(stream.tail) - 1, len(stream.tail))
+        stream.head.end = offset
+        self.stored_bytes -= size_bytes
+        self._tails_bytes -= size_bytes
+
+    def _append_all(self, append: Append) -> Any:
+        result = self._append(append)
+        return [result, result + append.count] if type(result) is int else result
+
+    def _create(self, name: str) -> StreamState:
+        self._last_id += 1
+        stream = self.streams[name] = StreamState(Head(name, self._last_id))
+        self.journal.on_rollback(partial(self._undo_create, name))
+        return stream
+
+    def _undo_create(self, name: str) -> None:
+        del self.streams[name]
+        self._last_id -= 1
+
+    def _hold(self, hold: Hold) -> Any:
+        stream = self.streams.get(hold.name)
+        if stream is None or stream.head.id != hold.stream_id:
+            return None
+        offsets = stream.holds.get(hold.group, {}) | {hold.partition: hold.offset}
+        holds = stream.holds | {hold.group: offsets}
+        if len(holds) > GROUPS_MAX or len(offsets) > PARTITIONS_MAX:
+            return [E_LIMIT, f"a stream has at most {GROUPS_MAX} groups of {PARTITIONS_MAX} partitions; delete a group"]
+        self._replace_holds(stream, holds)
+        return None
+
+    def _release(self, release: Release) -> None:
+        if stream := self.streams.get(release.name):
+            self._replace_holds(stream, {group: held for group, held in stream.holds.items() if group != release.group})
+
+    def _replace_holds(self, stream: StreamState, holds: dict[str, dict[int, int]]) -> None:
+        self.journal.on_rollback(partial(setattr, stream, "holds", stream.holds))
+        stream.holds = holds
+        self.journal.on_commit(partial(self._retain, stream))
+
+    # -- other operations ---------------------------------------------------------------------------------------------
+    def _configure(self, configure: Configure) -> Any:
+        stream = self.streams.get(configure.name)
+        if stream is None and (refusal := self._too_many_streams()):
+            return refusal
+        stream = stream or self._create(configure.name)
+        head = stream.head
+        if configure.max_age_ms is not None:
+            head.max_age_ms = configure.max_age_ms
+            (self.ageing.add if head.max_age_ms else self.ageing.discard)(head.name)
+        if configure.max_bytes is not None:
+            head.max_bytes = configure.max_bytes
+        if configure.until_consumed is not None:
+            head.until_consumed = configure.until_consumed
+        self._retain(stream)
+        return stream.description()
+
+    def _trim(self, trim: Trim) -> Any:
+        stream = self.streams.get(trim.name) or StreamState(Head(trim.name, NO_STREAM))
+        if trim.stream_id not in (NO_STREAM, stream.head.id):
+            return [E_CONFLICT, f"stream {trim.name} has been deleted meanwhile; nothing was trimmed"]
+        if trim.before > stream.head.end:
+            text = f"stream {trim.name} ends before offset {stream.head.end}, so it cannot be trimmed to {trim.before}"
+            return [E_BAD_ARGUMENTS, f"{text}; nothing was trimmed"]
+        self._remove_below(stream, trim.before)
+        return stream.head.first
+
+    def _delete(self, named: Named) -> bool:
+        stream = self.streams.pop(named.name, None)
+        if stream is None:
+            return False
+        self._remove_below(stream, stream.head.end)
+        self.ageing.discard(named.name)
+        self.change_count += 1
+        return True
+
+    def _info(self, named: Named) -> Any:
+        return (self.streams.get(named.name) or StreamState(Head(named.name, NO_STREAM))).description()
+
+    def _list(self, _: Fields) -> Any:
+        return [self.streams[name].description() for name in sorted(self.streams)]
+
+    def _expire(self, _: Fields) -> None:
+        for name in sorted(self.ageing):
+            self._retain(self.streams[name])
+
+    def _set_limits(self, limits: Limits) -> None:
+        self.limits = limits
+
+    # -- limits, retention and sealing --------------------------------------------------------------------------------
+    def _too_many_streams(self) -> list[Any] | None:
+        if len(self.streams) < self.limits.streams_max:
+            return None
+        text = f"there are {len(self.streams)} streams, and the setting streams_max allows {self.limits.streams_max}"
+        return [E_LIMIT, f"{text}; delete a stream, or raise the setting"]
+
+    def _lack_of_room(self, size_bytes: int) -> list[Any] | None:
+        if self.limits.disk_is_low:
+            return [E_LIMIT, "the disk is nearly full, so nothing was appended; trim or delete a stream, or free space"]
+        if self.stored_bytes + size_bytes <= self.limits.bytes_max:
+            return None
+        return [
+            E_LIMIT,
+            f"the streams take {self.stored_bytes} bytes, and {size_bytes} more would exceed the setting "
+            f"streams_bytes_max ({self.limits.bytes_max}); trim or delete a stream, or raise the setting",
+        ]
+
+    def _settle(self, stream: StreamState) -> None:
+        """Apply the retention after an append, and seal the tails that have grown too large."""
+        self.change_count += 1
+        self._retain(stream)
+        if stream.tail.size_bytes >= self.limits.segment_bytes:
+            self._seal(stream)
+        while self._tails_bytes >= TAILS_PER_SEGMENT * self.limits.segment_bytes:
+            self._seal(max(self.streams.values(), key=lambda candidate: candidate.tail.size_bytes))
+
+    def _seal(self, stream: StreamState) -> None:
+        self._tails_bytes -= stream.tail.size_bytes
+        stream.seal(self.files)
+
+    def _retain(self, stream: StreamState) -> None:
+        self._remove_below(stream, stream.first_to_keep(self.now_ms))
+
+    def _remove_below(self, stream: StreamState, offset: int) -> None:
+        if offset <= stream.head.first:
+            return
+        tail_bytes, sealed_bytes = stream.tail.size_bytes, stream.sealed_bytes
+        stream.trim(offset, self.files)
+        self._tails_bytes -= tail_bytes - stream.tail.size_bytes
+        self.stored_bytes -= tail_bytes - stream.tail.size_bytes + sealed_bytes - stream.sealed_bytes
+
+    # -- checkpoints --------------------------------------------------------------------------------------------------
+    def capture(self) -> Capture:
+        """See Service.capture."""
+        streams = [stream.copy() for stream in self.streams.values()]
+        return Capture(write_sections(Totals(self._last_id, self.limits), streams))
+
+    def restored(self, version: int, sections: Iterator[Section]) -> Self:
+        """See Service.restored."""
+        service = type(self)()
+        totals, streams = read_sections(sections)
+        service._last_id, service.limits = totals.last_id, totals.limits
+        for stream in streams:
+            service.streams[stream.head.name] = stream
+            service._tails_bytes += stream.tail.size_bytes
+            service.stored_bytes += stream.tail.size_bytes + stream.sealed_bytes
+            if stream.head.max_age_ms:
+                service.ageing.add(stream.head.name)
+            for segment in stream.segments:
+                service.files.keep(segment.file)
+        return service

@@ -1,0 +1,195 @@
+"""The replicated state of one stream: rows that describe its sealed segments, and its tail. Pure.
+
+        stream segment         stream segment           tail
+    [ span | span | span ] [ span | span | span ] [ block | block ]
+               ^ first                                            ^ end
+
+The tail is in memory and in checkpoints. Sealing turns it into a file, of which only a row remains. Applying an entry
+must not read files, so a row divides its segment into *spans*, and retention removes whole spans. The file is dropped
+with its last span.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from itertools import accumulate, chain, pairwise
+from operator import attrgetter
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from zcluster.owned_files import FileSet, OwnedFile
+from zcluster.streams.blocks import ENTRY, Blocks
+from zcluster.streams.operations import Fields, Name, Number
+
+SPAN_PARTS: Final = 16
+"""A span has about this fraction of its segment's bytes at most, and of the time that the segment covers."""
+NEVER_TRIMMED: Final = -1
+
+
+class Span(Fields, frozen=True, gc=False):
+    """Blocks that retention removes together: the offset after them, the time of the last one, and their size."""
+
+    end: Number
+    time_ms: Number
+    size_bytes: Number
+
+
+class Segment(Fields, frozen=True, gc=False):
+    """The row of a stream segment."""
+
+    file: OwnedFile
+    block_count: Number
+    spans: Annotated[tuple[Span, ...], msgspec.Meta(min_length=1)]
+
+    @property
+    def end(self) -> int:
+        return self.spans[-1].end
+
+    @property
+    def time_ms(self) -> int:
+        """The time of the last block."""
+        return self.spans[-1].time_ms
+
+
+class Head(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """The scalar state of a stream.
+
+    Attributes:
+        trimmed_ms: The time of the last block or span that was removed.
+        max_age_ms, max_bytes: 0 means no limit.
+    """
+
+    name: Name
+    id: Number
+    first: Number = 0
+    end: Number = 0
+    trimmed_ms: int = NEVER_TRIMMED
+    max_age_ms: Number = 0
+    max_bytes: Number = 0
+    until_consumed: bool = False
+
+
+class StreamState:
+    """One stream.
+
+    Attributes:
+        sealed_bytes: The size of the segments' files.
+        holds: Group -> partition -> the offset below which it has consumed everything. A group's dictionary is replaced
+            rather than changed, so a capture can share it.
+    """
+
+    __slots__ = ("head", "holds", "sealed_bytes", "segments", "tail")
+
+    def __init__(self, head: Head) -> None:
+        self.head = head
+        self.segments: list[Segment] = []
+        self.sealed_bytes = 0
+        self.tail = Blocks()
+        self.holds: dict[str, dict[int, int]] = {}
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the blocks and spans that have not been removed. The first file may hold further ones."""
+        spans = self.segments[0].spans if self.segments else ()
+        removed_bytes = sum(span.size_bytes for span in spans if span.end <= self.head.first)
+        return self.sealed_bytes - removed_bytes + self.tail.size_bytes
+
+    def description(self) -> list[Any]:
+        head = self.head
+        retention = head.max_age_ms, head.max_bytes, head.until_consumed
+        return [head.name, head.id, head.first, head.end, self.size_bytes, *retention]
+
+    def copy(self) -> StreamState:
+        """Return a stream that later changes do not affect. Payloads and rows are shared."""
+        stream = StreamState(msgspec.structs.replace(self.head))
+        stream.segments, stream.sealed_bytes = self.segments.copy(), self.sealed_bytes
+        stream.tail, stream.holds = self.tail.copy(), self.holds.copy()
+        return stream
+
+    # -- finding records: None means the tail -------------------------------------------------------------------------
+    def segment_holding(self, offset: int) -> Segment | None:
+        number = bisect_right(self.segments, offset, key=attrgetter("end"))
+        return self.segments[number] if number < len(self.segments) else None
+
+    def segment_since(self, time_ms: int) -> Segment | None:
+        number = bisect_left(self.segments, time_ms, key=attrgetter("time_ms"))
+        return self.segments[number] if number < len(self.segments) else None
+
+    # -- changes ------------------------------------------------------------------------------------------------------
+    def add_segment(self, segment: Segment) -> None:
+        self.segments.append(segment)
+        self.sealed_bytes += segment.file.size_bytes
+
+    def seal(self, files: FileSet) -> None:
+        """Turn the tail, which must not be empty, into a stream segment."""
+        tail, self.tail = self.tail, Blocks()
+        file = files.create(f"stream-{self.head.id}-{tail.index[0].offset}", tail.file_parts())
+        self.add_segment(Segment(file, len(tail), _spans_of(tail)))
+
+    def trim(self, before: int, files: FileSet) -> None:
+        """Remove the records below an offset, which lies above `first` and not beyond `end`."""
+        head = self.head
+        assert head.first < before <= head.end
+        head.first = before
+        count = bisect_right(self.segments, before, key=attrgetter("end"))
+        for segment in self.segments[:count]:
+            files.drop(segment.file)
+            self.sealed_bytes -= segment.file.size_bytes
+            head.trimmed_ms = segment.time_ms
+        del self.segments[:count]
+        if self.segments:
+            times_ms = [span.time_ms for span in self.segments[0].spans if span.end <= before]
+            head.trimmed_ms = max([head.trimmed_ms, *times_ms])
+        elif count := self.tail.index.holding(before):
+            head.trimmed_ms = self.tail.index[count - 1].time_ms
+            self.tail.remove(0, count)
+
+    # -- retention ----------------------------------------------------------------------------------------------------
+    def first_to_keep(self, now_ms: int) -> int:
+        """Return the offset below which the retention removes the records at this log time.
+
+        `max_bytes` never removes the newest block or span, so that an append that exceeds it can still be read.
+        """
+        head = self.head
+        consumed = self._consumed() if head.until_consumed else head.end
+        if not head.max_age_ms and not head.max_bytes:
+            return consumed if head.until_consumed else head.first
+        excess_bytes = self.size_bytes - head.max_bytes if head.max_bytes else 0
+        first = head.first
+        for span in self._spans():
+            is_old = 0 < head.max_age_ms <= now_ms - span.time_ms
+            if span.end > consumed or not (is_old or (excess_bytes > 0 and span.end < head.end)):
+                break
+            first, excess_bytes = span.end, excess_bytes - span.size_bytes
+        return first
+
+    def _consumed(self) -> int:
+        """Return the offset below which all groups have consumed everything. Without groups nothing is consumed."""
+        lowest = min(chain.from_iterable(map(dict.values, self.holds.values())), default=0)
+        return max(self.head.first, min(lowest, self.head.end))
+
+    def _spans(self) -> Iterator[Span]:
+        """Yield the spans that have not been removed, and then each block of the tail as a span."""
+        for segment in self.segments:
+            yield from (span for span in segment.spans if span.end > self.head.first)
+        for number in range(len(self.tail)):
+            entry = self.tail.index[number]
+            yield Span(entry.end, entry.time_ms, entry.payload_bytes + ENTRY.size)
+
+
+def _spans_of(blocks: Blocks) -> tuple[Span, ...]:
+    """Cut blocks into spans, at equal steps of size and at equal steps of time."""
+    index, count = blocks.index, len(blocks)
+    positions = [0, *accumulate(map(len, blocks.payloads))]
+    first_ms, duration_ms = index[0].time_ms, index[count - 1].time_ms - index[0].time_ms
+    cuts = {0, count}
+    for step in range(1, SPAN_PARTS):
+        cuts.add(bisect_left(positions, positions[-1] * step // SPAN_PARTS))
+        cuts.add(index.since(first_ms + duration_ms * step // SPAN_PARTS + 1))
+    spans = []
+    for start, stop in pairwise(sorted(cuts)):
+        last = index[stop - 1]
+        spans.append(Span(last.end, last.time_ms, positions[stop] - positions[start] + (stop - start) * ENTRY.size))
+    return tuple(spans)

@@ -1,0 +1,77 @@
+"""The leader duty that writes into the log what replicas cannot know by themselves: the limits, and the time. Pure.
+
+Retention by size and by consumption needs no duty, since the service applies it with each append and each commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgspec
+
+from zcluster import wire
+from zcluster.node.duty import LeaderDuty, OwnProposal, ReplicaView, Stage, Work
+from zcluster.node.requests import Waiter
+from zcluster.streams.operations import EXPIRE, LIMITS, VERSION, Limits
+from zcluster.streams.service import Streams
+from zcluster.types import MS, NEVER, Index, Nanoseconds
+
+AGE_CHECK: Final[Nanoseconds] = 500 * MS
+"""The interval at which a leader looks for records that have passed their `max_age`."""
+
+
+class Upkeep(LeaderDuty[Streams]):
+    """Proposes LIMITS when those in force differ from `limits`, and EXPIRE when a record is too old."""
+
+    stage = Stage.BEFORE_WRITES
+
+    def __init__(self, service: Streams, limits: Limits) -> None:
+        super().__init__(service)
+        self._limits = limits
+        self._limits_on_low_disk = msgspec.structs.replace(limits, disk_is_low=True)
+        self._proposed: Index = 0
+        self._check_at: Nanoseconds = 0
+        self._clock: tuple[int, Nanoseconds] | None = None  # a log time, and when this leader first saw it
+
+    def next_deadline(self) -> Nanoseconds:
+        return self._check_at if self.service.ageing else NEVER
+
+    def turn(self, replica: ReplicaView) -> Work | None:
+        service = self.service
+        ops: list[list[Any]] = []
+        limits = self._limits_on_low_disk if service.streams and replica.disk_is_low else self._limits
+        if limits != service.limits and replica.version >= VERSION and replica.applied_index >= self._proposed:
+            ops.append([LIMITS.code, *msgspec.structs.astuple(limits)])
+        if service.ageing and replica.now >= self._check_at:
+            self._check_at = replica.now + AGE_CHECK
+            if replica.applied_index >= self._proposed and self._may_have_expired(replica.now):
+                ops.append([EXPIRE.code])
+        return Work([OwnProposal(wire.leader_frame(ops), self._note_proposal)]) if ops else None
+
+    def _note_proposal(self, index: Index | None) -> None:
+        if index is None:
+            self._clock = None
+        else:
+            self._proposed = index
+
+    def _may_have_expired(self, now: Nanoseconds) -> bool:
+        """Estimate the log time that an entry would get, and return whether it would remove a record.
+
+        A new leader cannot know how long ago the last entry was written, so it returns True.
+        """
+        service, clock = self.service, self._clock
+        if clock is None or clock[0] != service.now_ms:
+            self._clock = service.now_ms, now
+        if clock is None:
+            return True
+        now_ms = max(service.now_ms, clock[0] + (now - clock[1]) // MS)
+        streams = (service.streams[name] for name in service.ageing)
+        return any(stream.first_to_keep(now_ms) > stream.head.first for stream in streams)
+
+    def step_down(self) -> Sequence[Waiter]:
+        self._proposed, self._check_at, self._clock = 0, 0, None
+        return ()
+
+    def status(self) -> dict[str, Any]:
+        return {"streams": len(self.service.streams), "streams_bytes": self.service.stored_bytes}
