@@ -1,10 +1,17 @@
 """`python -m zcluster.tasks.router CLUSTER_DIRECTORY`: the router process, as the supervisor starts it."""
 
+import gc
+
+if __name__ == "__main__":
+    gc.disable()  # until the imports are done: they make no garbage, and looking for it costs a tenth of their time
+
 import sys
 
 from zcluster.entry import check_arguments
 from zcluster.tasks.router.loop import main
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     check_arguments(sys.argv[1:], "zcluster.tasks.router CLUSTER_DIRECTORY")
     sys.exit(main(sys.argv[1:]))

@@ -21,10 +21,14 @@ Every process here has one thread, and none of them sees a task.
 
 from __future__ import annotations
 
+import gc
+
+if __name__ == "__main__":
+    gc.disable()  # until the imports are done: they make no garbage, and looking for it costs a tenth of their time
+
 import array
 import ctypes
 import fcntl
-import gc
 import importlib
 import os
 import select
@@ -593,6 +597,8 @@ def fork_early(path: str) -> socket.socket:
 def _serve(listener: socket.socket) -> None:
     importlib.import_module("zcluster.tasks.shipping.namespace")  # once for all runners
     importlib.import_module("multiprocessing.resource_tracker")
+    gc.freeze()
+    gc.enable()
     Zygote(listener).run()
 
 
