@@ -91,6 +91,10 @@ DIRECT: Final = 16  # the worker may send the client a copy of the result; see `
 LOANABLE: Final = 32  # the client has no other task in flight and could use a loan; see `client.loan`
 LOANED: Final = 64  # the task was sent straight to a runner, which may still have it; comes with RESUBMITTED
 SHARED_FILES: Final = 128  # the client accepts the result in a file; see `shared_files`
+REPORT_DEATH: Final = 256  # if a process dies while it runs the task, report that as LOST and let the client decide
+
+STOPPED_ON_PURPOSE: Final = "was stopped on purpose"
+"""The end of the text of such a loss, if the task is not to blame."""
 
 # -- result statuses. The payload is UTF-8 text unless stated otherwise ------------------------------------------------
 RETURNED: Final = 0  # payload: the pickled value

@@ -12,13 +12,15 @@ died with it; that task is charged, and no other is affected.
 
 A charged task first uses up its retries, if it has any. Without retries it runs again at once, until `attempts_max`
 processes have died under it. So the more generous of the two limits applies.
+
+A running task with REPORT_DEATH is neither charged nor run again. Its client counts the attempts, as a job runner does.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from zcluster.tasks.protocol import NO_RERUN, TaskId
+from zcluster.tasks.protocol import NO_RERUN, REPORT_DEATH, STOPPED_ON_PURPOSE, TaskId
 from zcluster.tasks.router.task import ASSIGNED, Task
 
 LossReason = str | None
@@ -43,7 +45,9 @@ def judge_worker_death(
         is_running = task_id == running
         if task.state is ASSIGNED:
             reason: LossReason = None
-            if is_running and task.flags & NO_RERUN:
+            if is_running and task.flags & REPORT_DEATH and not charged:
+                reason = f"worker {worker} {STOPPED_ON_PURPOSE}"
+            elif is_running and task.flags & (NO_RERUN | REPORT_DEATH):
                 reason = f"worker {worker} died while it ran the task"
             elif is_running and charged:
                 reason = _charge(task, attempts_max, worker)
@@ -59,7 +63,7 @@ def judge_worker_death(
 
 def judge_process_death(task: Task, attempts_max: int, worker: str, how: str) -> LossReason:
     """Charge a task whose runner has died, and return the verdict. `how` is the worker's description."""
-    if task.flags & NO_RERUN:
+    if task.flags & (NO_RERUN | REPORT_DEATH):
         return f"worker {worker} died while it ran the task: {how}"
     reason = _charge(task, attempts_max, worker)
     return None if reason is None else f"{reason}: {how}"
