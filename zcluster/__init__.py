@@ -53,6 +53,10 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
         WrongType,
     )
     from zcluster.executor import Executor
+    from zcluster.jobs.client import Job
+    from zcluster.jobs.definition import job
+    from zcluster.jobs.info import JobInfo
+    from zcluster.jobs.run import current_job
     from zcluster.machines.kv.operations import Versioned
     from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.progress import progress
@@ -73,8 +77,10 @@ __all__ = [
     "FormatTooNew",
     "InitializerFailed",
     "InvalidInput",
+    "Job",
     "JobCancelled",
     "JobFailed",
+    "JobInfo",
     "Lease",
     "LeaseExpired",
     "LimitReached",
@@ -101,6 +107,8 @@ __all__ = [
     "__version__",
     "bounded",
     "connect",
+    "current_job",
+    "job",
     "progress",
     "worker_number",
 ]
@@ -111,12 +119,16 @@ _MODULES = {
     "Change": "zcluster.client.kv.watch",
     "Client": "zcluster.api",
     "Executor": "zcluster.executor",
+    "Job": "zcluster.jobs.client",
+    "JobInfo": "zcluster.jobs.info",
     "Lease": "zcluster.client.kv.lease",
     "LocalCluster": "zcluster.admin.local",
     "TaskFuture": "zcluster.tasks.client.backend",
     "Versioned": "zcluster.machines.kv.operations",
     "bounded": "zcluster.client.kv.blocking",
     "connect": "zcluster.api",
+    "current_job": "zcluster.jobs.run",
+    "job": "zcluster.jobs.definition",
     "progress": "zcluster.tasks.client.progress",
     "worker_number": "zcluster.tasks.worker.startup",
 }

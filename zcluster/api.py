@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
     from zcluster.client.kv.lease import AsyncLease, Lease
     from zcluster.coordination.services import Registration, Services
+    from zcluster.jobs.aio import AsyncJobs
+    from zcluster.jobs.client import Jobs
     from zcluster.streams.aio import AsyncStream
     from zcluster.streams.backend import StreamBackend
     from zcluster.streams.blocking import Stream
@@ -113,6 +115,14 @@ class Client:
         from zcluster.coordination.services import Services
 
         return Services(self, service)
+
+    @property
+    def jobs(self) -> Jobs:
+        """Durable jobs: calls that are stored, and run even if this program ends. See docs/jobs.md."""
+        from zcluster.jobs.client import Jobs
+
+        self._check_open()
+        return Jobs(self, self.spec.directory if hasattr(self, "spec") else "")
 
     def stream(self, name: str) -> Stream:
         """Return the stream of this name, which its first append creates. See docs/streams.md."""
@@ -247,7 +257,9 @@ class Client:
         return cast("tuple[set[F], set[F]]", concurrent.futures.wait(futures, timeout, return_when))
 
     def close(self) -> None:
-        """Release this client's locks and close its connections. Calling it again does nothing."""
+        """Stop this client's job runners, release its locks and close its connections. Idempotent."""
+        if (job_runners := sys.modules.get("zcluster.jobs.runner")) is not None:
+            job_runners.stop_runners(self)
         holdings = sys.modules.get("zcluster.coordination.holdings")  # not imported: no lock was ever used
         if holdings is not None and not self._closed and self._origin is None:
             holdings.release_at_close((self._kv, self._aio and self._aio._kv), lambda: self.kv)
@@ -316,6 +328,13 @@ class AsyncClient:
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> AsyncLease:
         """Like `Client.lease`. Await the result, or use `async with client.aio.lease(ttl=10) as lease`."""
         return self.kv.lease(ttl, timeout=timeout)
+
+    @property
+    def jobs(self) -> AsyncJobs:
+        """Like `Client.jobs`."""
+        from zcluster.jobs.aio import AsyncJobs
+
+        return AsyncJobs(self, self._spec.directory if hasattr(self, "_spec") else "")
 
     def stream(self, name: str) -> AsyncStream:
         """Like `Client.stream`."""

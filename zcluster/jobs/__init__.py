@@ -1,0 +1,22 @@
+"""Durable jobs: calls that are written into the store, and run as tasks whichever process dies. See docs/jobs.md.
+
+    program --enqueue--> store <--watch, claim, settle-- job runner --task--> execute --> the job's function
+                           ^                                                                    |
+                           '------------------------ steps, progress ---------------------------'
+
+The replicas know nothing of jobs. One key holds one job, and every write compares that key's value, so a job has one
+outcome however many job runners believe that they own it.
+
+Read in this order:
+
+    records       the keys, and the stored format
+    transitions   the ways in which a job's record changes
+    backlog       the jobs of a queue in memory: which could start, and which are due for deletion. Pure
+    scheduler     the decisions of a job runner: what to write, start and stop. Pure
+    loop, runner  the I/O around one scheduler; `JobRunner`, with one loop for each queue
+    execute, run  the task that runs a job; `Run`, with the steps of a workflow
+    calls         the client's calls, written once for `client` (blocking) and `aio`
+
+The others serve these: `definition` (the decorator), `schedule` (cron), `values` (arguments and results), `options`
+and `request` (a new job), `presence` (proof of death), `rate`, and `info` and `overview` (reports).
+"""

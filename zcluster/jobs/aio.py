@@ -1,0 +1,117 @@
+"""`AsyncJobs` and `AsyncJob`: the facades of `client`, for coroutines."""
+
+from __future__ import annotations
+
+import builtins
+import time
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any, Generic, ParamSpec, TypeVar, overload
+
+from zcluster.coordination.arguments import HasKV
+from zcluster.coordination.steps import run_async
+from zcluster.jobs import calls, overview
+from zcluster.jobs.calls import Handle
+from zcluster.jobs.client import BaseJob, BaseJobs
+from zcluster.jobs.definition import Function
+from zcluster.jobs.info import JobInfo, QueueInfo
+from zcluster.jobs.records import State
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class AsyncJob(BaseJob[HasKV], Generic[T]):
+    """A `Job` whose calls are awaited. Cancelling a wait leaves the job alone."""
+
+    async def result(self, timeout: float | None = None) -> T:
+        """See Job.result."""
+        deadline = calls.deadline_after(timeout)
+        result: T = await run_async(self._client.kv, calls.result(self._handle, deadline), deadline)
+        return result
+
+    async def wait(self, timeout: float | None = None) -> JobInfo:
+        """See Job.wait."""
+        deadline = calls.deadline_after(timeout)
+        return await run_async(self._client.kv, calls.wait(self._handle, deadline), deadline)
+
+    async def info(self) -> JobInfo:
+        """See Job.info."""
+        return await run_async(self._client.kv, calls.info(self._handle))
+
+    async def cancel(self, running: bool = False) -> bool:
+        """See Job.cancel."""
+        return await run_async(self._client.kv, calls.cancel(self._handle, running))
+
+    async def retry(self) -> bool:
+        """See Job.retry."""
+        return await run_async(self._client.kv, calls.retry(self._handle))
+
+    async def send(self, name: str, value: object = True) -> bool:
+        """See Job.send."""
+        kv = self._client.kv
+        return await run_async(kv, calls.send(self._handle, name, value, kv.backend.settings.value_bytes_max))
+
+
+class AsyncJobs(BaseJobs[HasKV]):
+    """The type of `client.aio.jobs`. Concurrent calls of one event loop share their writes."""
+
+    @overload
+    async def enqueue(
+        self, function: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> AsyncJob[T]: ...
+    @overload
+    async def enqueue(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> AsyncJob[T]: ...
+    @overload
+    async def enqueue(self, function: str, /, *args: Any, **kwargs: Any) -> AsyncJob[Any]: ...
+    async def enqueue(self, function: Function | str, /, *args: Any, **kwargs: Any) -> AsyncJob[Any]:
+        """See Jobs.enqueue. If the call is cancelled, the job may have been stored."""
+        kv = self._client.kv
+        template = await run_async(kv, calls.template(function, self._options, kv.backend.settings.value_bytes_max))
+        job = template.make(args, kwargs)
+        await run_async(kv, calls.enqueue(job, self._options.transaction))
+        return AsyncJob(self._client, Handle(job.queue, job.id, self._directory, template.result_signature))
+
+    async def enqueue_many(
+        self, function: Callable[..., T] | str, arguments: Iterable[Sequence[Any]], /
+    ) -> builtins.list[AsyncJob[T]]:
+        """See Jobs.enqueue_many."""
+        kv = self._client.kv
+        settings = kv.backend.settings
+        template = await run_async(kv, calls.template(function, self._options, settings.value_bytes_max))
+        jobs, signature = calls.make_all(template, self._options, arguments), template.result_signature
+        await run_async(kv, calls.enqueue_many(jobs, self._options.transaction, settings.transaction_ops_max))
+        return [AsyncJob(self._client, Handle(job.queue, job.id, self._directory, signature)) for job in jobs]
+
+    async def get(self, id: str, queue: str | None = None) -> AsyncJob[Any]:
+        """See Jobs.get."""
+        holder = await run_async(self._client.kv, calls.find(id, queue))
+        return AsyncJob(self._client, Handle(holder, id, self._directory))
+
+    async def list(
+        self,
+        state: State | None = None,
+        *,
+        queue: str | None = None,
+        function: Function | str | None = None,
+        limit: int | None = None,
+    ) -> builtins.list[AsyncJob[Any]]:
+        """See Jobs.list."""
+        stored = await run_async(self._client.kv, calls.select(state, queue, function, limit))
+        return [AsyncJob(self._client, Handle(job.queue, job.id, self._directory)) for job in stored]
+
+    async def describe(
+        self,
+        state: State | None = None,
+        *,
+        queue: str | None = None,
+        function: Function | str | None = None,
+        limit: int | None = None,
+    ) -> builtins.list[JobInfo]:
+        """See Jobs.describe."""
+        kv = self._client.kv
+        stored = await run_async(kv, calls.select(state, queue, function, limit))
+        return await run_async(kv, calls.describe(stored, self._directory))
+
+    async def queues(self, timeout: float = 10) -> builtins.list[QueueInfo]:
+        """See Jobs.queues."""
+        return await run_async(self._client.kv, overview.queues(self._directory), time.monotonic() + timeout)

@@ -1,0 +1,334 @@
+"""The jobs of one queue in memory, indexed by what they wait for. Pure.
+
+    a new version of a job --> its delay or signal --> the line of its key --> ready, by function --> `pop_ready`
+                           '-> ended --> `pop_expired`
+
+Everything here is derived from the stored records, so any job runner arrives at the same state. An `Entry` is one
+version of a job. The heaps are not searched when a job changes: they skip entries that are no longer `current`.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from zcluster.jobs.records import FORMAT, JobRecord, SummaryRecord, id_of, reference
+from zcluster.jobs.schedule import NEVER
+
+KEPT_MAX: Final = 100_000
+"""The number of done and cancelled jobs in a queue above which those that expire first are deleted early."""
+RECENT_FAILURES_MAX: Final = 20
+
+Rank = tuple[int, int, str]
+
+
+class Entry:
+    """One version of a job.
+
+    Attributes:
+        value: the stored bytes of `record`.
+        current: no newer version is known.
+        timed_out: `record.due` has come.
+        delayed: it waits for a time or a signal.
+        offered: it is in a heap of ready jobs.
+    """
+
+    __slots__ = ("current", "delayed", "id", "offered", "record", "timed_out", "value")
+
+    def __init__(self, job_id: str, value: bytes, record: JobRecord) -> None:
+        self.id = job_id
+        self.value = value
+        self.record = record
+        self.current = True
+        self.timed_out = self.delayed = self.offered = False
+
+    def __lt__(self, other: Entry) -> bool:
+        return False  # versions of one job may have the same rank in a heap
+
+
+class Heap:
+    """Entries by rank, lowest first. Outdated entries are dropped when they surface or become too many."""
+
+    def __init__(self) -> None:
+        self._items: list[tuple[int, int, str, Entry]] = []
+        self._compact_at = 1024
+
+    def push(self, first: int, second: int, entry: Entry) -> None:
+        heapq.heappush(self._items, (first, second, entry.id, entry))
+        if len(self._items) > self._compact_at:
+            self._items = [item for item in self._items if item[3].current]
+            heapq.heapify(self._items)
+            self._compact_at = max(1024, 2 * len(self._items))
+
+    def peek(self) -> Entry | None:
+        items = self._items
+        while items and not items[0][3].current:
+            heapq.heappop(items)
+        return items[0][3] if items else None
+
+    def pop(self) -> None:
+        heapq.heappop(self._items)
+
+
+class Line:
+    """The jobs with one key that have not ended, or whose process has not. A job that has begun goes first.
+
+    Attributes:
+        active: the number of those that have a job runner.
+        replaceable: those that have not begun, by id.
+        replaced_before: the place in the order of the newest job with `replace`.
+    """
+
+    def __init__(self) -> None:
+        self.size = 0
+        self.active = 0
+        self.waiting = Heap()
+        self.replaceable: dict[str, Entry] = {}
+        self.replaced_before = 0
+
+
+def ready_rank(entry: Entry) -> Rank:
+    return -entry.record.priority, entry.record.queued, entry.id
+
+
+def expiry(entry: Entry) -> int:
+    return entry.record.ended + entry.record.keep
+
+
+class Backlog:
+    """A copy of a queue's jobs and signals.
+
+    Args:
+        skip_delays: treat every delay, back-off and sleep as over. Timeouts of waits for a signal still apply.
+    Attributes:
+        active: the jobs that have a job runner, by id.
+        active_by_function: their numbers.
+        replaced: waiting jobs that must be cancelled, because a newer one replaces them.
+        signals: REF -> names.
+        unowned_signals: the REFs among those whose job may be gone.
+        totals: the number of jobs that were seen to end, by state.
+    """
+
+    def __init__(self, skip_delays: bool = False) -> None:
+        self.jobs: dict[str, Entry] = {}
+        self.active: dict[str, Entry] = {}
+        self.active_by_function: Counter[str] = Counter()
+        self.lines: dict[str, Line] = {}
+        self.replaced: dict[str, Entry] = {}
+        self.signals: dict[str, set[str]] = {}
+        self.unowned_signals: dict[str, None] = {}
+        self.totals: Counter[str] = Counter()
+        self._skip_delays = skip_delays
+        self._counts: Counter[tuple[str, str]] = Counter()
+        self._delayed = 0
+        self._failed: dict[str, None] = {}
+        self._ready: defaultdict[str, Heap] = defaultdict(Heap)
+        self._timers = Heap()
+        self._kept = Heap()
+        self._expirable: set[str] = set()  # the ids of the current entries in `_kept`
+
+    # -- changes ------------------------------------------------------------------------------------------------------
+    def put(self, job_id: str, value: bytes, record: JobRecord) -> None:
+        """Take a new version of a job."""
+        entry = Entry(job_id, value, record)
+        old = self.jobs.get(job_id)
+        self.jobs[job_id] = entry
+        if old is not None:
+            self._unindex(old)
+            if record.ended and record.state != old.record.state:
+                self.totals[record.state] += 1
+        self._index(entry)
+        if old is not None and old.record.key:
+            self._advance_line(old.record.key)
+        if old is not None and old.record.created != record.created:
+            self._disown_signals(old)
+
+    def remove(self, job_id: str) -> None:
+        old = self.jobs.pop(job_id, None)
+        if old is not None:
+            self._unindex(old)
+            self._advance_line(old.record.key)
+            self._disown_signals(old)
+
+    def set_signal(self, ref: str, name: str, exists: bool) -> None:
+        names = self.signals.setdefault(ref, set())
+        if exists:
+            names.add(name)
+        else:
+            names.discard(name)
+        entry = self.job_of(ref)
+        if not names:
+            del self.signals[ref]
+            self.unowned_signals.pop(ref, None)
+        elif entry is None:
+            self.unowned_signals[ref] = None
+        if entry is not None:
+            self._check_delay(entry)
+
+    def job_of(self, ref: str) -> Entry | None:
+        entry = self.jobs.get(id_of(ref))
+        return entry if entry is not None and reference(entry.id, entry.record.created) == ref else None
+
+    def advance(self, now: int) -> None:
+        """End the delays that are over at `now`. NEVER ends all of them."""
+        while (entry := self._timers.peek()) is not None and entry.record.due <= now:
+            self._timers.pop()
+            entry.timed_out = True
+            self._check_delay(entry)
+
+    def next_due(self) -> int:
+        entry = self._timers.peek()
+        return NEVER if entry is None else entry.record.due
+
+    def _index(self, entry: Entry) -> None:
+        record = entry.record
+        self._counts[record.function, record.state] += 1
+        if record.runner:
+            self.active[entry.id] = entry
+            self.active_by_function[record.function] += 1
+        if record.key and (record.runner or record.state == "waiting"):
+            self._join_line(entry)
+        if record.state == "waiting":
+            if record.due and self._skip_delays and not _awaited_signal(record):
+                entry.timed_out = True
+            elif record.due:
+                self._timers.push(record.due, 0, entry)
+            self._check_delay(entry)
+        elif record.state == "failed":
+            self._failed[entry.id] = None
+        elif not record.runner:
+            self.keep(entry)
+
+    def _unindex(self, entry: Entry) -> None:
+        record = entry.record
+        entry.current = False
+        self._counts[record.function, record.state] -= 1
+        self._delayed -= entry.delayed
+        if record.runner:
+            del self.active[entry.id]
+            self.active_by_function[record.function] -= 1
+        if record.key and (record.runner or record.state == "waiting"):
+            line = self.lines[record.key]
+            line.size -= 1
+            line.active -= bool(record.runner)
+            line.replaceable.pop(entry.id, None)
+            self.replaced.pop(entry.id, None)
+        if record.ended:
+            self._failed.pop(entry.id, None)
+            self._expirable.discard(entry.id)
+
+    def _disown_signals(self, entry: Entry) -> None:
+        if self.signals and (ref := reference(entry.id, entry.record.created)) in self.signals:
+            self.unowned_signals[ref] = None
+
+    def _check_delay(self, entry: Entry) -> None:
+        """Work out whether a job waits for a time or a signal, and offer it if not."""
+        record = entry.record
+        if record.state != "waiting":
+            return
+        delayed = bool(record.due) and not entry.timed_out
+        if record.wait is not None and (signal := _awaited_signal(record)):
+            has_come = signal in self.signals.get(reference(entry.id, record.created), ())
+            delayed = not has_come and not entry.timed_out
+        self._delayed += delayed - entry.delayed
+        entry.delayed = delayed
+        self.offer(entry)
+
+    # -- keys ---------------------------------------------------------------------------------------------------------
+    def _join_line(self, entry: Entry) -> None:
+        record = entry.record
+        line = self.lines.get(record.key) or self.lines.setdefault(record.key, Line())
+        line.size += 1
+        line.active += bool(record.runner)
+        if record.state != "waiting":
+            return
+        line.waiting.push(not record.started, record.queued, entry)
+        candidates = []
+        if not record.started:
+            line.replaceable[entry.id] = entry
+            candidates = [entry]
+        if record.replace and record.queued > line.replaced_before:
+            line.replaced_before = record.queued
+            candidates = list(line.replaceable.values())
+        for older in candidates:
+            if older.record.queued < line.replaced_before:
+                self.replaced[older.id] = line.replaceable.pop(older.id)
+
+    def _advance_line(self, key: str) -> None:
+        line = self.lines.get(key)
+        if line is not None and not line.size:
+            del self.lines[key]
+        elif line is not None and (first := line.waiting.peek()) is not None:
+            self.offer(first)
+
+    # -- ready jobs ---------------------------------------------------------------------------------------------------
+    def _can_start(self, entry: Entry) -> bool:
+        record = entry.record
+        if entry.delayed or record.runner or record.state != "waiting":
+            return False
+        if not record.key:
+            return True
+        line = self.lines[record.key]
+        return not line.active and line.waiting.peek() is entry and entry.id not in self.replaced
+
+    def offer(self, entry: Entry) -> None:
+        """Make a job ready if nothing holds it back. Also returns a job from `pop_ready` that was not claimed."""
+        if entry.current and not entry.offered and self._can_start(entry):
+            entry.offered = True
+            self._ready[entry.record.function].push(-entry.record.priority, entry.record.queued, entry)
+
+    def peek_ready(self, function: str) -> Entry | None:
+        """Return the job of a function that should start next."""
+        heap = self._ready.get(function)
+        if heap is None:
+            return None
+        while (entry := heap.peek()) is not None and not self._can_start(entry):
+            heap.pop()
+            entry.offered = False
+        return entry
+
+    def pop_ready(self, entry: Entry) -> None:
+        """Take the job that `peek_ready` has just returned."""
+        self._ready[entry.record.function].pop()
+        entry.offered = False
+
+    # -- ended jobs ---------------------------------------------------------------------------------------------------
+    def keep(self, entry: Entry) -> None:
+        """Keep an ended job until it expires. Also returns a job from `pop_expired` that was not deleted."""
+        if entry.current and entry.id not in self._expirable:
+            self._expirable.add(entry.id)
+            self._kept.push(expiry(entry), entry.record.queued, entry)
+
+    def next_expiry(self) -> int:
+        entry = self._kept.peek()
+        if entry is None:
+            return NEVER
+        return 0 if len(self._expirable) > KEPT_MAX else expiry(entry)
+
+    def pop_expired(self, now: int) -> Iterator[Entry]:
+        while self.next_expiry() <= now and (entry := self._kept.peek()) is not None:
+            self._kept.pop()
+            self._expirable.discard(entry.id)
+            yield entry
+
+    # -- counts -------------------------------------------------------------------------------------------------------
+    def summary(self) -> SummaryRecord:
+        self._counts = +self._counts
+        functions: dict[str, dict[str, int]] = {}
+        for (function, state), count in sorted(self._counts.items()):
+            functions.setdefault(function, {})[state] = count
+        first = filter(None, map(self.peek_ready, functions))
+        oldest_due = min((max(entry.record.queued, entry.record.due) for entry in first), default=0)
+        latest = [self.jobs[job_id] for job_id in islice(reversed(self._failed), 2_000)]
+        failures = heapq.nlargest(RECENT_FAILURES_MAX, latest, key=lambda entry: entry.record.ended)
+        totals = dict(sorted(self.totals.items()))
+        return SummaryRecord(FORMAT, functions, self._delayed, oldest_due, [entry.id for entry in failures], totals)
+
+
+def _awaited_signal(record: JobRecord) -> str:
+    """Return the signal for which a waiting job was suspended. After a claim, the record only remembers the wait."""
+    wait = record.wait
+    return wait.signal if wait is not None and wait.pending else ""

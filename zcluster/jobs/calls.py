@@ -1,0 +1,367 @@
+"""The client's calls, as steps that `client` drives in a thread and `aio` in an event loop.
+
+Ids are made before anything is sent, and every write compares what it has read. So a write whose outcome is unknown can
+be repeated, and a read shows what became of it.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zcluster.coordination.steps import CALL_S, POLL_S, Change, Sleep, Steps, is_outage
+from zcluster.errors import Conflict, Error, InvalidInput, Timeout, Unknown, UnknownJob, WrongType
+from zcluster.jobs import definition, options, records, transitions
+from zcluster.jobs.definition import Function, JobSpec
+from zcluster.jobs.info import JobInfo, failure, job_info
+from zcluster.jobs.overview import listing, live_runners, queue_names, read, waiting_for
+from zcluster.jobs.records import STATES, JobRecord, QueueKeys
+from zcluster.jobs.request import CLOCK, NewJob, Options, Template, check_size
+from zcluster.jobs.run import STEP_HEADER_BYTES
+from zcluster.jobs.transitions import Write, add_write
+from zcluster.jobs.values import PLAIN, UNTYPED, Signature, decode_plain, signature_of
+
+PAGE: Final = 2_000
+BATCH_OPERATIONS: Final = 120
+"""The puts of one transaction of `enqueue_many`. etcd takes 128."""
+BATCH_BYTES: Final = 512 << 10
+
+
+class StoredJob(NamedTuple):
+    queue: str
+    id: str
+    value: bytes
+    record: JobRecord
+
+
+class Handle(NamedTuple):
+    """The identity of a job. `signature` converts its result, and `directory` is its cluster's, if it has one."""
+
+    queue: str
+    id: str
+    directory: str
+    signature: Signature | None = None
+
+
+def _commit(*writes: Write) -> Steps[bool]:
+    def commit(kv: Any, timeout: float) -> Any:
+        transaction = kv.transaction()
+        for write in writes:
+            add_write(transaction, write)
+        return transaction.commit(timeout)
+
+    return bool((yield commit))
+
+
+# -- enqueueing -------------------------------------------------------------------------------------------------------
+def template(function: Function | str, chosen: Options, value_bytes_max: int) -> Steps[Template]:
+    """Raises: WrongType, InvalidInput."""
+    if not isinstance(function, str):
+        return Template(function, chosen, value_bytes_max)
+    name = options.checked_name("the name of a job function", function)
+    known = definition.defined.get(name)
+    spec = JobSpec(name) if known is None else definition.required_spec(known)
+    if known is None and not chosen.queue:
+        for queue in (yield from queue_names()):
+            for runner in (yield from live_runners(QueueKeys(queue), "")).values():
+                if name in runner.functions:
+                    spec = JobSpec(name, *runner.functions[name])
+    return Template(spec, chosen, value_bytes_max)
+
+
+def enqueue(job: NewJob, transaction: Any) -> Steps[None]:
+    """Store a job unless one with its id exists, or add it to the caller's transaction."""
+    write = job.write
+    if transaction is not None:
+        add_write(transaction, write)
+    elif write.others:
+        yield from _until_known(partial(_commit, write), job)
+    else:
+        yield from _until_known(partial(_swap, write), job)
+
+
+def _swap(write: Write) -> Steps[bool]:
+    return bool((yield lambda kv, timeout: kv.cas(write.key, write.expected, write.value, timeout=timeout)))
+
+
+def _until_known(attempt: Callable[[], Steps[bool]], job: NewJob) -> Steps[None]:
+    """Repeat a write that requires the absence of `job` until its outcome is known, for the time of one call."""
+    give_up_at, in_doubt = time.monotonic() + CALL_S, False
+    while True:
+        try:
+            yield from attempt()
+            return
+        except Error as error:
+            in_doubt = in_doubt or isinstance(error, Unknown)
+            if not in_doubt:
+                raise
+            if time.monotonic() >= give_up_at or not (isinstance(error, Unknown) or is_outage(error)):
+                raise Unknown(
+                    f"job {job.id!r} may or may not have been enqueued: {error}. "
+                    "Look it up with jobs.get(), or enqueue it again with that id"
+                ) from error
+        yield Sleep(POLL_S)
+
+
+def make_all(made_from: Template, chosen: Options, arguments: Iterable[Sequence[Any]]) -> list[NewJob]:
+    """Check and encode all jobs of `enqueue_many`, so that a bad one stops them all."""
+    if chosen.id:
+        raise InvalidInput("one id cannot name many jobs; enqueue them one by one, or in a transaction")
+    jobs = []
+    for args in arguments:
+        if not isinstance(args, tuple):
+            raise WrongType(f"enqueue_many takes a tuple of arguments for each job, as from zip(), not {args!r:.60}")
+        jobs.append(made_from.make(args, {}))
+    return jobs
+
+
+def enqueue_many(jobs: list[NewJob], transaction: Any, operations_max: int) -> Steps[None]:
+    """Store jobs in order, many in each transaction. An error says how many were stored before it."""
+    if transaction is not None:
+        for job in jobs:
+            _put(transaction, job.write)
+        return
+    stored = 0
+    for batch in _batches(jobs, min(BATCH_OPERATIONS, operations_max - 3)):
+        try:
+            yield from _until_known(partial(_commit_batch, batch), batch[0])
+        except Error as error:
+            doubt = f", and the next {len(batch):,} may have been" if isinstance(error, Unknown) else ""
+            error.args = (f"the first {stored:,} of {len(jobs):,} jobs were enqueued{doubt}: {error}",)
+            raise
+        stored += len(batch)
+
+
+def _batches(jobs: list[NewJob], operations_max: int) -> Iterator[list[NewJob]]:
+    batch: list[NewJob] = []
+    operations = size_bytes = 0
+    for job in jobs:
+        write = job.write
+        job_bytes = len(write.value or b"") + sum(len(value or b"") for _, value in write.others)
+        if batch and (operations >= operations_max or size_bytes + job_bytes > BATCH_BYTES):
+            yield batch
+            batch, operations, size_bytes = [], 0, 0
+        batch.append(job)
+        operations += 1 + len(write.others)
+        size_bytes += job_bytes
+    if batch:
+        yield batch
+
+
+def _commit_batch(batch: list[NewJob]) -> Steps[bool]:
+    def commit(kv: Any, timeout: float) -> Any:
+        transaction = kv.transaction()
+        transaction.compare(batch[0].write.key, None)  # the ids are new, so this only guards against a repetition
+        for job in batch:
+            _put(transaction, job.write)
+        return transaction.commit(timeout)
+
+    return bool((yield commit))
+
+
+def _put(transaction: Any, write: Write) -> None:
+    for key, value in write.others:
+        transaction.put(key, value)
+    transaction.put(write.key, write.value)
+
+
+# -- finding jobs -----------------------------------------------------------------------------------------------------
+def _queues(queue: str | None) -> Steps[list[str]]:
+    return (yield from queue_names()) if queue is None else [options.checked_queue(queue)]
+
+
+def _unknown(job_id: str) -> UnknownJob:
+    return UnknownJob(f"there is no job {job_id!r}: it was never enqueued, or has ended and is no longer kept")
+
+
+def find(job_id: str, queue: str | None) -> Steps[str]:
+    """Return the queue of a job. Raises: UnknownJob; Conflict, if several queues have a job with this id."""
+    if not isinstance(job_id, str):
+        raise WrongType(f"the id of a job is a string, not {type(job_id).__name__}")
+    if len(job_id) > 2 * options.NAME_LENGTH_MAX or not job_id.isprintable():
+        raise _unknown(job_id[: options.NAME_LENGTH_MAX])
+    holders = []
+    for name in (yield from _queues(queue)):
+        if (yield from read(QueueKeys(name).jobs + job_id)) is not None:
+            holders.append(name)
+    if len(holders) > 1:
+        raise Conflict(f"the queues {', '.join(holders)} each have a job {job_id!r}; name the queue")
+    if not holders:
+        raise _unknown(job_id)
+    return holders[0]
+
+
+def select(
+    state: str | None, queue: str | None, function: Function | str | None, limit: int | None
+) -> Steps[list[StoredJob]]:
+    """Return the jobs that match, oldest first. With a limit, each queue is read only until it is reached."""
+    if state is not None and state not in STATES:
+        raise InvalidInput(f"state must be one of {', '.join(STATES)}, not {state!r}")
+    name = function if function is None or isinstance(function, str) else definition.required_spec(function).name
+    most = math.inf if limit is None else options.checked_integer("limit", limit, 0)
+    selected: list[StoredJob] = []
+    for queue_name in (yield from _queues(queue)):
+        keys, after, enough = QueueKeys(queue_name), None, len(selected) + most
+        while len(selected) < enough and (page := (yield from listing(keys.jobs, after, PAGE))):
+            for after, value in page.items():
+                record = records.JOB.read(after, value)
+                if state in (None, record.state) and name in (None, record.function):
+                    selected.append(StoredJob(queue_name, after[len(keys.jobs) :], value, record))
+            if len(page) < PAGE:
+                break
+    return sorted(selected, key=lambda job: job.record.created)[:limit]
+
+
+def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
+    """Describe jobs as far as their records go."""
+    runners = {}
+    for queue in {job.queue for job in jobs if job.record.state == "waiting"}:
+        runners[queue] = yield from live_runners(QueueKeys(queue), directory)
+    return [
+        replace(job_info(queue, job_id, record), waiting_for=waiting_for(queue, record, runners.get(queue, {})))
+        for queue, job_id, _, record in jobs
+    ]
+
+
+# -- one job ----------------------------------------------------------------------------------------------------------
+def _load(job: Handle) -> Steps[StoredJob]:
+    key = QueueKeys(job.queue).jobs + job.id
+    return _stored(job, key, (yield from read(key)))
+
+
+def _stored(job: Handle, key: str, value: bytes | None) -> StoredJob:
+    if value is None:
+        raise _unknown(job.id)
+    return StoredJob(job.queue, job.id, value, records.JOB.read(key, value))
+
+
+def info(job: Handle) -> Steps[JobInfo]:
+    return (yield from _full_info((yield from _load(job)), job.directory))
+
+
+def _full_info(stored: StoredJob, directory: str) -> Steps[JobInfo]:
+    (brief,) = yield from describe([stored], directory)
+    if not stored.record.has_data and stored.record.state != "running":
+        return brief
+    data = QueueKeys(stored.queue).data(stored.id, stored.record)
+    values = yield from listing(data.prefix)
+    args, kwargs = decode_plain(values[data.arguments]) if data.arguments in values else (brief.args, brief.kwargs)
+    steps = {key: records.STEP.read(key, value).at for key, value in values.items() if key.startswith(data.steps)}
+    return replace(
+        brief,
+        args=args,
+        kwargs=kwargs,
+        result=decode_plain(values[data.result]) if data.result in values else brief.result,
+        traceback=values.get(data.traceback, b"").decode(errors="replace") if brief.error_type else "",
+        progress=decode_plain(values[data.progress]) if data.progress in values else None,
+        steps=[key[len(data.steps) :] for key in sorted(steps, key=steps.__getitem__)],
+    )
+
+
+def deadline_after(timeout: float | None) -> float:
+    """Return the monotonic time at which a wait ends. Raises: InvalidInput."""
+    if timeout is None or timeout == math.inf:
+        return math.inf
+    return time.monotonic() + options.checked_duration("timeout", timeout) / records.SECOND
+
+
+def _until_ended(job: Handle, deadline: float) -> Steps[StoredJob]:
+    """Wait for a job's end, also through outages. Raises: Timeout, which says why the job has not ended."""
+    key = QueueKeys(job.queue).jobs + job.id
+    while True:
+        try:
+            value, revision = yield from _read_at_revision(key)
+            stored = _stored(job, key, value)
+            if stored.record.ended:
+                return stored
+            if time.monotonic() >= deadline:
+                (brief,) = yield from describe([stored], job.directory)
+                break
+            yield Change(key, revision, seconds=deadline - time.monotonic())
+        except Error as error:
+            if not is_outage(error) or time.monotonic() >= deadline:
+                raise
+            yield Sleep(POLL_S)
+    reason = brief.waiting_for or f"it is running, in attempt {brief.attempt}"
+    raise Timeout(f"job {job.id!r} ({brief.function}) has not ended yet: {reason}")
+
+
+def _read_at_revision(key: str) -> Steps[tuple[bytes | None, int]]:
+    """Return a key's value, and a revision from which a watch sees every later change of it."""
+    revision: int = yield lambda kv, timeout: kv.revision(timeout=timeout)
+    return (yield from read(key)), revision
+
+
+def wait(job: Handle, deadline: float) -> Steps[JobInfo]:
+    return (yield from _full_info((yield from _until_ended(job, deadline)), job.directory))
+
+
+def result(job: Handle, deadline: float) -> Steps[Any]:
+    stored = yield from _until_ended(job, deadline)
+    record = stored.record
+    if record.state != "done":
+        raise failure((yield from _full_info(stored, job.directory)))
+    data = record.result or (yield from read(QueueKeys(job.queue).data(job.id, record).result))
+    if data is None:
+        raise _unknown(job.id)
+    signature = job.signature
+    if signature is None:
+        function = definition.defined.get(record.function)
+        signature = UNTYPED if function is None else signature_of(function)
+    return None if data == records.encode(None) else signature.decode_result(data)
+
+
+def _update(job: Handle, decide: Callable[[QueueKeys, StoredJob], list[Write] | bool]) -> Steps[bool]:
+    """Read a job and commit the writes that `decide` returns, until they apply or it returns the answer instead."""
+    keys = QueueKeys(job.queue)
+    while True:
+        writes = decide(keys, (yield from _load(job)))
+        if isinstance(writes, bool):
+            return writes
+        if (yield from _commit(*writes)):
+            return True
+
+
+def cancel(job: Handle, running: bool) -> Steps[bool]:
+    options.checked_flag("running", running)
+
+    def decide(keys: QueueKeys, stored: StoredJob) -> list[Write] | bool:
+        state = stored.record.state
+        if state in ("waiting", "failed") or (state == "running" and running):
+            return [transitions.cancel(keys, stored, time.time_ns())]
+        return state == "cancelled"
+
+    return _update(job, decide)
+
+
+def retry(job: Handle) -> Steps[bool]:
+    def decide(keys: QueueKeys, stored: StoredJob) -> list[Write] | bool:
+        return stored.record.state in ("failed", "cancelled") and [transitions.retry(keys, stored, CLOCK.read())]
+
+    return _update(job, decide)
+
+
+def send(job: Handle, name: str, value: object, value_bytes_max: int) -> Steps[bool]:
+    """Leave a value for `Run.receive`. The job's record stays as it is, because it is the fence of a run."""
+    options.checked_name("the name of a signal", name)
+    message = PLAIN.encode(value, f"the value of the signal {name!r}")
+    check_size(message, f"the value of the signal {name!r} has", value_bytes_max - STEP_HEADER_BYTES)
+    stored = yield from _load(job)
+    if stored.record.state in ("done", "cancelled"):
+        return False
+    keys = QueueKeys(job.queue)
+    data = keys.data(job.id, stored.record)
+
+    def commit(kv: Any, timeout: float) -> Any:
+        transaction = kv.transaction()
+        transaction.compare(data.steps + name, None)
+        transaction.put(data.messages + name, message)
+        transaction.put(keys.signal(data.ref, records.sent_signal(name)), b"")
+        return transaction.commit(timeout)
+
+    return bool((yield commit))

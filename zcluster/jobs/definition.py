@@ -1,0 +1,284 @@
+"""The decorator `zcluster.job`, and finding the job functions of a module.
+
+The decorator only attaches a `JobSpec` to the function, which stays an ordinary function.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, Final, NamedTuple, TypeVar, overload
+from weakref import WeakValueDictionary
+
+from zcluster.errors import Conflict, InvalidInput, WrongType
+from zcluster.jobs import options
+from zcluster.jobs.options import Duration
+from zcluster.jobs.records import SECOND
+from zcluster.jobs.schedule import Schedule, cron_schedule
+
+Function = Callable[..., Any]
+F = TypeVar("F", bound=Function)
+
+DEFAULT_QUEUE: Final = "default"
+KEEP_S: Final = 86_400
+EVERY_MIN: Final = SECOND // 100
+JOBS_HOOK: Final = "__zcluster_jobs__"
+"""A function of this name in a module returns further job functions, such as wrappers made at run time."""
+QUEUES_ATTRIBUTE: Final = "__zcluster_queues__"
+"""A module's list of further queues that its job runner serves."""
+_SPEC_ATTRIBUTE: Final = "__zcluster_job__"
+
+defined: Final[WeakValueDictionary[str, Function]] = WeakValueDictionary()
+"""The job functions of this process, by name. A handle from `get` finds the type of its result here."""
+
+
+class JobSpec(NamedTuple):
+    """The checked arguments of `job`. Durations are in nanoseconds, and 0 means no limit.
+
+    Attributes:
+        rate: the number of starts, and the period.
+    """
+
+    name: str
+    queue: str = DEFAULT_QUEUE
+    priority: int = 0
+    retries: int = 0
+    backoff: int = 0
+    timeout: int = 0
+    concurrency: int = 0
+    rate: tuple[int, int] | None = None
+    schedule: Schedule | None = None
+    rerun: bool = True
+    keep: int = KEEP_S * SECOND
+
+
+@overload
+def job(function: F, /) -> F: ...
+@overload
+def job(
+    *,
+    name: str | None = None,
+    queue: str = DEFAULT_QUEUE,
+    priority: int = 0,
+    retries: int = 0,
+    backoff: Duration = 0,
+    timeout: Duration | None = None,
+    concurrency: int | None = None,
+    rate: str | None = None,
+    cron: str | None = None,
+    every: Duration | None = None,
+    timezone: str | None = None,
+    rerun: bool = True,
+    keep: Duration = KEEP_S,
+) -> Callable[[F], F]: ...
+def job(
+    function: Function | None = None,
+    /,
+    *,
+    name: str | None = None,
+    queue: str = DEFAULT_QUEUE,
+    priority: int = 0,
+    retries: int = 0,
+    backoff: Duration = 0,
+    timeout: Duration | None = None,
+    concurrency: int | None = None,
+    rate: str | None = None,
+    cron: str | None = None,
+    every: Duration | None = None,
+    timezone: str | None = None,
+    rerun: bool = True,
+    keep: Duration = KEEP_S,
+) -> Function:
+    """Mark a function, or an `async def`, as one that `client.jobs.enqueue` accepts. It can still be called directly.
+
+    Durations are seconds or timedeltas.
+
+    Args:
+        name: the name under which its jobs are stored; by default `module:function`.
+        queue: the queue of its jobs.
+        priority: jobs with a higher priority start first.
+        retries: the number of further attempts after an exception or a timeout.
+        backoff: the wait before the first retry. It doubles with each further one, up to a day.
+        timeout: the time after which an attempt is stopped.
+        concurrency: the number of its jobs that may run at once.
+        rate: the number of its jobs that may start per period, such as "10/s" or "3/5m". Starts are evenly spaced.
+        cron: a cron line. A job without arguments is made at each of its times.
+        every: like `cron`, for a fixed interval.
+        timezone: the time zone of `cron`, such as "Europe/Berlin"; by default UTC.
+        rerun: with False, a job whose process is lost fails instead of running again.
+        keep: how long a job stays after it is done or cancelled.
+    Raises: InvalidInput, WrongType.
+    """
+    spec = JobSpec(
+        "" if name is None else options.checked_name("name", name),
+        options.checked_queue(queue),
+        options.checked_integer("priority", priority),
+        options.checked_integer("retries", retries, 0),
+        options.checked_duration("backoff", backoff),
+        0 if timeout is None else options.checked_duration("timeout", timeout),
+        0 if concurrency is None else options.checked_integer("concurrency", concurrency, 1),
+        None if rate is None else options.checked_rate(rate),
+        _checked_schedule(cron, every, timezone),
+        options.checked_flag("rerun", rerun),
+        options.checked_duration("keep", keep),
+    )
+
+    def mark(function: F) -> F:
+        _check_function(function, spec)
+        return mark_job(function, spec._replace(name=spec.name or _default_name(function)))
+
+    return mark if function is None else mark(function)
+
+
+def mark_job(function: F, spec: JobSpec) -> F:
+    """Make a function a job function with this spec, and return it."""
+    setattr(function, _SPEC_ATTRIBUTE, spec)
+    defined[spec.name] = function
+    return function
+
+
+def _checked_schedule(cron: str | None, every: Duration | None, timezone: str | None) -> Schedule | None:
+    if cron is not None and every is not None:
+        raise InvalidInput("give cron or every, not both")
+    if cron is not None:
+        return cron_schedule(cron, "UTC" if timezone is None else timezone)
+    if timezone is not None:
+        raise InvalidInput("timezone only goes with cron; leave it out")
+    if every is None:
+        return None
+    interval = options.checked_duration("every", every)
+    if interval < EVERY_MIN:
+        raise InvalidInput(f"every must be at least {EVERY_MIN / SECOND} seconds, not {every!r}")
+    return Schedule(every=interval)
+
+
+def _check_function(function: object, spec: JobSpec) -> None:
+    if not inspect.isfunction(function):
+        raise WrongType(f"zcluster.job decorates a function, not {function!r}; pass its options as keywords")
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise WrongType(f"{function.__name__} is a generator, so a call would not run it; return a list instead")
+    if function.__name__ == "<lambda>" and not spec.name:
+        raise InvalidInput("a lambda has no name by which its jobs could find it; use def, or give name=")
+    if spec.schedule is not None:
+        try:
+            inspect.signature(function).bind()
+        except TypeError as error:
+            raise InvalidInput(f"a schedule calls {function.__name__} without arguments: {error}") from None
+
+
+def _default_name(function: Function) -> str:
+    return options.checked_name("name", f"{module_name(function.__module__)}:{function.__qualname__}")
+
+
+def module_name(name: str) -> str:
+    """Return the name under which another program would import a module. A script counts by its file's name."""
+    if name not in ("__main__", "__mp_main__"):
+        return name
+    main = sys.modules[name]
+    imported_as: str | None = getattr(main.__spec__, "name", None)
+    if imported_as is not None and imported_as != "__main__":
+        return imported_as
+    return inspect.getmodulename(getattr(main, "__file__", None) or "") or "__main__"
+
+
+def spec_of(function: object) -> JobSpec | None:
+    """Return the options of a job function, or None for any other object."""
+    spec = None
+    if type(function) is FunctionType:
+        spec = vars(function).get(_SPEC_ATTRIBUTE)
+    elif type(function) is not MethodType and callable(function):
+        # A wrapper such as `lru_cache` copies the attribute. A static lookup does not wake lazy objects and proxies.
+        spec = inspect.getattr_static(function, _SPEC_ATTRIBUTE, None)
+    return spec if isinstance(spec, JobSpec) else None
+
+
+def load_module(name: str) -> ModuleType:
+    """Import a module given by its name, or by the path of its file. The running script is not run a second time.
+
+    Raises: InvalidInput, with the import's exception as its cause.
+    """
+    name, directory = locate_module(name)
+    if directory is not None and directory not in sys.path:
+        sys.path.insert(0, directory)
+    if name == module_name("__main__") and name not in sys.modules:
+        name = "__main__"
+    try:
+        return importlib.import_module(name)
+    except (Exception, SystemExit) as error:
+        raise InvalidInput(f"the module {name!r} cannot be imported: {type(error).__name__}: {error}") from error
+
+
+def locate_module(name: str) -> tuple[str, str | None]:
+    """Return the name of a module and, if it is given as a file, the directory that `sys.path` needs for it.
+
+    Raises: InvalidInput, if there is no such file.
+    """
+    if not name.endswith(".py"):
+        return name, None
+    if not os.path.isfile(name):
+        raise InvalidInput(f"there is no file {name!r}")
+    directory, file = os.path.split(os.path.abspath(name))
+    parts = [] if file == "__init__.py" else [file.removesuffix(".py")]
+    while os.path.isfile(os.path.join(directory, "__init__.py")) and directory != os.sep:
+        directory, package = os.path.split(directory)
+        parts.insert(0, package)
+    return ".".join(parts), directory
+
+
+def find_jobs(module: ModuleType) -> dict[str, Function]:
+    """Return by name the job functions that a module defines, imports, or returns from its hook.
+
+    Raises: Conflict, if two of them have the same name.
+    """
+    functions: dict[str, Function] = {}
+    for function in (*_attributes(module, set()), *hooked_jobs(module).values()):
+        add_job(functions, function)
+    return functions
+
+
+def hooked_jobs(module: ModuleType) -> dict[str, Function]:
+    """Return by name the job functions that a module's hook provides."""
+    functions: dict[str, Function] = {}
+    for function in vars(module).get(JOBS_HOOK, tuple)():
+        add_job(functions, function)
+    return functions
+
+
+def add_job(functions: dict[str, Function], function: Function) -> None:
+    """Add a job function to a dictionary by name. Raises: WrongType, Conflict."""
+    name = required_spec(function).name
+    if functions.setdefault(name, function) is not function:
+        raise Conflict(f"two job functions have the name {name!r}; give one of them another with name=")
+
+
+def required_spec(function: object) -> JobSpec:
+    """Raises: WrongType, if `function` is not a job function."""
+    spec = spec_of(function)
+    if spec is not None:
+        return spec
+    if inspect.ismethod(function):
+        raise WrongType(f"{function.__qualname__} is a method, and its object cannot be stored; use a function")
+    name = getattr(function, "__qualname__", None) or repr(function)
+    raise WrongType(f"{name} is not a job function; decorate it with @zcluster.job")
+
+
+def _attributes(module: ModuleType, visited: set[str]) -> Iterator[Function]:
+    """Yield the job functions among the attributes of a module, of its classes, and of the modules of its package."""
+    visited.add(module.__name__)
+    package = module.__name__.partition(".")[0]
+    for value in list(vars(module).values()):
+        if type(value) is ModuleType:
+            if value.__name__ not in visited and value.__name__.partition(".")[0] == package:
+                yield from _attributes(value, visited)
+        elif issubclass(type(value), type):
+            members = [member.__func__ for member in vars(value).values() if type(member) is staticmethod]
+            yield from filter(spec_of, members)
+        else:
+            with suppress(Exception):  # a proxy may raise when it is inspected outside its context
+                if spec_of(value) is not None:
+                    yield value

@@ -1,0 +1,148 @@
+"""The reports about jobs and queues that users see. Pure. Times are seconds since the epoch, or None."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+import msgspec
+
+from zcluster.errors import JobCancelled, JobFailed
+from zcluster.jobs.records import SECOND, JobRecord, State
+from zcluster.jobs.values import decode_plain
+
+
+class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A job at one moment. Values are plain data: a dataclass appears as a dict.
+
+    Attributes:
+        attempt: the number of the current or latest attempt; 0 before the first.
+        failures: the attempts that raised an exception or timed out, since it was enqueued or retried by hand.
+        started_at: the start of the latest run.
+        due_at: the end of its delay, back-off, sleep or timeout.
+        error: the latest exception, as "ValueError: text", or the reason for a cancellation; empty once it is done.
+        error_type: the exception's class, as "builtins.ValueError".
+        progress: the latest value of `Run.progress`.
+        steps: the names of its stored steps, in order.
+        waiting_for: a sentence that says why it waits; empty in other states.
+        parent: the id of the job that has enqueued it as a child.
+        runner: the id of the job runner that runs it.
+    """
+
+    id: str
+    queue: str
+    function: str
+    state: State
+    priority: int
+    key: str | None
+    attempt: int
+    failures: int
+    enqueued_at: float
+    first_started_at: float | None
+    started_at: float | None
+    ended_at: float | None
+    due_at: float | None
+    args: list[Any] = []
+    kwargs: dict[str, Any] = {}
+    result: Any = None
+    error: str = ""
+    error_type: str = ""
+    traceback: str = ""
+    progress: Any = None
+    steps: list[str] = []
+    waiting_for: str = ""
+    parent: str | None = None
+    runner: str | None = None
+    metadata: dict[str, Any] = {}
+
+
+class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A job runner. A standby has no function that an older one lacks. A draining one only finishes its jobs."""
+
+    id: str
+    pid: int
+    host: str
+    modules: list[str]
+    functions: list[str]
+    started_at: float
+    state: Literal["active", "standby", "draining"]
+
+
+class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A function's schedule. `next_at` lies in the past while a job is overdue."""
+
+    function: str
+    schedule: str
+    timezone: str
+    next_at: float | None
+
+
+class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A queue at one moment.
+
+    Attributes:
+        counts: the number of jobs in each of the five states.
+        functions: the same for each function, without states that have no job.
+        delayed: the waiting jobs that have a delay, a back-off or a sleep, or wait for a signal or a child.
+        oldest_due_at: since when the jobs that are next have been ready to start.
+        undeployed: function -> its waiting jobs, if no job runner has that function.
+        problems: a sentence for each reason why jobs cannot run.
+        recent_failures: the ids of up to 20 failed jobs, newest first.
+        totals: state -> the jobs that have ended so since the oldest job runner started.
+        exact: False for a large queue. Its counts are then the job runner's, at most a second old, or an estimate if
+            it has none.
+    """
+
+    name: str
+    counts: dict[str, int]
+    functions: dict[str, dict[str, int]]
+    delayed: int
+    oldest_due_at: float | None
+    runners: list[RunnerInfo]
+    schedules: list[ScheduleInfo]
+    undeployed: dict[str, int]
+    problems: list[str]
+    recent_failures: list[str]
+    totals: dict[str, int]
+    exact: bool
+
+
+def seconds(time: int) -> float | None:
+    return time / SECOND if time else None
+
+
+def job_info(queue: str, job_id: str, record: JobRecord) -> JobInfo:
+    """Describe a job as far as its record goes."""
+    args, kwargs = decode_plain(record.arguments) if record.arguments else ([], {})
+    return JobInfo(
+        id=job_id,
+        queue=queue,
+        function=record.function,
+        state=record.state,
+        priority=record.priority,
+        key=record.key or None,
+        attempt=record.attempt,
+        failures=record.failures,
+        enqueued_at=record.created / SECOND,
+        first_started_at=seconds(record.first_started),
+        started_at=seconds(record.started),
+        ended_at=seconds(record.ended),
+        due_at=seconds(record.due) if record.state == "waiting" else None,
+        args=args,
+        kwargs=kwargs,
+        result=decode_plain(record.result) if record.result else None,
+        error=record.error,
+        error_type=record.error_type,
+        parent=None if record.parent is None else record.parent.id,
+        runner=record.runner or None,
+        metadata=decode_plain(record.metadata) if record.metadata else {},
+    )
+
+
+def failure(info: JobInfo) -> JobFailed:
+    """Return the error that stands for the result of a failed or cancelled job."""
+    subject = f"job {info.id!r} ({info.function})"
+    if info.state == "cancelled":
+        reason = f": {info.error}" if info.error and not info.error_type else ""
+        return JobCancelled(f"{subject} was cancelled{reason}", info)
+    traceback = f"\n\n{info.traceback.rstrip()}" if info.traceback else ""
+    return JobFailed(f"{subject} failed in attempt {info.attempt}: {info.error}{traceback}", info)

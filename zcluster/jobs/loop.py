@@ -1,0 +1,400 @@
+"""The I/O of a job runner for one queue: the lease, the watch, the transactions and the tasks of its `Scheduler`.
+
+    watch thread ---- changes ---.
+    task callbacks -- futures ----> inbox --> the loop's thread: plan, commit, start and stop tasks
+    JobRunner ------- requests --'
+
+Only the loop's thread touches the scheduler. It commits one transaction at a time, so whatever arrives during a commit
+shares the next one.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from zcluster.errors import (
+    Busy,
+    Closed,
+    Compacted,
+    Error,
+    LeaseExpired,
+    LimitReached,
+    NoQuorum,
+    NotRunning,
+    OverMemory,
+    TaskTimeout,
+    Timeout,
+    TooLarge,
+    Unknown,
+    WorkerDied,
+)
+from zcluster.jobs import records
+from zcluster.jobs.backlog import Entry
+from zcluster.jobs.execute import decode_report, describe
+from zcluster.jobs.presence import Presence, run_mark
+from zcluster.jobs.records import SECOND, Parent, QueueKeys
+from zcluster.jobs.run import LOGGER
+from zcluster.jobs.schedule import NEVER
+from zcluster.jobs.scheduler import Batch, Scheduler
+from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Write, add_write
+from zcluster.tasks.protocol import REPORT_DEATH, STOPPED_ON_PURPOSE
+
+if TYPE_CHECKING:
+    from zcluster.client.kv.blocking import KV
+    from zcluster.client.kv.lease import Lease
+    from zcluster.client.kv.watch import Watch
+    from zcluster.tasks.client.backend import TaskFuture
+    from zcluster.tasks.client.pool import TaskPool
+
+LEASE_S = 10.0
+"""A job runner that gives no sign of life for this long is replaced, even without proof of its death."""
+SLEEP_MAX_S: Final = 1.0
+"""The loop looks at its lease and at the time of day this often."""
+RUNNER_POLL_S: Final = 0.2
+ORPHAN_POLL_S: Final = 0.02
+RETRY_S: Final = 0.1
+LIST_TIMEOUT_S: Final = 120.0
+UNSTARTABLE_PAUSE: Final = 5 * SECOND
+WARNING_INTERVAL_S: Final = 30.0
+OUTAGES: Final = (Timeout, NoQuorum, Unknown, Busy, LeaseExpired, NotRunning)
+
+
+class Launcher(NamedTuple):
+    """The means to run the jobs of one function: a pool with its options, and the function to submit."""
+
+    pool: TaskPool
+    task: Callable[[str, bytes], bytes]
+
+
+class QueueLoop:
+    """Call `run` in a thread of its own. The other public methods are for any thread.
+
+    Args:
+        presence: the job runner's, if the cluster's directory can prove deaths.
+        count_workers: returns the current number of workers.
+    Attributes:
+        registered: set once the loop has been in sync.
+        commits: the number of transactions that have changed jobs.
+    """
+
+    def __init__(
+        self,
+        kv: KV,
+        scheduler: Scheduler,
+        launchers: Mapping[str, Launcher],
+        presence: Presence | None,
+        count_workers: Callable[[], int],
+    ) -> None:
+        self.registered = threading.Event()
+        self.commits = 0
+        self._kv = kv
+        self._scheduler = scheduler
+        self._launchers = launchers
+        self._presence = presence
+        self._count_workers = count_workers
+        self._inbox: queue.SimpleQueue[tuple[Callable[..., None], tuple[Any, ...]]] = queue.SimpleQueue()
+        self._futures: dict[str, TaskFuture[bytes]] = {}
+        self._lease: Lease | None = None
+        self._watch: Watch | None = None
+        self._after_sync: list[Callable[[], None]] = []
+        self._idle_waiters: list[threading.Event] = []
+        self._commits_at_sync = -1
+        self._owned: list[str] = []
+        self._workers_at = self._warn_at = 0.0
+        self._interrupting = self._abandoned = False
+
+    # -- requests -----------------------------------------------------------------------------------------------------
+    @property
+    def running(self) -> int:
+        return len(self._futures)
+
+    def drain(self) -> None:
+        self._inbox.put((self._scheduler.drain, ()))
+
+    def interrupt(self) -> None:
+        """Drain, and stop the running jobs. Their tasks are cancelled from here, because the loop may be blocked."""
+        self._interrupting = True
+        self.drain()
+        _cancel(list(self._futures.values()), running=True)
+
+    def abandon(self) -> None:
+        """End the loop without waiting for the store. A successor takes back the jobs that are left."""
+        self._abandoned = True
+        self.drain()
+
+    def skip_delays(self, done: threading.Event) -> None:
+        def skip() -> None:
+            self._scheduler.backlog.advance(NEVER)
+            done.set()
+
+        self._inbox.put((self._sync_then, (skip,)))
+
+    def notify_when_idle(self, idle: threading.Event) -> None:
+        self._inbox.put((self._sync_then, (partial(self._idle_waiters.append, idle),)))
+
+    def _sync_then(self, action: Callable[[], None]) -> None:
+        """Call `action` once the scheduler has seen everything that was written before now."""
+        self._after_sync.append(action)
+        self._scheduler.lose_sync()
+
+    # -- the loop -----------------------------------------------------------------------------------------------------
+    def run(self) -> None:
+        """Serve the queue until it has drained or is abandoned. Raises: Closed, and errors that no retry can mend."""
+        scheduler, sleep_s = self._scheduler, 0.0
+        try:
+            while not self._abandoned and not self._has_drained():
+                self._receive(sleep_s)
+                try:
+                    sleep_s = self._turn()
+                except OUTAGES as error:
+                    self._warn(f"cannot reach its store, and keeps trying: {error}")
+                    scheduler.lose_sync()
+                    sleep_s = 0.0
+                    time.sleep(RETRY_S)
+        finally:
+            self._leave()
+
+    def _has_drained(self) -> bool:
+        scheduler = self._scheduler
+        if not scheduler.draining or scheduler.runs:
+            return False
+        return scheduler.in_sync or not self.registered.is_set()  # in doubt, there may be claims without a run
+
+    def _receive(self, timeout_s: float) -> None:
+        inbox = self._inbox
+        with suppress(queue.Empty):
+            handle, arguments = inbox.get(timeout=timeout_s)
+            handle(*arguments)
+            for _ in range(inbox.qsize()):
+                handle, arguments = inbox.get_nowait()
+                handle(*arguments)
+
+    def _turn(self) -> float:
+        """Do what is due, and return the seconds until more is."""
+        scheduler = self._scheduler
+        if self._lease is None or not self._lease.alive:
+            scheduler.lose_sync()
+        if scheduler.registration is None:
+            self._register()
+        if not scheduler.in_sync:
+            return SLEEP_MAX_S
+        while self._after_sync:
+            self._after_sync.pop(0)()
+        self._act()
+        poll_s = self._observe()
+        self.registered.set()
+        batch = scheduler.plan(time.time_ns())
+        if batch is not None:
+            self._commit(batch)
+            if self._lease is not None and self._lease.alive:  # after a long pause, the claims may have been taken back
+                self._act()
+            return 0.0
+        if self._idle_waiters and scheduler.is_idle():
+            self._report_idle()
+        now = time.time_ns()
+        return 0.0 if not scheduler.in_sync else max(0.0, min(poll_s, (scheduler.next_deadline(now) - now) / SECOND))
+
+    def _report_idle(self) -> None:
+        if self._commits_at_sync != self.commits:  # a commit may have made jobs ready by keys that are still under way
+            self._scheduler.lose_sync()
+            return
+        while self._idle_waiters:
+            self._idle_waiters.pop().set()
+
+    def _warn(self, text: str) -> None:
+        if time.monotonic() >= self._warn_at:
+            self._warn_at = time.monotonic() + WARNING_INTERVAL_S
+            LOGGER.warning("the job runner of queue %r %s", self._scheduler.keys.queue, text)
+
+    def _leave(self) -> None:
+        _cancel(list(self._futures.values()), running=True)
+        if self._watch is not None:
+            self._watch.close()
+        if self._lease is not None:
+            with suppress(Error):
+                self._lease.revoke(timeout=1)
+
+    # -- the store ----------------------------------------------------------------------------------------------------
+    def _register(self) -> None:
+        scheduler, kv = self._scheduler, self._kv
+        if self._watch is None:
+            revision = kv.revision()
+            scheduler.load(kv.list(scheduler.keys.prefix, timeout=LIST_TIMEOUT_S))
+            self._watch = watch = kv.watch(scheduler.keys.prefix, since=revision)
+            threading.Thread(target=self._follow, args=(watch,), name="zcluster-jobs-watch", daemon=True).start()
+        if self._lease is None or not self._lease.alive:
+            self._lease = kv.lease(LEASE_S)
+        self._commits_at_sync = self.commits
+        try:
+            kv.put(scheduler.key, scheduler.register(), lease=self._lease)
+        except LeaseExpired:
+            self._lease = None
+            raise
+        except LimitReached:
+            self._make_room()
+            raise
+
+    def _make_room(self) -> None:
+        """In a full store, delete the keys of dead job runners, so that this one's fits."""
+        for runner_id in self._dead_runners():
+            self._kv.delete(self._scheduler.keys.runners + runner_id)
+
+    def _follow(self, watch: Watch) -> None:
+        put, handle = self._inbox.put, self._scheduler.change
+        try:
+            for key, value, _ in watch:
+                put((handle, (key, value)))
+        except Exception as error:
+            put((self._on_watch_lost, (error,)))
+
+    def _on_watch_lost(self, error: Exception) -> None:
+        if not isinstance(error, (Compacted, *OUTAGES)):
+            raise error
+        if not isinstance(error, Compacted):
+            self._warn(f"cannot watch its keys, and keeps trying: {error}")
+            time.sleep(SLEEP_MAX_S)
+        self._watch = None
+        self._scheduler.lose_sync()
+
+    def _commit(self, batch: Batch) -> None:
+        scheduler = self._scheduler
+        try:
+            transaction = self._kv.transaction()
+            transaction.compare(scheduler.key, scheduler.registration)
+            for write in batch.writes if batch.turn is None else (*batch.writes, batch.turn):
+                add_write(transaction, write)
+            succeeded = transaction.commit().succeeded
+        except (LimitReached, TooLarge) as error:
+            scheduler.refused(batch, time.time_ns())
+            if len(batch.writes) == 1:
+                self._on_refusal(batch.writes[0], error)
+            return
+        except Busy:  # too many keys under the prefixes of one transaction, or a full queue in the leader
+            scheduler.refused(batch, time.time_ns())
+            return
+        except BaseException:
+            scheduler.rejected(batch)
+            raise
+        self.commits += batch.writes[0].key != scheduler.keys.summary
+        if succeeded:
+            scheduler.committed(batch)
+        else:
+            scheduler.rejected(batch)
+
+    def _on_refusal(self, write: Write, error: Error) -> None:
+        """Deal with a single write that the store does not take."""
+        scheduler = self._scheduler
+        job_id = write.key.removeprefix(scheduler.keys.jobs)
+        if isinstance(error, TooLarge) and write.delete_prefix:
+            self._kv.delete_prefix(write.delete_prefix)
+        elif isinstance(error, TooLarge) and job_id in scheduler.runs:
+            scheduler.finished(job_id, describe(error, with_traceback=False, final=True))
+        elif write.key != scheduler.keys.summary:
+            self._warn(f"cannot write {write.key!r}, and keeps trying: {error}")
+
+    def _observe(self) -> float:
+        """Tell the scheduler the facts that the watch does not bring. Return the seconds until the next look."""
+        scheduler, presence = self._scheduler, self._presence
+        if scheduler.owned != self._owned:
+            self._owned = scheduler.owned
+            LOGGER.info("queue %r: running %s", scheduler.keys.queue, ", ".join(self._owned) or "no new jobs")
+        if time.monotonic() >= self._workers_at:
+            self._workers_at = time.monotonic() + 2 * SLEEP_MAX_S
+            scheduler.workers = max(1, self._count_workers())
+        for parent in scheduler.parents_to_check(time.time_ns()):
+            if not self._exists(parent):
+                scheduler.parent_gone(parent)
+        for runner_id in self._dead_runners():
+            scheduler.runner_died(runner_id)
+        orphans = scheduler.orphans()
+        for entry in orphans:
+            runner_id = entry.record.runner
+            # The run of a job runner that is alive but silent could go on for ever. Its writes are fenced.
+            if (
+                presence is None
+                or presence.is_set(runner_id)
+                or not presence.is_set(run_mark(runner_id, scheduler.keys.jobs + entry.id))
+            ):
+                scheduler.orphan_ended(entry)
+        return ORPHAN_POLL_S if orphans else RUNNER_POLL_S if len(scheduler.runners) > 1 else SLEEP_MAX_S
+
+    def _dead_runners(self) -> list[str]:
+        presence, scheduler = self._presence, self._scheduler
+        others = (name for name, record in scheduler.runners.items() if record.present and name != scheduler.id)
+        return [name for name in others if presence is not None and not presence.is_set(name)]
+
+    def _exists(self, parent: Parent) -> bool:
+        value = self._kv.get(QueueKeys(parent.queue).jobs + parent.id)
+        record = None if value is None else records.JOB.try_read(value)
+        return value is not None and (record is None or record.created == parent.created)
+
+    # -- tasks --------------------------------------------------------------------------------------------------------
+    def _act(self) -> None:
+        start, stop, recall = self._scheduler.take_actions(time.time_ns())
+        for entry in start:
+            self._start(entry)
+        if start and self._interrupting:  # `interrupt` may have missed them
+            stop = list(self._futures)
+        for job_ids, running in ((stop, True), (recall, False)):
+            futures = [self._futures[job_id] for job_id in job_ids if job_id in self._futures]
+            if futures:  # each cancellation waits for the router
+                threading.Thread(target=_cancel, args=(futures, running), name="zcluster-cancel", daemon=True).start()
+
+    def _start(self, entry: Entry) -> None:
+        pool, task = self._launchers[entry.record.function]
+        try:
+            future = pool.submit_call(task, (entry.id, entry.value), {}, REPORT_DEATH)
+        except Closed:
+            raise
+        except Exception as error:
+            self._scheduler.finished(entry.id, self._unstartable(entry, error))
+            return
+        self._futures[entry.id] = future
+        future.add_done_callback(lambda _: self._inbox.put((self._on_task_end, (entry,))))
+
+    def _on_task_end(self, entry: Entry) -> None:
+        future, duration = self._futures.pop(entry.id), None
+        try:
+            outcome, duration = decode_report(future.result())
+        except Closed:
+            raise
+        except BaseException as error:
+            outcome = self._explain(entry, error)
+        if isinstance(outcome, Raised) or (isinstance(outcome, Lost) and outcome.charged):
+            text = outcome.reason if isinstance(outcome, Lost) else outcome.traceback.rstrip() or outcome.error
+            LOGGER.warning("job %r (%s), attempt %d: %s", entry.id, entry.record.function, entry.record.attempt, text)
+        self._scheduler.finished(entry.id, outcome, duration)
+
+    def _explain(self, entry: Entry, error: BaseException) -> Outcome:
+        """Return the outcome of a run whose task has no result."""
+        run = self._scheduler.runs[entry.id]
+        if isinstance(error, TaskTimeout | OverMemory):
+            return describe(error, with_traceback=False)
+        if isinstance(error, WorkerDied):
+            return Lost(str(error), charged=not str(error).endswith(STOPPED_ON_PURPOSE))
+        if not isinstance(error, CancelledError):
+            return self._unstartable(entry, error)
+        if run.stopped or self._interrupting:
+            return Lost("stopped", charged=False)
+        if run.recalled:
+            return NotStarted()
+        return Raised("CancelledError: its task was cancelled", "concurrent.futures.CancelledError", final=True)
+
+    def _unstartable(self, entry: Entry, error: BaseException) -> NotStarted:
+        reason = f"it could not be started: {describe(error, with_traceback=False).error}"
+        self._warn(f"puts the jobs of {entry.record.function} back, because {reason}")
+        return NotStarted(time.time_ns() + UNSTARTABLE_PAUSE, reason)
+
+
+def _cancel(futures: Iterable[TaskFuture[bytes]], running: bool) -> None:
+    """Cancel tasks, the last one first, so that none moves up to a worker. Dask and Ray can do only some of this."""
+    for future in reversed(list(futures)):
+        with suppress(Error):
+            future.cancel(running)

@@ -1,0 +1,187 @@
+"""Reading queues: their names, their job runners, their summaries, and the reasons why jobs wait. As steps.
+
+A small queue is counted from its records. For a large one, the senior job runner's summary stands in.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Final, Literal
+
+from zcluster.coordination.steps import Steps
+from zcluster.formatting import plural
+from zcluster.jobs import records
+from zcluster.jobs.backlog import Backlog
+from zcluster.jobs.info import QueueInfo, RunnerInfo, ScheduleInfo, seconds
+from zcluster.jobs.presence import Presence
+from zcluster.jobs.records import ENDED, FORMAT, ROOT, SECOND, STATES, JobRecord, QueueKeys, RunnerRecord, SummaryRecord
+from zcluster.jobs.schedule import NEVER
+
+EXACT_MAX: Final = 2_000
+DEPLOY: Final = "zcluster jobs deploy MODULE"
+
+Runners = Mapping[str, RunnerRecord]
+
+
+def read(key: str) -> Steps[bytes | None]:
+    value: bytes | None = yield lambda kv, timeout: kv.get(key, timeout=timeout)
+    return value
+
+
+def listing(prefix: str, after: str | None = None, limit: int | None = None) -> Steps[dict[str, bytes]]:
+    pairs: dict[str, bytes] = yield lambda kv, timeout: kv.list(prefix, after=after, limit=limit, timeout=timeout)
+    return pairs
+
+
+def queue_names() -> Steps[list[str]]:
+    """Return the queues that have any key, with one small read for each."""
+    names: list[str] = []
+    after = None
+    while first := (yield from listing(ROOT, after, 1)):
+        name, slash, _ = next(iter(first))[len(ROOT) :].partition("/")
+        after = f"{ROOT}{name}/\U0010ffff" if slash else ROOT + name
+        if slash and name not in names:
+            names.append(name)
+    return sorted(names)
+
+
+def live_runners(keys: QueueKeys, directory: str) -> Steps[dict[str, RunnerRecord]]:
+    """Return the job runners of a queue by id, oldest first, without those that are proven dead."""
+    stored = yield from listing(keys.runners)
+    presence = Presence.open(directory) if directory and stored else None
+    runners = []
+    for key, value in stored.items():
+        runner_id, record = key[len(keys.runners) :], records.RUNNER.try_read(value)
+        if record is not None and (presence is None or not record.present or presence.is_set(runner_id)):
+            runners.append((record.started, runner_id, record))
+    return {runner_id: record for _, runner_id, record in sorted(runners)}
+
+
+def _deployed(runners: Runners) -> set[str]:
+    return {function for record in runners.values() if not record.draining for function in record.functions}
+
+
+def waiting_for(queue: str, record: JobRecord, runners: Runners) -> str:
+    """Return a sentence that says why a job waits."""
+    if record.state != "waiting":
+        return ""
+    deployed, wait = _deployed(runners), record.wait
+    if not deployed:
+        return f"queue {queue!r} has no job runner; start one: {DEPLOY}"
+    if record.function not in deployed:
+        return f"no job runner of queue {queue!r} has the function {record.function}; deploy its module: {DEPLOY}"
+    is_delayed = record.due > time.time_ns()
+    until = f" until {datetime.fromtimestamp(record.due // SECOND, UTC):%Y-%m-%d %H:%M:%S} UTC" if is_delayed else ""
+    if wait is not None and wait.pending and (is_delayed or not record.due):
+        if not wait.signal:
+            return f"it sleeps in step {wait.step!r}{until}"
+        awaited = "its child" if wait.signal == records.child_signal(wait.step) else "the signal"
+        return f"it waits for {awaited} {wait.step!r}{until}"
+    if is_delayed:
+        return f"it waits for a retry{until}" if record.failures else f"it is delayed{until}"
+    if record.error and not record.error_type:
+        return record.error
+    earlier = f"earlier jobs with the key {record.key!r}, " if record.key else ""
+    return f"it waits for {earlier}a free worker or its function's limits"
+
+
+def queues(directory: str) -> Steps[list[QueueInfo]]:
+    infos = []
+    for name in (yield from queue_names()):
+        info = yield from _queue_info(QueueKeys(name), directory)
+        if info.runners or any(info.counts.values()) or info.schedules:
+            infos.append(info)
+    return infos
+
+
+def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
+    runners = yield from live_runners(keys, directory)
+    value = yield from read(keys.summary)
+    stored = (None if value is None else records.SUMMARY.try_read(value)) or SummaryRecord(FORMAT, {}, 0, 0, [], {})
+    deployed, summary, uncounted = _deployed(runners), None, 0
+    if not deployed or sum(sum(counts.values()) for counts in stored.functions.values()) <= EXACT_MAX:
+        summary = yield from _count_records(keys)
+    is_exact, summary = summary is not None, summary or stored
+    if not is_exact and not deployed:  # jobs that came after the last summary are waiting
+        total: int = yield lambda kv, timeout: kv.count(keys.jobs, timeout=timeout)
+        uncounted = max(0, total - sum(sum(counts.values()) for counts in summary.functions.values()))
+    counts = {state: sum(counts.get(state, 0) for counts in summary.functions.values()) for state in STATES}
+    counts["waiting"] += uncounted
+    waiting = {function: counts.get("waiting", 0) for function, counts in summary.functions.items()}
+    undeployed = {function: count for function, count in waiting.items() if count and function not in deployed}
+    return QueueInfo(
+        name=keys.queue,
+        counts=dict(counts.items()),
+        functions=summary.functions,
+        delayed=summary.delayed,
+        oldest_due_at=seconds(summary.oldest_due),
+        runners=_runner_infos(runners),
+        schedules=(yield from _schedules(keys, deployed)),
+        undeployed=undeployed,
+        problems=_problems(keys.queue, counts["waiting"] + (0 if runners else counts["running"]), undeployed, deployed),
+        recent_failures=summary.recent_failures,
+        totals={state: stored.totals.get(state, 0) for state in STATES if state in ENDED},
+        exact=is_exact,
+    )
+
+
+def _count_records(keys: QueueKeys) -> Steps[SummaryRecord | None]:
+    """Summarize a queue from its records. Return None if it has too many."""
+    jobs = yield from listing(keys.jobs, limit=EXACT_MAX + 1)
+    if len(jobs) > EXACT_MAX:
+        return None
+    backlog = Backlog()
+    for key, value in jobs.items():
+        if (record := records.JOB.try_read(value)) is not None:
+            backlog.put(key[len(keys.jobs) :], value, record)
+    if any(entry.record.wait is not None for entry in backlog.jobs.values()):
+        for key in (yield from listing(keys.signals, limit=EXACT_MAX)):
+            ref, _, name = key[len(keys.signals) :].partition("/")
+            backlog.set_signal(ref, name, exists=True)
+    backlog.advance(time.time_ns())
+    return backlog.summary()
+
+
+def _runner_infos(runners: Runners) -> list[RunnerInfo]:
+    infos, taken = [], set[str]()
+    for runner_id, record in runners.items():
+        state: Literal["active", "standby", "draining"] = "draining"
+        if not record.draining:
+            state = "standby" if taken.issuperset(record.functions) else "active"
+            taken.update(record.functions)
+        infos.append(
+            RunnerInfo(
+                id=runner_id,
+                pid=record.pid,
+                host=record.host,
+                modules=list(record.modules),
+                functions=sorted(record.functions),
+                started_at=record.started / SECOND,
+                state=state,
+            )
+        )
+    return infos
+
+
+def _schedules(keys: QueueKeys, deployed: set[str]) -> Steps[list[ScheduleInfo]]:
+    """Return the schedules of the deployed functions. A stored one has no effect while no job runner has it."""
+    infos = []
+    for key, value in (yield from listing(keys.schedules)).items() if deployed else ():
+        function, record = key[len(keys.schedules) :], records.SCHEDULE.try_read(value)
+        if record is not None and function in deployed:
+            next_at = None if record.next == NEVER else seconds(record.next)
+            infos.append(
+                ScheduleInfo(function=function, schedule=record.text, timezone=record.timezone, next_at=next_at)
+            )
+    return infos
+
+
+def _problems(queue: str, unserved: int, undeployed: Mapping[str, int], deployed: set[str]) -> list[str]:
+    def wait(count: int) -> str:
+        return f"{plural(count, 'job')} {'waits' if count == 1 else 'wait'} in queue {queue!r}"
+
+    if not deployed:
+        return [f"{wait(unserved)}, which has no job runner"] if unserved else []
+    return [f"{wait(count)} for {function}, which is not deployed" for function, count in undeployed.items()]

@@ -1,0 +1,60 @@
+"""Marks that exist exactly as long as their process: the kernel's proof that a job runner or a run is gone.
+
+A mark is a shared lock on one byte of the cluster's directory, chosen by a hash of the mark's name. The kernel drops it
+when the process dies or the machine restarts, and a copy of the directory has none. No file is involved.
+
+A run sets its mark and then looks for its job runner's. A successor sees that the job runner's mark is gone, and then
+looks for the run's. So either the run does not start, or the successor waits for its end.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import weakref
+from hashlib import blake2b
+from struct import Struct
+from typing import Final
+
+_FLOCK: Final = Struct("hhqqi4x")  # type, whence, start, length, pid
+
+
+def run_mark(runner: str, job_key: str) -> str:
+    """Return the name of the mark of a run. A job runner's mark is named by its id."""
+    return f"{runner} {job_key}"
+
+
+class Presence:
+    """One holder of marks. It does not see its own marks, but those of other holders in the same process."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        weakref.finalize(self, os.close, descriptor).atexit = False
+
+    @classmethod
+    def open(cls, directory: str) -> Presence | None:
+        """Return a holder, or None if the directory cannot be locked."""
+        try:
+            presence = cls(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))
+        except OSError:
+            return None
+        try:
+            presence.set("")
+            presence.clear("")
+        except OSError:
+            return None
+        return presence
+
+    def set(self, name: str) -> None:
+        self._control(fcntl.F_OFD_SETLK, fcntl.F_RDLCK, name)
+
+    def clear(self, name: str) -> None:
+        self._control(fcntl.F_OFD_SETLK, fcntl.F_UNLCK, name)
+
+    def is_set(self, name: str) -> bool:
+        """Return whether another holder has this mark."""
+        return bool(_FLOCK.unpack(self._control(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, name))[0] != fcntl.F_UNLCK)
+
+    def _control(self, command: int, kind: int, name: str) -> bytes:
+        position = int.from_bytes(blake2b(name.encode(), digest_size=8).digest()) >> 2
+        return fcntl.fcntl(self._descriptor, command, _FLOCK.pack(kind, os.SEEK_SET, position, 1, 0))

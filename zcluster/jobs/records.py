@@ -1,0 +1,276 @@
+"""The keys and the stored format of jobs. These are users' data: later releases must be able to read them.
+
+    zcluster/jobs/QUEUE/job/ID               JobRecord
+                        runner/ID            RunnerRecord, bound to its job runner's lease
+                        schedule/FUNCTION    ScheduleRecord
+                        signal/REF/NAME      empty; the job REF has been sent a value, or its child has ended
+                        summary              SummaryRecord
+                        turn                 changes with every claim that a limit or a key depends on
+    zcluster/job-data/QUEUE/REF/...          the parts of a job that job runners need not see; see `DataKeys`
+    zcluster/job-rates/FUNCTION              the time of the function's latest start, as decimal text
+
+REF names one life of a job: its creation time and its id. A job that reuses an id therefore inherits nothing.
+
+A record is a MessagePack array of its fields, in the order of their declaration. The first field is the format. A
+field may be appended, with a default, if older code can safely drop it; any other change needs a new format. Times
+are nanoseconds since the epoch, and 0 stands for none.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Generic, Literal, TypeVar, get_args
+
+import msgspec
+
+from zcluster.errors import FormatTooNew, StorageError
+
+FORMAT: Final = 1
+ROOT: Final = "zcluster/jobs/"
+RATES: Final = "zcluster/job-rates/"
+INLINE_BYTES_MAX: Final = 1024
+"""Larger arguments and results get a key of their own, so that records stay cheap to watch and to compare."""
+RESERVE: Final = bytes(64)
+"""The padding of a new job: enough for its claim and a small result."""
+SECOND: Final = 1_000_000_000
+
+State = Literal["waiting", "running", "done", "failed", "cancelled"]
+STATES: Final[tuple[State, ...]] = get_args(State)
+ENDED: Final = frozenset({"done", "failed", "cancelled"})
+
+
+class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The reason for which a workflow was suspended.
+
+    Attributes:
+        step: the name of the step that waits.
+        signal: the signal that ends the wait; empty for a sleep.
+        until: the end of a sleep or of a timeout.
+        pending: the job has not been resumed yet.
+        expired: the job was resumed because `until` had come.
+    """
+
+    step: str
+    signal: str = ""
+    until: int = 0
+    pending: bool = True
+    expired: bool = False
+
+
+class Parent(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The job that has enqueued a child, and the name of the step in which it did."""
+
+    queue: str
+    id: str
+    created: int
+    step: str
+
+
+class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One job.
+
+    Attributes:
+        arguments: see `values`; empty if they are in a data key.
+        keep: nanoseconds for which the job stays once it is done or cancelled.
+        queued: its place in the order: the time of its creation, or of the latest `retry`.
+        serial: the number of changes so far. No two versions of a record are equal.
+        due: it does not start before this time.
+        attempt: the number of the current or latest attempt.
+        resumes: the next start continues that attempt.
+        failures: attempts that raised an exception or timed out.
+        deaths: attempts in a row whose process died.
+        interruptions: attempts in a row whose job runner vanished.
+        runner: the job runner that may have a process working on the job. It outlasts a cancellation until that process
+            has ended.
+        result: empty if there is none, or if it is in a data key.
+        has_data: it may have data keys.
+        reserve: padding. A job that grows into it can still be run when the store is full.
+    """
+
+    format: int
+    function: str
+    created: int
+    queued: int
+    arguments: bytes
+    keep: int
+    priority: int = 0
+    key: str = ""
+    replace: bool = False
+    metadata: bytes = b""
+    parent: Parent | None = None
+    state: State = "waiting"
+    serial: int = 0
+    due: int = 0
+    wait: Wait | None = None
+    attempt: int = 0
+    resumes: bool = False
+    failures: int = 0
+    deaths: int = 0
+    interruptions: int = 0
+    runner: str = ""
+    first_started: int = 0
+    started: int = 0
+    ended: int = 0
+    result: bytes = b""
+    error: str = ""
+    error_type: str = ""
+    has_data: bool = False
+    reserve: bytes = b""
+
+
+class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A job runner, in one of its queues.
+
+    Attributes:
+        started: decides among job runners that have the same function; the oldest runs it.
+        functions: name -> the queue and the priority that the function's definition gives.
+        present: it holds a mark that proves it alive; see `presence`.
+        serial: differs in each registration, and has a fixed size so that a full store accepts the next one.
+    """
+
+    format: int
+    started: int
+    pid: int
+    host: str
+    modules: tuple[str, ...]
+    functions: dict[str, tuple[str, int]]
+    present: bool
+    draining: bool = False
+    serial: bytes = b""
+
+
+class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The first time of a schedule for which no job has been made. `text` and `timezone` identify the schedule."""
+
+    format: int
+    text: str
+    timezone: str
+    next: int
+
+
+class SummaryRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The counts of a queue, for readers that cannot afford to list it. See `info.QueueInfo` for the fields."""
+
+    format: int
+    functions: dict[str, dict[str, int]]
+    delayed: int
+    oldest_due: int
+    recent_failures: list[str]
+    totals: dict[str, int]
+
+
+class StepRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A finished step of a workflow. `kind` is the method of `Run` that has stored it."""
+
+    format: int
+    kind: str
+    at: int
+    value: bytes
+
+
+R = TypeVar("R", bound=msgspec.Struct)
+encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class Reader(Generic[R]):
+    """Decodes the records of one type."""
+
+    def __init__(self, kind: type[R]) -> None:
+        self._decode = msgspec.msgpack.Decoder(kind).decode
+
+    def read(self, key: str, value: bytes) -> R:
+        """Raises: FormatTooNew; StorageError, if the value is not a record."""
+        record = self.try_read(value)
+        if record is not None:
+            return record
+        stored_format = _format_of(value)
+        if stored_format > FORMAT:
+            raise FormatTooNew(f"{key!r} has job format {stored_format}, and this zcluster reads {FORMAT}; upgrade it")
+        raise StorageError(f"the key {key!r} does not hold a record of zcluster's jobs; delete that key")
+
+    def try_read(self, value: bytes) -> R | None:
+        """Return the record, or None if this release cannot read it."""
+        try:
+            return self._decode(value) if _format_of(value) == FORMAT else None
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return None
+
+
+def _format_of(value: bytes) -> int:
+    """Return the first item of a MessagePack array if it is a small number, or else 0."""
+    if len(value) > 3 and value[0] == 0xDC:
+        first = value[3]
+    elif len(value) > 1 and 0x90 < value[0] <= 0x9F:
+        first = value[1]
+    else:
+        return 0
+    return first if first < 0x80 else 0
+
+
+JOB: Final = Reader(JobRecord)
+RUNNER: Final = Reader(RunnerRecord)
+SCHEDULE: Final = Reader(ScheduleRecord)
+SUMMARY: Final = Reader(SummaryRecord)
+STEP: Final = Reader(StepRecord)
+
+
+def reference(job_id: str, created: int) -> str:
+    """Return the REF of a job. It contains no slash, so no job's keys lie below another's."""
+    return f"{created:x}.{job_id.replace('%', '%25').replace('/', '%2F')}"
+
+
+def id_of(ref: str) -> str:
+    """Return the job id in a REF."""
+    return ref.partition(".")[2].replace("%2F", "/").replace("%25", "%")
+
+
+def sent_signal(name: str) -> str:
+    return f"sent/{name}"
+
+
+def child_signal(step: str) -> str:
+    return f"child/{step}"
+
+
+class QueueKeys:
+    """The keys of one queue. The plural attributes are prefixes."""
+
+    def __init__(self, queue: str) -> None:
+        self.queue = queue
+        self.prefix = prefix = f"{ROOT}{queue}/"
+        self.jobs = prefix + "job/"
+        self.runners = prefix + "runner/"
+        self.schedules = prefix + "schedule/"
+        self.signals = prefix + "signal/"
+        self.summary = prefix + "summary"
+        self.turn = prefix + "turn"
+
+    def signal(self, ref: str, name: str) -> str:
+        return f"{self.signals}{ref}/{name}"
+
+    def data(self, job_id: str, record: JobRecord) -> DataKeys:
+        return DataKeys(self.queue, reference(job_id, record.created))
+
+
+class DataKeys:
+    """The data keys of one job. The plural attributes are prefixes, followed by a name.
+
+    Attributes:
+        arguments, result: if they are too large for the record.
+        traceback: of the latest failure, as UTF-8.
+        begun: exists from the start of a run with `rerun=False` until its outcome is stored.
+        steps: a StepRecord each.
+        outcomes: a StepRecord for each child whose outcome the job has seen.
+        messages: the values of `Job.send`.
+    """
+
+    def __init__(self, queue: str, ref: str) -> None:
+        self.ref = ref
+        self.prefix = prefix = f"zcluster/job-data/{queue}/{ref}/"
+        self.arguments = prefix + "arguments"
+        self.result = prefix + "result"
+        self.traceback = prefix + "traceback"
+        self.progress = prefix + "progress"
+        self.begun = prefix + "begun"
+        self.steps = prefix + "step/"
+        self.outcomes = prefix + "outcome/"
+        self.messages = prefix + "message/"

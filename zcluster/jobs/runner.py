@@ -1,0 +1,275 @@
+"""`JobRunner`: the part of a program that runs the jobs of some functions, with one `QueueLoop` for each queue."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import queue
+import socket
+import threading
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from types import ModuleType, TracebackType
+from typing import TYPE_CHECKING, Final, Literal, Self
+
+from zcluster.config import ClusterSpec, load_spec
+from zcluster.errors import Closed, Error, InvalidInput, NotSupported, WrongType
+from zcluster.jobs import definition, options, rate
+from zcluster.jobs.definition import Function, JobSpec, required_spec
+from zcluster.jobs.execute import Target, make_task
+from zcluster.jobs.loop import Launcher, QueueLoop
+from zcluster.jobs.presence import Presence
+from zcluster.jobs.records import FORMAT, SECOND, RunnerRecord
+from zcluster.jobs.run import LOGGER
+from zcluster.jobs.scheduler import Deployed, Scheduler
+from zcluster.jobs.transitions import Policy
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+
+Source = ModuleType | str | Function
+
+START_S: Final = 2.0
+STOP_S: Final = 5.0
+ADAPTER_OPERATIONS_MAX: Final = 124
+"""etcd takes 128 operations in a transaction."""
+
+_started: Final[set[JobRunner]] = set()
+os.register_at_fork(after_in_child=_started.clear)
+
+
+class Code:
+    """The job functions of the sources that were given to `Jobs.run`.
+
+    Attributes:
+        functions: by name.
+        hooks: name -> the module whose hook provides that function.
+        queues: those of the functions, and those that the modules name.
+    Raises: InvalidInput, WrongType, Conflict.
+    """
+
+    def __init__(self, sources: Iterable[Source]) -> None:
+        self.modules: list[str] = []
+        self.functions: dict[str, Function] = {}
+        self.hooks: dict[str, str] = {}
+        self.queues: set[str] = set()
+        for source in sources:
+            if isinstance(source, str | ModuleType):
+                self._add_module(definition.load_module(source) if isinstance(source, str) else source)
+            else:
+                definition.add_job(self.functions, source)
+        if not self.functions:
+            where = f" in {', '.join(self.modules)}" if self.modules else ""
+            raise InvalidInput(f"there is no job function{where}; decorate one with @zcluster.job")
+        self.queues.update(required_spec(function).queue for function in self.functions.values())
+
+    def _add_module(self, module: ModuleType) -> None:
+        self.modules.append(definition.module_name(module.__name__))
+        for function in definition.find_jobs(module).values():
+            definition.add_job(self.functions, function)
+        self.hooks.update(dict.fromkeys(definition.hooked_jobs(module), module.__name__))
+        self.queues.update(map(options.checked_queue, vars(module).get(definition.QUEUES_ATTRIBUTE, ())))
+
+
+class JobRunner:
+    """Runs jobs in background threads until it is stopped. Create one with `client.jobs.run`.
+
+    As a context manager, it stops at the end of the block. It also stops when its client is closed.
+
+    Attributes:
+        id: appears in `JobInfo.runner` and `RunnerInfo.id`.
+        functions: the names of its job functions.
+        queues: the names of the queues that it serves.
+        ready: set once it has registered in all of them.
+    """
+
+    def __init__(self, client: Client, sources: Iterable[Source], queues: Iterable[str], skip_delays: bool) -> None:
+        if isinstance(queues, str):
+            raise WrongType(f"queues must be a list of names, such as [{queues!r}]")
+        code = Code(sources)
+        self.id = os.urandom(6).hex()
+        self.functions = sorted(code.functions)
+        self.queues = sorted(code.queues.union(map(options.checked_queue, queues)))
+        self.ready = threading.Event()
+        self._client = client
+        self._spec: ClusterSpec | None = getattr(client, "spec", None)
+        self._workers = 1
+        self._requests: queue.SimpleQueue[Literal["stop", "loop ended"]] = queue.SimpleQueue()
+        self._ended = threading.Event()
+        self._error: BaseException | None = None
+        self._presence = None if self._spec is None else Presence.open(self._spec.directory)
+        self._loops = [self._new_loop(name, code, skip_delays) for name in self.queues]
+        if self._presence is not None:
+            self._presence.set(self.id)
+        _started.add(self)
+        threading.Thread(target=self._supervise, name="zcluster-jobs", daemon=True).start()
+
+    def _new_loop(self, name: str, code: Code, skip_delays: bool) -> QueueLoop:
+        client, specs = self._client, {name: required_spec(function) for name, function in code.functions.items()}
+        identity = RunnerRecord(
+            FORMAT,
+            time.time_ns(),
+            os.getpid(),
+            socket.gethostname(),
+            tuple(code.modules),
+            {spec.name: (spec.queue, spec.priority) for spec in specs.values()},
+            present=self._presence is not None,
+        )
+        scheduler = Scheduler(
+            name,
+            self.id,
+            identity,
+            {spec.name: _deployed(spec, name) for spec in specs.values()},
+            workers=1,
+            operations_max=ADAPTER_OPERATIONS_MAX if self._spec is None else self._spec.settings.transaction_ops_max,
+            attempts_max=1 if self._spec is None else self._spec.settings.attempts_max,  # Dask and Ray rerun tasks
+            skip_delays=skip_delays,
+        )
+        store = pickle.dumps(getattr(client, "_store", None) or client)
+        directory = self._spec.directory if self._spec is not None and self._presence is not None else ""
+        launchers = {}
+        for spec in specs.values():
+            function = (code.hooks[spec.name], spec.name) if spec.name in code.hooks else code.functions[spec.name]
+            try:
+                pool = client.pool.options(name=spec.name, timeout=spec.timeout / SECOND, retries=0)
+            except NotSupported as error:
+                raise NotSupported(f"{spec.name} cannot run here: {error}") from None
+            launchers[spec.name] = Launcher(pool, make_task(Target(function, name, self.id, store, directory)))
+        return QueueLoop(client.kv, scheduler, launchers, self._presence, self._count_workers)
+
+    def _count_workers(self) -> int:
+        """Return the number of workers, which `scale` may have changed, or else the last one known."""
+        with suppress(Error, OSError):
+            if self._spec is None:
+                self._workers = self._client.pool.backend.count_workers()
+            else:
+                spec = load_spec(self._spec.path)
+                self._workers = spec.settings.nodes * spec.settings.workers
+        return self._workers
+
+    # -- threads ------------------------------------------------------------------------------------------------------
+    def _supervise(self) -> None:
+        """Start the loops, carry out `stop`, and clean up when all loops have ended."""
+        alive, give_up_at = len(self._loops), None
+        for loop in self._loops:
+            threading.Thread(target=self._run_loop, args=(loop,), name="zcluster-jobs-queue", daemon=True).start()
+        while alive:
+            try:
+                request = self._requests.get(timeout=self._next_timeout(give_up_at))
+            except queue.Empty:
+                if give_up_at is not None:
+                    break
+                if all(loop.registered.is_set() for loop in self._loops):
+                    self.ready.set()
+                continue
+            alive -= request == "loop ended"
+            if give_up_at is None and (request == "stop" or self._error is not None):
+                give_up_at = time.monotonic() + STOP_S
+                for loop in self._loops:
+                    threading.Thread(target=loop.interrupt, name="zcluster-cancel", daemon=True).start()
+        for loop in self._loops:
+            loop.abandon()
+        if self._presence is not None:
+            self._presence.clear(self.id)
+        _started.discard(self)
+        self._ended.set()
+
+    def _next_timeout(self, give_up_at: float | None) -> float | None:
+        if give_up_at is not None:
+            return max(0.0, give_up_at - time.monotonic())
+        return None if self.ready.is_set() else 0.005
+
+    def _run_loop(self, loop: QueueLoop) -> None:
+        try:
+            loop.run()
+        except BaseException as error:
+            if not isinstance(error, Closed):
+                LOGGER.exception("a job runner has stopped because of an error")
+            self._error = self._error or error
+        finally:
+            self._requests.put("loop ended")
+
+    # -- control ------------------------------------------------------------------------------------------------------
+    @property
+    def running(self) -> int:
+        """The number of jobs that it is running."""
+        return sum(loop.running for loop in self._loops)
+
+    def drain(self) -> None:
+        """Hand over to other job runners at once, and end when the running jobs have. Safe in a signal handler."""
+        for loop in self._loops:
+            loop.drain()
+
+    def stop(self, wait: bool = True) -> None:
+        """Interrupt the running jobs, put them back without charging an attempt, and end within five seconds.
+
+        Args:
+            wait: return only after the end. With False, the call is safe in a signal handler.
+        """
+        self._requests.put("stop")
+        if wait:
+            self._ended.wait()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the job runner has ended, and return whether it has. Raises: the error that ended it."""
+        has_ended = self._ended.wait(timeout)
+        if has_ended and self._error is not None:
+            raise self._error
+        return has_ended
+
+    def wait_idle(self, timeout: float | None = None) -> bool:
+        """Wait until none of its jobs is running or ready to start, and return whether that happened in time."""
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while True:
+            commits = [loop.commits for loop in self._loops]
+            for loop in self._loops:
+                loop.notify_when_idle(idle := threading.Event())
+                if not self._wait_for(idle, deadline):
+                    return False
+            if len(self._loops) == 1 or commits == [loop.commits for loop in self._loops]:
+                return True
+
+    def skip_delays(self) -> None:
+        """End every delay, back-off, sleep and timeout of `receive` that is pending now. For tests."""
+        for loop in self._loops:
+            loop.skip_delays(done := threading.Event())
+            self._wait_for(done, None)
+
+    def wait_ready(self, timeout: float | None = START_S) -> bool:
+        """Wait for `ready`, and return whether it is set. Raises: the error that ended the job runner."""
+        return self._wait_for(self.ready, None if timeout is None else time.monotonic() + timeout)
+
+    def _wait_for(self, event: threading.Event, deadline: float | None) -> bool:
+        while not event.wait(0.1 if deadline is None else min(0.1, max(0.0, deadline - time.monotonic()))):
+            if self.wait(0):
+                raise Closed("this job runner has ended; start another with client.jobs.run()")
+            if deadline is not None and time.monotonic() >= deadline:
+                return False
+        return True
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.stop()
+        if kind is None and not isinstance(self._error, Closed):
+            self.wait()
+
+    def __repr__(self) -> str:
+        return f"<zcluster.JobRunner {self.id} of {', '.join(self.queues)}{' (ended)' if self._ended.is_set() else ''}>"
+
+
+def _deployed(spec: JobSpec, queue_name: str) -> Deployed:
+    interval = 0 if spec.rate is None else rate.start_interval(spec.rate)
+    policy = Policy(spec.keep, spec.retries, spec.backoff, spec.rerun, spec.concurrency, interval)
+    return Deployed(policy, spec.schedule if spec.queue == queue_name else None, spec.priority)
+
+
+def stop_runners(client: Client) -> None:
+    """Stop the job runners of a client that is being closed, and of its views."""
+    for runner in list(_started):
+        if client in (runner._client, runner._client._origin):
+            runner.stop()

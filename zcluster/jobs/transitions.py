@@ -1,0 +1,318 @@
+"""The ways in which a job's record changes. Pure: each function returns a `Write` for its caller to commit.
+
+                 claim               Returned
+    waiting  ----------->  running  ---------->  done
+     |  ^ ^                 |  |  |
+     |  | '-----------------'  |  '----------->  failed  ---.     no retries or attempts left
+     |  |  Raised, Lost,       |                   |        |
+     |  |  Suspended,          '--- cancel --.   cancel     |
+     |  |  NotStarted                        v     v        |
+     '--|------------ cancel ------------>  cancelled       |
+        '------------ retry --------------------'-----------'
+
+A write applies only if the record still has the value from which it was derived.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from zcluster.jobs.records import (
+    ENDED,
+    INLINE_BYTES_MAX,
+    SECOND,
+    JobRecord,
+    QueueKeys,
+    Wait,
+    child_signal,
+    encode,
+    reference,
+)
+
+BACKOFF_MAX: Final = 86_400 * SECOND
+"""The back-off stops doubling here."""
+SUSPECT_INTERRUPTIONS: Final = 2
+"""A job that has lost this many job runners in a row may be the cause. Such jobs run one at a time."""
+
+
+# -- the outcomes of a run --------------------------------------------------------------------------------------------
+class Returned(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
+    """The function has returned. `has_data`: the run has written data keys."""
+
+    result: bytes
+    has_data: bool = False
+
+
+class Raised(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """The function has raised an exception, or was stopped by a limit. `final`: a retry cannot help."""
+
+    error: str
+    error_type: str
+    traceback: str = ""
+    final: bool = False
+
+
+class Suspended(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The workflow waits. Without a `wait`, it only has to begin again from the top."""
+
+    wait: Wait | None
+
+
+class NotStarted(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The function was not called. No job of this function should be claimed before `pause_until`."""
+
+    pause_until: int = 0
+    reason: str = ""
+
+
+class Lost(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """The run's process has ended. `charged` is false if it was stopped on purpose."""
+
+    reason: str
+    charged: bool
+
+
+Outcome = Returned | Raised | Suspended | NotStarted | Lost
+
+
+class Policy(NamedTuple):
+    """The rules for the jobs of one function, as deployed. Durations are in nanoseconds."""
+
+    keep: int
+    retries: int = 0
+    backoff: int = 0
+    rerun: bool = True
+    concurrency: int = 0
+    start_interval: int = 0
+
+
+class Stored(Protocol):
+    """A job as it was read from the store."""
+
+    @property
+    def id(self) -> str: ...
+    @property
+    def value(self) -> bytes: ...
+    @property
+    def record(self) -> JobRecord: ...
+
+
+class Write(NamedTuple):
+    """A compare-and-swap of one key, and the changes that go with it. None stands for an absent key.
+
+    Attributes:
+        record: `value` decoded, if the key is a job's.
+        others: further keys to put or delete.
+        delete_prefix: if not empty, all keys with this prefix are deleted.
+    """
+
+    key: str
+    expected: bytes | None
+    value: bytes | None
+    record: JobRecord | None = None
+    others: tuple[tuple[str, bytes | None], ...] = ()
+    delete_prefix: str = ""
+
+
+class Operations(Protocol):
+    """The part of a store transaction that `add_write` uses."""
+
+    def compare(self, key: str, value: bytes | None) -> object: ...
+    def put(self, key: str, value: bytes) -> object: ...
+    def delete(self, key: str) -> object: ...
+    def delete_prefix(self, prefix: str) -> object: ...
+
+
+def add_write(transaction: Operations, write: Write) -> None:
+    """Add a write to a transaction. The compared key changes last, so its watchers have seen the others by then."""
+    transaction.compare(write.key, write.expected)
+    if write.delete_prefix:
+        transaction.delete_prefix(write.delete_prefix)
+    for key, value in (*write.others, (write.key, write.value)):
+        if value is None:
+            transaction.delete(key)
+        else:
+            transaction.put(key, value)
+
+
+# -- transitions ------------------------------------------------------------------------------------------------------
+def claim(keys: QueueKeys, job: Stored, runner: str, keep: int, expired: bool, now: int) -> Write:
+    """Give a waiting job to a job runner. `expired`: the time for which the workflow waited has come."""
+    old, wait = job.record, job.record.wait
+    if wait is not None and wait.pending:
+        wait = replace(wait, pending=False, expired=expired)
+    running = replace(
+        old,
+        state="running",
+        serial=old.serial + 1,
+        runner=runner,
+        keep=keep,
+        attempt=old.attempt + (not old.resumes),
+        resumes=False,
+        due=0,
+        wait=wait,
+        first_started=old.first_started or now,
+        started=now,
+        reserve=b"",
+    )
+    return _write(keys, job, running)
+
+
+def settle(keys: QueueKeys, job: Stored, outcome: Outcome, policy: Policy, attempts_max: int, now: int) -> Write:
+    """Store the outcome of a run. A job that was cancelled meanwhile only loses its job runner."""
+    old = job.record
+    if old.state != "running":
+        return _write(keys, job, _released(old))
+    others: list[tuple[str, bytes | None]] = []
+    match outcome:
+        case Returned(result, has_data):
+            if len(result) > INLINE_BYTES_MAX:
+                others.append((keys.data(job.id, old).result, result))
+                result, has_data = b"", True
+            new = replace(
+                old,
+                state="done",
+                serial=old.serial + 1,
+                runner="",
+                ended=now,
+                wait=None,
+                result=result,
+                error="",
+                error_type="",
+                has_data=old.has_data or has_data,
+                reserve=b"",
+            )
+        case Raised():
+            new = _after_exception(_released(old), outcome, policy, now)
+            others.append((keys.data(job.id, old).traceback, outcome.traceback.encode() or None))
+        case Suspended(wait):
+            due = 0 if wait is None else wait.until
+            new = replace(_released(old), state="waiting", resumes=True, due=due, wait=wait or old.wait)
+            new = replace(new, deaths=0, interruptions=0)
+        case NotStarted(_, reason):
+            new = _put_back(_released(old), reason)
+        case Lost():
+            new = _after_loss(_released(old), outcome, policy, attempts_max, now)
+            if new.state == "failed":
+                others.append((keys.data(job.id, old).traceback, None))
+    if not policy.rerun and isinstance(outcome, Raised | Suspended):
+        others.append((keys.data(job.id, old).begun, None))
+    return _write(keys, job, new, others)
+
+
+def _released(record: JobRecord) -> JobRecord:
+    return replace(record, serial=record.serial + 1, runner="", has_data=True, reserve=b"")
+
+
+def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int) -> JobRecord:
+    record = replace(
+        record,
+        failures=record.failures + 1,
+        deaths=0,
+        interruptions=0,
+        error=raised.error,
+        error_type=raised.error_type,
+    )
+    if raised.final or record.failures > policy.retries:
+        return replace(record, state="failed", ended=now)
+    pause = min(policy.backoff << min(record.failures - 1, 64), max(policy.backoff, BACKOFF_MAX))
+    return replace(record, state="waiting", due=now + pause if pause else 0)
+
+
+def _put_back(record: JobRecord, reason: str) -> JobRecord:
+    """Undo a claim. A reason is stored as an error without a type."""
+    if reason:
+        record = replace(record, error=reason, error_type="")
+    if record.started == record.first_started:
+        return replace(record, state="waiting", attempt=record.attempt - 1, first_started=0, started=0)
+    return replace(record, state="waiting", resumes=True)
+
+
+def _after_loss(record: JobRecord, lost: Lost, policy: Policy, attempts_max: int, now: int) -> JobRecord:
+    record = replace(record, deaths=record.deaths + lost.charged)
+    if record.deaths >= attempts_max:
+        return _died(record, f"{lost.reason}. That happened in {record.deaths} attempts, so it is not run again", now)
+    if lost.charged and not policy.rerun:
+        return _died(record, f"{lost.reason}. The job has rerun=False, so it is not run again", now)
+    return replace(record, state="waiting")
+
+
+def _died(record: JobRecord, reason: str, now: int) -> JobRecord:
+    return replace(
+        record, state="failed", ended=now, error=f"WorkerDied: {reason}", error_type="zcluster.errors.WorkerDied"
+    )
+
+
+def reclaim(keys: QueueKeys, job: Stored, attempts_max: int, now: int) -> Write:
+    """Take a job back from a job runner that has vanished."""
+    new = _released(job.record)
+    if new.state != "running":
+        return _write(keys, job, new)
+    new = replace(new, state="waiting", interruptions=new.interruptions + 1)
+    if new.interruptions <= max(attempts_max, SUSPECT_INTERRUPTIONS):
+        return _write(keys, job, new)
+    reason = f"its job runner vanished in {new.interruptions} attempts in a row, so it is not run again"
+    return _write(keys, job, _died(new, reason, now), [(keys.data(job.id, new).traceback, None)])
+
+
+def cancel(keys: QueueKeys, job: Stored, now: int, reason: str = "") -> Write:
+    """Cancel a job that is waiting, running or failed."""
+    old = job.record
+    new = replace(old, state="cancelled", serial=old.serial + 1, ended=now, has_data=True, reserve=b"")
+    return _write(keys, job, replace(new, error=reason, error_type="") if reason else new)
+
+
+def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
+    """Put a failed or cancelled job at the end of the queue, with all its retries. Its steps stay."""
+    old = job.record
+    new = replace(
+        old,
+        state="waiting",
+        serial=old.serial + 1,
+        queued=now,
+        replace=False,
+        due=old.due if old.wait is not None and old.wait.pending else 0,  # a sleep goes on; a delay does not
+        resumes=False,
+        failures=0,
+        deaths=0,
+        interruptions=0,
+        first_started=0,
+        started=0,
+        ended=0,
+        error=old.error if old.error_type else "",
+        reserve=b"",
+    )
+    others: list[tuple[str, bytes | None]] = [(keys.data(job.id, old).begun, None)]
+    if old.parent is not None:
+        others.append((_parent_signal(old), None))
+    return _write(keys, job, new, others)
+
+
+def delete(keys: QueueKeys, job: Stored) -> Write:
+    """Delete a job with its data."""
+    prefix = keys.data(job.id, job.record).prefix if job.record.has_data else ""
+    return Write(keys.jobs + job.id, job.value, None, delete_prefix=prefix)
+
+
+def _parent_signal(record: JobRecord) -> str:
+    parent = record.parent
+    assert parent is not None
+    return QueueKeys(parent.queue).signal(reference(parent.id, parent.created), child_signal(parent.step))
+
+
+def _write(
+    keys: QueueKeys, job: Stored, record: JobRecord, others: list[tuple[str, bytes | None]] | None = None
+) -> Write:
+    """Encode a new version of a record. A job that has not ended keeps its size; one that has tells its parent."""
+    value = encode(record)
+    if record.state not in ENDED:
+        spare = min(len(job.value) - len(value), 255)  # a longer field has a longer header
+        if spare > 0:
+            record = replace(record, reserve=bytes(spare))
+            value = encode(record)
+    elif record.parent is not None:
+        others = [*(others or ()), (_parent_signal(record), b"")]
+    return Write(keys.jobs + job.id, job.value, value, record, tuple(others) if others else ())

@@ -1,0 +1,228 @@
+"""Arguments and results as MessagePack, converted back by the function's annotations.
+
+    arguments: [[positional, ...], {keyword: value, ...}]
+
+Unlike a pickle, this format survives changes of the code, and any program can display it. Every value is decoded once
+when it is encoded, and refused if it comes back different.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import sys
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from functools import lru_cache
+from pathlib import PurePath
+from types import SimpleNamespace
+from typing import Any, Final
+
+import msgspec
+
+from zcluster.errors import WrongType
+
+_ATOMS: Final = frozenset({type(None), bool, int, float, str, bytes})
+_ERRORS: Final = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError, NameError)
+_ADVICE: Final = (
+    "Use None, bool, int, float, str, bytes, lists and dicts, or annotate its type: a tuple, set, dataclass, enum, "
+    "date, UUID, Decimal, Path, or a model of attrs, msgspec or pydantic"
+)
+_Parameter = inspect.Parameter
+
+
+def _to_plain(value: object) -> object:
+    if isinstance(value, PurePath):
+        return str(value)
+    if hasattr(type(value), "model_validate") and hasattr(value, "model_dump"):
+        return value.model_dump(mode="json", by_alias=True, round_trip=True)
+    raise TypeError(f"a {type(value).__name__} cannot be stored")
+
+
+def _from_plain(kind: Any, value: Any) -> object:
+    if hasattr(kind, "model_validate"):
+        return kind.model_validate(value)
+    if isinstance(kind, type) and issubclass(kind, PurePath):
+        return kind(value)
+    return value  # msgspec checks that it is an instance
+
+
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
+_split: Final = msgspec.msgpack.Decoder(tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]).decode
+decode_plain: Final = msgspec.msgpack.Decoder().decode
+NO_ARGUMENTS: Final = _encode(((), {}))
+NONE: Final = _encode(None)
+
+
+class Converter:
+    """Encodes and decodes the values of one annotation. One that msgspec does not support counts as Any."""
+
+    def __init__(self, annotation: Any = Any) -> None:
+        try:
+            self.decode: Callable[[Any], Any] = msgspec.msgpack.Decoder(annotation, dec_hook=_from_plain).decode
+        except _ERRORS:
+            self.decode = decode_plain
+
+    def encode(self, value: object, what: str) -> bytes:
+        """Raises: WrongType, naming the value as `what`."""
+        try:
+            data = _encode(value)
+            difference = _difference(value, self.decode(data))
+        except msgspec.ValidationError as error:
+            raise WrongType(f"{what} does not match its annotation: {error}") from None
+        except _ERRORS as error:
+            raise WrongType(f"{what} cannot be stored: {error}. {_ADVICE}") from None
+        if difference:
+            raise WrongType(f"{what} would come back different: {difference}")
+        return data
+
+
+PLAIN: Final = Converter()
+
+
+def _difference(value: Any, copy: Any) -> str:
+    """Describe the first difference between a value and its decoded copy. Return "" if there is none."""
+    kind = type(value)
+    if kind is not type(copy):
+        if kind is int and type(copy) is float and value == copy:
+            return ""
+        return f"a {kind.__name__} becomes a {type(copy).__name__}. {_ADVICE}"
+    if kind in _ATOMS:
+        return ""
+    if isinstance(value, datetime) and value.utcoffset() != copy.utcoffset():
+        return "a datetime loses its time zone. Convert it with astimezone(datetime.UTC)"
+    parts, copied_parts = _parts(value), _parts(copy)
+    if parts is None or copied_parts is None:
+        is_same = value == copy or repr(value) == repr(copy)  # NaN is not equal to itself
+        return "" if is_same else f"{value!r:.80} becomes {copy!r:.80}"
+    if len(parts) != len(copied_parts):
+        return f"a {kind.__name__} loses some of its items"
+    return next(filter(None, map(_difference, parts, copied_parts)), "")
+
+
+def _parts(value: Any) -> Sequence[Any] | None:
+    """Return the items or fields of a value in a fixed order, or None if it has none."""
+    if isinstance(value, list | tuple):
+        return value
+    if isinstance(value, dict):
+        return [*value, *value.values()]
+    if isinstance(value, set | frozenset):
+        return sorted(value, key=repr)
+    if dataclasses.is_dataclass(value):
+        return [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.astuple(value)
+    if hasattr(value, "__attrs_attrs__"):
+        return [getattr(value, field.name, None) for field in value.__attrs_attrs__]
+    if hasattr(type(value), "model_validate"):
+        return list(value)
+    return None
+
+
+class Signature:
+    """The converters for the parameters and the result of one function. Without a function, all values are plain."""
+
+    def __init__(self, function: Callable[..., Any] | None = None) -> None:
+        self._name = getattr(function, "__name__", "the job")
+        self._signature = None if function is None else _signature(function)
+        self._positional: list[tuple[str, Converter]] = []
+        self._keywords: dict[str, Converter] = {}
+        self._other_positional = self._other_keywords = self.result = PLAIN
+        self._valid_counts: set[int] = set()  # of calls without keywords
+        if function is None or self._signature is None:
+            return
+        self.result = _converter(function, self._signature.return_annotation)
+        for name, parameter in self._signature.parameters.items():
+            converter = _converter(function, parameter.annotation)
+            if parameter.kind is _Parameter.VAR_POSITIONAL:
+                self._other_positional = converter
+            elif parameter.kind is _Parameter.VAR_KEYWORD:
+                self._other_keywords = converter
+            if parameter.kind in (_Parameter.POSITIONAL_ONLY, _Parameter.POSITIONAL_OR_KEYWORD):
+                self._positional.append((repr(name), converter))
+            if parameter.kind in (_Parameter.KEYWORD_ONLY, _Parameter.POSITIONAL_OR_KEYWORD):
+                self._keywords[name] = converter
+
+    def _at(self, position: int) -> tuple[str, Converter]:
+        if position < len(self._positional):
+            return self._positional[position]
+        return str(position + 1), self._other_positional
+
+    def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        """Raises: WrongType, if the function does not take these arguments or one of them cannot be stored."""
+        if self._signature is not None and (kwargs or len(args) not in self._valid_counts):
+            try:
+                self._signature.bind(*args, **kwargs)
+            except TypeError as error:
+                raise WrongType(f"{self._name}() cannot be called with these arguments: {error}") from None
+            if not kwargs:
+                self._valid_counts.add(len(args))
+        positional, keywords = [], {}
+        for position, value in enumerate(args):
+            label, converter = self._at(position)
+            positional.append(msgspec.Raw(converter.encode(value, f"argument {label} of {self._name}")))
+        for name, value in kwargs.items():
+            converter = self._keywords.get(name, self._other_keywords)
+            keywords[name] = msgspec.Raw(converter.encode(value, f"argument {name!r} of {self._name}"))
+        return _encode((positional, keywords))
+
+    def decode_arguments(self, data: bytes) -> tuple[list[Any], dict[str, Any]]:
+        """Raises: WrongType, if the stored arguments do not match the annotations."""
+        positional, keywords = _split(data)
+        args, kwargs, label = [], {}, ""
+        try:
+            for position, raw in enumerate(positional):
+                label, converter = self._at(position)
+                args.append(converter.decode(raw))
+            for name, raw in keywords.items():
+                label = repr(name)
+                kwargs[name] = self._keywords.get(name, self._other_keywords).decode(raw)
+        except msgspec.ValidationError as error:
+            raise WrongType(
+                f"the stored argument {label} of {self._name} does not match its annotation: {error}"
+            ) from None
+        return args, kwargs
+
+    def decode_result(self, data: bytes) -> Any:
+        """Raises: WrongType, if the stored result does not match the annotation."""
+        try:
+            return self.result.decode(data)
+        except msgspec.ValidationError as error:
+            raise WrongType(f"the stored result of {self._name} does not match its annotation: {error}") from None
+
+
+UNTYPED: Final = Signature()
+
+
+def signature_of(function: Callable[..., Any]) -> Signature:
+    """Return the converters of a function. Those of plain functions are cached."""
+    return _cached_signature(function) if inspect.isfunction(function) else Signature(function)
+
+
+_cached_signature: Final = lru_cache(maxsize=1024)(Signature)
+
+
+def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
+    try:
+        if sys.version_info >= (3, 14):
+            from annotationlib import Format
+
+            signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
+        else:
+            signature = inspect.signature(function)
+    except (TypeError, ValueError):  # some built-in functions have none
+        return None
+    return signature.replace(return_annotation=function) if isinstance(function, type) else signature
+
+
+def _converter(function: Callable[..., Any], annotation: object) -> Converter:
+    """Resolve one annotation on its own, because another may name a type that only type checkers import."""
+    if annotation is _Parameter.empty:
+        return PLAIN
+    namespace = getattr(inspect.unwrap(getattr(function, "func", function)), "__globals__", {})
+    holder = SimpleNamespace(__annotations__={"value": annotation})
+    try:
+        return Converter(typing.get_type_hints(holder, namespace, include_extras=True)["value"])
+    except (*_ERRORS, AttributeError, SyntaxError):
+        return PLAIN
