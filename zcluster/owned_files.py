@@ -38,6 +38,8 @@ class OwnedFile(msgspec.Struct, frozen=True, array_like=True, order=True, gc=Fal
 
 ReadAt = Callable[[int, int], bytes]
 """Takes an offset and a size within a file's content, and returns exactly those bytes, checked against checksums."""
+ReadFile = Callable[[OwnedFile], ReadAt]
+"""Returns the function that reads a file."""
 
 
 class NewFile(NamedTuple):

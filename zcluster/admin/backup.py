@@ -2,13 +2,14 @@
 
     a read barrier: index I covers every acknowledged write
     -> one node, a follower if there is one, writes a checkpoint at I or later, beside its service
-    -> its file is copied behind a manifest (`node.backup`, `storage.backup_file`)
+    -> the checkpoint and the files that it names are copied behind a manifest (`node.backup`, `storage.backup_file`)
 
 Not here: a cluster made from a backup (`restore`).
 """
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,7 +22,7 @@ from zcluster import config, events, wire
 from zcluster.admin.access import Access, ask_leader
 from zcluster.admin.operations import resolve
 from zcluster.errors import Degraded, InvalidInput, Timeout
-from zcluster.node.backup import BARRIER, manifest_of, open_covering
+from zcluster.node.backup import BARRIER, manifest_of, open_for_backup
 from zcluster.storage import backup_file
 from zcluster.storage.backup_file import Manifest, Progress
 from zcluster.storage.disk import PosixDisk
@@ -57,15 +58,18 @@ def backup(
     covering = max(1, read_barrier(access, give_up))  # nothing written: still a checkpoint, not a node without one
     source = _write_checkpoint(access, node, covering, give_up)
     disk = PosixDisk()
-    checkpoints = access.spec.data_directory(source) / "checkpoints"
-    with open_covering(disk, checkpoints, source, covering) as checkpoint:
+    with open_for_backup(disk, access.spec, source, covering, secrets.token_hex(8)) as (checkpoint, read_file):
         manifest = manifest_of(
             access.spec, source, checkpoint, zcluster=zcluster.__version__, created_ms=time.time_ns() // 1_000_000
         )
         if isinstance(target, Path):
-            written = backup_file.write_backup(disk, target, manifest, checkpoint, force=force, progress=progress)
+            written = backup_file.write_backup(
+                disk, target, manifest, checkpoint, force=force, read_file=read_file, progress=progress
+            )
         else:
-            written = backup_file.stream_backup(partial(_send, target), manifest, checkpoint, progress=progress)
+            written = backup_file.stream_backup(
+                partial(_send, target), manifest, checkpoint, read_file=read_file, progress=progress
+            )
     seconds = round(time.monotonic() - began, 3)
     place = str(target) if isinstance(target, Path) else "a pipe"
     events.record(

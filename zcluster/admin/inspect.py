@@ -6,11 +6,13 @@ no process can be asked; of one that runs, its own answer counts.
 
 States are compared at one index: a mark goes through the log, and every replica digests its state where the mark is
 applied. One that was writing a checkpoint at that moment made no digest: then another mark is tried.
+The state names the checksum of each stream segment, so each node then reads its own files against its state.
 """
 
 from __future__ import annotations
 
 import os
+import secrets
 import time
 from functools import partial
 from pathlib import Path
@@ -23,9 +25,11 @@ from zcluster.admin.operations import look
 from zcluster.admin.report import odd_ones, tell_difference
 from zcluster.config import command
 from zcluster.errors import Degraded, Error
-from zcluster.storage.checkpoint import list_checkpoints
+from zcluster.storage.backup_file import Progress
+from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints
 from zcluster.storage.checkpoint import verify as verify_checkpoint
 from zcluster.storage.disk import PosixDisk
+from zcluster.storage.files import FILES, FileDirectory, read_whole
 from zcluster.storage.record import cluster_digest
 from zcluster.storage.recover import CHECKPOINTS, WAL, Replay, assemble, newest_state
 from zcluster.storage.wal import parse_segment_name, read_segments, read_watermark
@@ -37,12 +41,17 @@ Map = dict[str, Any]
 SET_ASIDE: Final = ".damaged"
 ANSWER_S: Final = 1.0
 """How long the router is waited for: it may be starting."""
+PROBLEMS_MAX: Final = 10
 
 
-def inspect(access: Access, name: str) -> Map:
+def _silent(done: int, size: int) -> None:
+    pass
+
+
+def inspect(access: Access, name: str, progress: Progress = _silent) -> Map:
     """Returns: the node's row of `Cluster.status`, and `members` (names of voters and learners), `vote` (term and name,
-    or None), `followers` (of a leader), `workers`, `log`, `checkpoints`, `set_aside` (damaged files that were kept),
-    `unreadable` (what could not be read, in words).
+    or None), `followers` (of a leader), `workers`, `log`, `checkpoints`, `files` (stream segments), `set_aside`
+    (damaged files that were kept), `unreadable` (what could not be read, in words).
 
     Raises: InvalidInput (no such node), NotRunning (no such cluster).
     """
@@ -56,7 +65,8 @@ def inspect(access: Access, name: str) -> Map:
         for other, index in sorted((found.get("match_index") or {}).items(), key=lambda item: int(item[0]))
         if int(other) != replica_id
     ]
-    files = read_files(spec.data_directory(name), spec.cluster_id, whole=found["state"] == "down")
+    files = read_files(spec.data_directory(name), spec.cluster_id, whole=found["state"] == "down", progress=progress)
+    files["files"] |= found.get("files") or {}
     if found["state"] == "up" and found["responsive"]:
         files["log"] |= {key: found[key] for key in ("first_index", "last_index")}
     vote = files.pop("hard_state")
@@ -82,17 +92,19 @@ def inspect(access: Access, name: str) -> Map:
     }
 
 
-def read_files(directory: Path, cluster_id: str, *, whole: bool) -> Map:
+def read_files(directory: Path, cluster_id: str, *, whole: bool, progress: Progress = _silent) -> Map:
     """Describe the contents of a node's data directory.
 
     Args:
-        whole: read the log and the checkpoints from end to end too; only while the node is down.
-    Returns: `log`, `checkpoints` (newest first; `sound` None: not looked at), `hard_state` (None: not readable),
-        `set_aside`, `unreadable`.
+        whole: read the log, the checkpoints and their files from end to end too; only while the node is down.
+        progress: of reading those files.
+    Returns: `log`, `checkpoints` (newest first; `sound` None: not looked at), `files`,
+        `hard_state` (None: not readable), `set_aside`, `unreadable`.
     """
     found: Map = {
         "log": {"segments": 0, "bytes": report.directory_bytes(str(directory / WAL))},
         "checkpoints": [],
+        "files": {"count": 0, "bytes": 0},
         "hard_state": None,
         "set_aside": [],
         "unreadable": [],
@@ -109,7 +121,38 @@ def read_files(directory: Path, cluster_id: str, *, whole: bool) -> Map:
             found["unreadable"].append(f"{error.filename} is missing, or has just been replaced")
         except (Error, OSError) as error:
             found["unreadable"].append(str(error))
+    try:
+        _read_owned_files(directory, found, whole, progress)
+    except (Error, OSError) as error:
+        found["unreadable"].append(str(error))
     return found
+
+
+def _read_owned_files(directory: Path, description: Map, whole: bool, progress: Progress) -> None:
+    """Count the files that services own. If `whole`, read those that the newest intact checkpoint names."""
+    disk = PosixDisk()
+    owned = FileDirectory(disk, directory)
+    if owned.exists():
+        stored = owned.stored()
+        description["files"] = {"count": len(stored), "bytes": sum(file.size_bytes for file in stored)}
+        description["set_aside"] += sorted(name for name in os.listdir(directory / FILES) if name.endswith(SET_ASIDE))
+    intact = [one["index"] for one in description["checkpoints"] if one["sound"]]
+    if not whole or not intact:
+        return
+    newest = next(info for info in list_checkpoints(disk, directory / CHECKPOINTS) if info.index == intact[0])
+    with CheckpointReader(disk, newest.path) as checkpoint:
+        named = checkpoint.files
+    problems, done, size_bytes = [], 0, sum(file.size_bytes for file in named)
+    for file in named:
+        try:
+            with owned.open(file) as read_at:
+                read_whole(file, read_at)
+        except Error as error:
+            problems.append(str(error))
+        done += file.size_bytes
+        progress(done, size_bytes)
+    description["files"]["damaged"] = len(problems)
+    description["unreadable"] += problems[:PROBLEMS_MAX]
 
 
 def _read_proof(wal: Path, cluster_id: str, found: Map, whole: bool) -> None:
@@ -209,10 +252,38 @@ def revision(access: Access, node: str) -> int | None:
 
 PAUSE_S: Final = 0.2
 """The pause before another mark, if a replica was busy at the last one."""
+POLL_S: Final = 0.1
 
 
-def verify(cluster: Access, timeout: float) -> dict[str, Any]:
+def verify(cluster: Access, timeout: float, progress: Progress = _silent) -> dict[str, Any]:
     """See `Cluster.verify`. Nodes that are down, silent or too far behind are left out, and named."""
+    verdict = _compare_states(cluster, timeout)
+    files = _check_files(cluster, list(verdict["digests"]), timeout, progress)
+    return {**verdict, "files": files, "intact": not any(one["unrepaired"] or one["lost"] for one in files.values())}
+
+
+def _check_files(cluster: Access, nodes: list[str], timeout: float, progress: Progress) -> dict[str, Map]:
+    """Have each node read its files and repair the damaged ones, until nothing has changed for `timeout` seconds.
+
+    Returns: a `node.files.Check` for each node that has files.
+    """
+    question, still = wire.encode([secrets.randbits(63)]), cluster.still_answering()
+    checks: dict[str, Map] = {}
+    give_up = time.monotonic() + timeout
+    while nodes and (left_s := give_up - time.monotonic()) > 0:
+        answers = ask(cluster.spec, nodes, wire.CHECK_FILES, question, timeout_s=left_s, still=still)
+        latest = {name: wire.decode(body) for name, (kind, body) in answers.items() if kind == wire.RESULT}
+        if any(check != checks.get(name) for name, check in latest.items()):
+            give_up = time.monotonic() + timeout
+        checks |= latest
+        nodes = [name for name, check in latest.items() if check["checked"] < check["files"] or check["unrepaired"]]
+        if nodes:
+            progress(*(sum(check[part] for check in checks.values()) for part in ("checked_bytes", "size_bytes")))
+            time.sleep(POLL_S)
+    return {name: check for name, check in sorted(checks.items()) if check["files"]}
+
+
+def _compare_states(cluster: Access, timeout: float) -> dict[str, Any]:
     give_up = time.monotonic() + timeout
     while True:
         index = _mark(cluster, give_up)

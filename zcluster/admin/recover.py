@@ -8,6 +8,9 @@ Writes that only the other nodes had are lost, and may have been acknowledged. W
 log without having been committed is kept, as far as it can be applied in order: in Paxos a value may be chosen, and be
 here, before one of an earlier slot is.
 
+Stream segments are copied from any node that has an intact copy. One that no node has stays missing in the new cluster:
+reading its records fails, and everything else is recovered.
+
 The new cluster has another cluster id. So a node of the old one that comes back, with its disk, can neither vote in
 the new cluster nor join it nor be followed by its clients: every envelope, hello, segment and checkpoint names the
 cluster it belongs to, and what names another is refused. No epoch needs to be fenced. The old cluster stays what it
@@ -29,14 +32,17 @@ from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import staging_directory
 from zcluster.admin.operations import Progress
-from zcluster.admin.restore import seed_cluster
+from zcluster.admin.restore import Copying, seed_cluster
 from zcluster.config import ClusterSpec, Settings, save_spec, with_fitting_quorum
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
-from zcluster.node.backup import Rebuilt, SeedState, rebuild
+from zcluster.formatting import plural
+from zcluster.node.backup import Rebuilt, SeedState, file_directories, rebuild
 from zcluster.node.start import open_node_store
+from zcluster.owned_files import OwnedFile
 from zcluster.status import ClusterStatus, text
 from zcluster.storage.disk import PosixDisk
+from zcluster.storage.files import FILES, file_name
 from zcluster.system.process import boot_id
 from zcluster.types import PAXOS, Index, Term
 
@@ -45,7 +51,7 @@ DAMAGED: Final = "damaged"
 SUSPECT: Final = "suspect"
 MISSING: Final = "missing"
 UNREADABLE: Final = "unreadable"
-_NOT_COPIED: Final = shutil.ignore_patterns("lock", "*.damaged", "*.spare", "*.tmp")
+_NOT_COPIED: Final = shutil.ignore_patterns("lock", FILES, "*.damaged", "*.spare", "*.tmp")
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +61,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         missing); "missing"; "unreadable". `problem` says more.
     index, epoch: of its last entry that can be applied. left_out: entries behind that, for which one is missing.
     log_time_ms: when the last write in it was made, by the wall clock.
+    lost_files: the number of stream segments in its state that no node has.
     """
 
     node: str
@@ -64,6 +71,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     log_time_ms: int = 0
     problem: str | None = None
     left_out: int = 0
+    lost_files: int = 0
 
     @property
     def usable(self) -> bool:
@@ -77,11 +85,15 @@ def survey(cluster: Cluster) -> dict[str, Finding]:
 
 
 def force_new(
-    cluster: Cluster, node: str, wait_s: float = 30.0, progress: Progress | None = None
+    cluster: Cluster,
+    node: str,
+    wait_s: float = 30.0,
+    progress: Progress | None = None,
+    copying: Copying = lambda work, done, size: None,
 ) -> tuple[Cluster, dict[str, Any], Path]:
     """Put a one-node cluster made from the data of `node` in the place of a stopped cluster, and start it.
 
-    Returns: as `lifecycle.up`, and where the old cluster is kept.
+    Returns: as `lifecycle.up`, with the names of the `lost_files` in the report, and where the old cluster is kept.
     Raises: InvalidInput (no such node), Conflict (it runs), StorageError (its data cannot be read): nothing changed.
     """
     replica_id = cluster.spec.replica_id(node)
@@ -93,19 +105,23 @@ def force_new(
     spec = cluster.spec
     kept = _place_aside(cluster.directory)
     settings = with_fitting_quorum(msgspec.structs.replace(spec.settings, nodes=1, preferred_leader=""))
+    lost: list[OwnedFile] = []
     seed_cluster(
         cluster.directory,
         spec.name,
         settings,
-        SeedState(rebuilt.machine, rebuilt.index, rebuilt.log_time_ms),
+        rebuilt.seed(file_directories(PosixDisk(), spec, node)),
         nodes=(config.NodeSpec(node, replica_id),),
         aside=kept,
+        copying=copying,
+        lost=lost.append,
     )
     save_spec(msgspec.structs.replace(config.load_spec(kept), name=kept.name[:64]))
     events.record(kept, "set_aside", node, kept=kept.name)
     events.record_first(cluster.directory, "recovered", node, index=rebuilt.index, kept=kept.name)
     recovered, report = lifecycle.up(str(cluster.directory), {}, wait_s, progress)
-    return recovered, {**report, "seconds": round(time.monotonic() - began, 3)}, kept
+    seconds = round(time.monotonic() - began, 3)
+    return recovered, {**report, "seconds": seconds, "lost_files": [file_name(file) for file in lost]}, kept
 
 
 def _refuse_running(cluster: Cluster) -> None:
@@ -166,9 +182,21 @@ def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None]:
             log_time_ms=rebuilt.log_time_ms,
             problem=problem or None,
             left_out=rebuilt.left_out,
+            lost_files=_count_lost(rebuilt.seed(file_directories(disk, spec, node))),
         ),
         rebuilt,
     )
+
+
+def _count_lost(state: SeedState) -> int:
+    """Count the files that no node can open. Damage inside a file shows only when it is copied."""
+    lost = 0
+    for file in state.files:
+        try:
+            state.read_file(file)(0, 0)
+        except StorageError:
+            lost += 1
+    return lost
 
 
 def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list[str]:
@@ -196,6 +224,8 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
             f"{chosen.left_out:,} later entries in its log are LOST too: entry {chosen.index + 1:,}, which comes "
             f"before them, never reached {node}."
         )
+    if chosen.lost_files:
+        lines.append(f"The records of {plural(chosen.lost_files, 'stream segment')} are LOST: no node has the files.")
     best = _furthest(findings, settings)
     if best is not None and _reach(best, settings.engine) > _reach(chosen, settings.engine):
         lines.append(f"{best.node} has more data, up to entry {best.index:,}: recover from that node instead.")

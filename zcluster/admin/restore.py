@@ -25,6 +25,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, BinaryIO, Final
 
@@ -40,6 +41,7 @@ from zcluster.errors import Conflict, DamagedBackup, Error, StorageError
 from zcluster.machines.snapshot import summarize
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
+from zcluster.owned_files import OwnedFile
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import process as system
@@ -47,6 +49,13 @@ from zcluster.system import run_files
 from zcluster.types import MS
 
 DESCRIPTORS: Final = Path("/proc/self/fd")
+
+Copying = Callable[[str, int, int], None]
+"""Called during long work with its name ("receiving", "checking" or "copying"), the bytes done and the bytes in all."""
+
+
+def _silent(work: str, done: int, size: int) -> None:
+    pass
 
 
 def restore(
@@ -56,6 +65,7 @@ def restore(
     wait_s: float = 30.0,
     progress: Steps | None = None,
     seeded: Callable[[Manifest], None] = lambda manifest: None,
+    copying: Copying = _silent,
 ) -> tuple[Cluster, dict[str, Any], Manifest]:
     """Make a new cluster from a backup and return when it is ready.
 
@@ -74,18 +84,24 @@ def restore(
             f"there is already a cluster {name!r}; restore under another name (-c NAME), or discard that one and its "
             f"data first: {config.command(directory)} down --purge"
         )
-    with received(source, directory.parent) as path:
-        _, manifest = seed_from_backup(path, name, directory, settings_given)
+    with received(source, directory.parent, copying) as path:
+        _, manifest = seed_from_backup(path, name, directory, settings_given, copying=copying)
     seeded(manifest)
     cluster, report = lifecycle.up(name, {}, wait_s, progress)
     return cluster, {**report, "created": True, "seconds": round(time.monotonic() - began, 3)}, manifest
 
 
 def seed_from_backup(
-    path: Path, name: str, directory: Path, settings_given: Mapping[str, Any], *, ephemeral: bool = False
+    path: Path,
+    name: str,
+    directory: Path,
+    settings_given: Mapping[str, Any],
+    *,
+    ephemeral: bool = False,
+    copying: Copying = _silent,
 ) -> tuple[ClusterSpec, Manifest]:
     """A new, stopped cluster in `directory` from the backup at `path`; nothing at all if anything is wrong."""
-    with open_backup(PosixDisk(), path) as opened:
+    with open_backup(PosixDisk(), path, partial(copying, "checking")) as opened:
         manifest = opened.manifest
         settings = make_settings(**{**_known(manifest.settings), **settings_given})
         if int(settings.preferred_leader.removeprefix("n") or 0) > settings.nodes and not settings_given.get(
@@ -98,7 +114,7 @@ def seed_from_backup(
             origin = from_backup(opened, settings)
         except ValueError as error:
             raise _unusable(path, error) from None
-    spec = seed_cluster(directory, name, settings, origin, ephemeral=ephemeral)
+    spec = seed_cluster(directory, name, settings, origin, ephemeral=ephemeral, copying=copying)
     place = "a pipe" if path.parent == DESCRIPTORS else str(path)
     events.record_first(
         spec.path, "restored", file=place, of=manifest.cluster, keys=manifest.keys, index=manifest.index
@@ -121,12 +137,15 @@ def seed_cluster(
     nodes: tuple[NodeSpec, ...] | None = None,
     ephemeral: bool = False,
     aside: Path | None = None,
+    copying: Copying = _silent,
+    lost: Callable[[OwnedFile], None] | None = None,
 ) -> ClusterSpec:
     """Make a stopped cluster. Clients' sessions in the machine end: it is another cluster, with an id of its own.
 
     Args:
         directory: absent or empty, unless `aside` says where to put what is there.
         nodes: by default n1, n2 ... as many as the settings say.
+        lost: see `node.backup.seed_nodes`.
     Raises: Conflict (there is something already), InvalidInput, StorageError. Then nothing was made.
     """
     directory = directory.absolute()
@@ -142,7 +161,7 @@ def seed_cluster(
             created=True,
         )
         origin.machine.kv.revision = first_revision(origin.machine.kv.revision, time.time_ns() // MS)
-        seed_nodes(lambda _: PosixDisk(), spec, origin)
+        seed_nodes(lambda _: PosixDisk(), spec, origin, progress=partial(copying, "copying"), lost=lost)
         save_spec(spec)
         _move(Path(spec.directory), directory, aside)
     return config.load_spec(directory)
@@ -188,7 +207,7 @@ def _take_place(made: Path, directory: Path, aside: Path) -> None:
 
 # -- reading a backup -------------------------------------------------------------------------------------------------
 @contextmanager
-def received(source: Path | BinaryIO, beside: Path) -> Iterator[Path]:
+def received(source: Path | BinaryIO, beside: Path, copying: Copying = _silent) -> Iterator[Path]:
     """A backup as a file, for it is read more than once: what comes through a pipe is kept meanwhile.
 
     Args:
@@ -201,7 +220,7 @@ def received(source: Path | BinaryIO, beside: Path) -> Iterator[Path]:
         if not source.is_fifo():
             yield source
             return
-    with _receive(source, beside) as copy:
+    with _receive(source, beside, copying) as copy:
         path = DESCRIPTORS / str(copy.fileno())
         try:
             yield path
@@ -210,7 +229,7 @@ def received(source: Path | BinaryIO, beside: Path) -> Iterator[Path]:
             raise
 
 
-def _receive(source: Path | BinaryIO, beside: Path) -> IO[bytes]:
+def _receive(source: Path | BinaryIO, beside: Path, copying: Copying) -> IO[bytes]:
     place = next(parent for parent in (beside.absolute(), *beside.absolute().parents) if parent.is_dir())
     try:
         with (
@@ -218,7 +237,7 @@ def _receive(source: Path | BinaryIO, beside: Path) -> IO[bytes]:
             open(source, "rb") if isinstance(source, Path) else nullcontext(source) as stream,
         ):
             copy = on_failure.enter_context(tempfile.TemporaryFile(dir=place))
-            copy_backup(stream, copy, Path("the received backup"))
+            copy_backup(stream, copy, Path("the received backup"), partial(copying, "receiving"))
             copy.flush()
             on_failure.pop_all()
     except OSError as error:
@@ -226,9 +245,12 @@ def _receive(source: Path | BinaryIO, beside: Path) -> IO[bytes]:
     return copy
 
 
-def check_backup(source: Path | BinaryIO) -> Manifest:
+def check_backup(source: Path | BinaryIO, copying: Copying = _silent) -> Manifest:
     """Check a whole backup, down to its keys. Raises: as `storage.backup_file.open_backup`."""
-    with received(source, Path(tempfile.gettempdir())) as path, open_backup(PosixDisk(), path) as opened:
+    with (
+        received(source, Path(tempfile.gettempdir()), copying) as path,
+        open_backup(PosixDisk(), path, partial(copying, "checking")) as opened,
+    ):
         try:
             found = summarize(opened.chunks())
         except ValueError as error:

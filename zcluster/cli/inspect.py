@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -42,7 +43,7 @@ _LABEL_WIDTH: Final = 13
 )
 @pass_app
 def inspect(app: App, node: str, count: int) -> None:
-    """Show the details of one node: process, consensus, log, checkpoints, disk, faults and recent events.
+    """Show the details of one node: process, consensus, log, checkpoints, streams, disk, faults and recent events.
 
     NODE is a name or `leader`. If the node is down or has failed, its files are read, but not changed.
     """
@@ -52,7 +53,8 @@ def inspect(app: App, node: str, count: int) -> None:
     cluster = app.cluster()
     app.notice("   waiting for the nodes to answer …")
     name = _one_node(cluster, node)
-    found = replicas.inspect(cluster, name)
+    found = replicas.inspect(cluster, name, partial(_show_reading, app))
+    app.clear_transient()
     events = _events_of(cluster, name, count)
     lines = recent(log_files(cluster, [name]), count)
     app.emit({"cluster": cluster.name, **found, "events": events, "lines": [line._asdict() for line in lines]})
@@ -62,6 +64,10 @@ def inspect(app: App, node: str, count: int) -> None:
             f"{'Logs' if not i else '':<{_LABEL_WIDTH}}{line.process} | {line.text}" for i, line in enumerate(lines)
         ]
         app.show("\n".join(escape(line, keep="\t") for line in shown))
+
+
+def _show_reading(app: App, done: int, size: int) -> None:
+    app.transient(f"   reading stream segments: {size_text(done)} of {size_text(size)} …")
 
 
 def _one_node(cluster: Cluster, selector: str) -> str:
@@ -108,6 +114,7 @@ def describe(found: Map) -> list[str]:
         "Followers": [[_follower(found, other)] for other in found["followers"]],
         "Log": [_log(found)],
         "Checkpoints": [[_checkpoint(engine, each)] for each in found["checkpoints"]] or [["none"]],
+        "Streams": [_files(found["files"])],
         "Disk": [_disk(found)],
         "Network": [[_fault(fault)] for fault in found.get("faults", ())],
         "Damage": [[text] for text in (found.get("failure"), found.get("damage"), *found["unreadable"]) if text],
@@ -194,6 +201,22 @@ def _checkpoint(engine: str, one: Map) -> str:
     return f"{one['index']:,} ({term}), {size_text(one['bytes'])}, {age_text(one['age_seconds'])} old{judged}"
 
 
+def _files(files: Map) -> list[str]:
+    if not files["count"] and not files.get("fetching") and not files.get("damaged"):
+        return []
+    fetching = files.get("fetching")
+    return [
+        plural(files["count"], "segment"),
+        size_text(files["bytes"]),
+        f"{size_text(files['unwritten_bytes'])} being written" if files.get("unwritten_bytes") else "",
+        f"fetching {fetching:,} ({size_text(files['fetching_bytes'])})" if fetching else "",
+        f"{files['damaged']:,} DAMAGED" if files.get("damaged") else "",
+        f"{files['lost']:,} intact on no node" if files.get("lost") else "",
+        "the disk is nearly full" if files.get("disk_is_low") else "",
+        files.get("failure") or "",
+    ]
+
+
 def _disk(found: Map) -> list[str]:
     parts = [f"durability {found['durability']}", found["directory"]]
     if "syncs" not in found:
@@ -232,22 +255,47 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
     Exits 8 if a state differs, and 4 if none differs but some replicas could not be compared. The cluster also runs
     this check every verify_seconds (600) if there were writes, and `status` shows the result. A difference means a bug
     in zcluster, or faulty memory or disk: keep a copy of the differing node's data, and replace the node.
+
+    Each node also reads all its stream segments, and fetches those that are damaged or missing from another node. This
+    goes on for as long as it makes progress. Exits 8 if a segment could not be repaired.
     """
+    from zcluster.admin.inspect import verify as verify_cluster
+
     cluster = app.running_cluster()
     began = time.monotonic()
     app.transient("   comparing …")
-    found = cluster.verify(timeout)
+    found = verify_cluster(cluster, timeout, partial(_show_reading, app))
     seconds = time.monotonic() - began
     app.clear_transient()
-    app.outcome = CHECK_FAILED if not found["equal"] else DEGRADED if found["missing"] else 0
+    unfinished = [name for name, check in found["files"].items() if check["checked"] < check["files"]]
+    missing = [*found["missing"], *unfinished]
+    app.outcome = CHECK_FAILED if not (found["equal"] and found["intact"]) else DEGRADED if missing else 0
     app.emit({"cluster": cluster.name, **found, "seconds": round(seconds, 3)})
     rows = [[name, digest, "DIFFERS" if name in found["odd"] else ""] for name, digest in found["digests"].items()]
     rows += [[name, "-", "not compared"] for name in found["missing"]]
     app.show("\n".join(plain_table(("NODE", f"STATE AT ENTRY {found['index']:,}", ""), rows)))
+    for name, check in found["files"].items():
+        app.show(f"{name}: {_check_text(check)}")
     if not found["equal"]:
         app.error(f"the states differ: {' '.join(found['odd'])}; see: {app.command} verify --help")
         ctx.exit(app.outcome)
-    if found["missing"]:
-        app.say(f"equal, but {' '.join(found['missing'])} could not be compared; see: {app.command} status")
+    if not found["intact"]:
+        app.error(
+            "some stream segments could not be repaired; start the nodes that are down, put the files back from a "
+            "copy, restore a backup, or trim the streams past them"
+        )
+        ctx.exit(app.outcome)
+    if missing:
+        app.say(f"equal, but {' '.join(missing)} could not be compared; see: {app.command} status")
         ctx.exit(app.outcome)
     app.step(plural(len(rows), "equal state"), "", seconds)
+
+
+def _check_text(check: Map) -> str:
+    """Describe a `node.files.Check`."""
+    text = (
+        f"read {check['checked']:,} of {plural(check['files'], 'stream segment')}, {size_text(check['checked_bytes'])}"
+    )
+    if bad := check["unrepaired"] + check["lost"]:
+        return f"{text}; {bad:,} DAMAGED: {' '.join(check['names'])}{' …' if bad > len(check['names']) else ''}"
+    return f"{text}; {check['damaged']:,} damaged and repaired" if check["damaged"] else f"{text}; intact"

@@ -2,7 +2,7 @@
 
     BARRIER, asked of the leader  ->  index I covers every acknowledged write
     the node writes a checkpoint at I or later (`wire.CHECKPOINT`)
-    open_covering, manifest_of    ->  `storage.backup_file.write_backup`
+    open_for_backup, manifest_of  ->  `storage.backup_file.write_backup`
 
     a backup file (`from_backup`) or one replica's data (`rebuild`)  ->  SeedState  ->  the same store on every node
 
@@ -12,8 +12,9 @@ does none of this. The caller (`admin.backup`) decides which node to ask, when, 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -21,16 +22,18 @@ import msgspec
 
 from zcluster import wire
 from zcluster.config import FORMAT, ClusterSpec, Settings
-from zcluster.errors import Corrupt, StorageError
+from zcluster.errors import Conflict, Corrupt, StorageError
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.service import Unfinished
 from zcluster.machines.snapshot import SnapshotSummary, summary_of
 from zcluster.node.features import machine_for
 from zcluster.node.replica import Applied
-from zcluster.storage.backup_file import Backup, Manifest
+from zcluster.owned_files import OwnedFile, ReadAt, ReadFile
+from zcluster.storage.backup_file import Backup, Manifest, Progress, no_files
 from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints, read_checkpoint, verify
 from zcluster.storage.disk import Disk, storage_error
-from zcluster.storage.recover import Store, seed_store
+from zcluster.storage.files import FileDirectory, read_any_copy, reader_of
+from zcluster.storage.recover import CHECKPOINTS, Store, seed_store
 from zcluster.types import Configuration, Identity, Index, SnapshotMeta, Term
 
 BARRIER: Final = wire.encode([wire.LINEARIZABLE, 0, [[wire.OP_INDEX]]])
@@ -57,6 +60,39 @@ def open_covering(disk: Disk, checkpoints: Path, node: str, covering: Index) -> 
                     if look + 1 == _LOOKS or disk.exists(info.path):
                         raise
     raise StorageError(f"{checkpoints}: no checkpoint at index {covering} or later, although {node} has written one")
+
+
+@contextmanager
+def open_for_backup(
+    disk: Disk, spec: ClusterSpec, node: str, covering: Index, token: str
+) -> Iterator[tuple[CheckpointReader, ReadFile]]:
+    """Open a checkpoint as `open_covering` does, and keep the node from deleting its files.
+
+    Yield the checkpoint, and a reader of its files that turns to the other nodes where this one's copy is damaged.
+
+    Args:
+        token: Names the hold; different for each backup that may run at the same time.
+    """
+    directory = spec.data_directory(node)
+    for _ in range(_LOOKS):
+        with ExitStack() as stack:
+            checkpoint = stack.enter_context(open_covering(disk, directory / CHECKPOINTS, node, covering))
+            if checkpoint.files:
+                try:
+                    is_held = stack.enter_context(FileDirectory(disk, directory).hold(checkpoint.files, token))
+                except Conflict:
+                    continue
+                if not (is_held() and disk.exists(checkpoint.path)):
+                    continue
+            yield checkpoint, partial(read_any_copy, file_directories(disk, spec, node))
+            return
+    raise StorageError(f"{node} replaces its checkpoints faster than they can be opened; run the backup again")
+
+
+def file_directories(disk: Disk, spec: ClusterSpec, first: str) -> list[FileDirectory]:
+    """Return the directories of owned files of all nodes, beginning with that of `first`."""
+    names = [first, *(node.name for node in spec.nodes if node.name != first)]
+    return [FileDirectory(disk, spec.data_directory(name)) for name in names]
 
 
 def manifest_of(
@@ -94,7 +130,8 @@ def _summary(checkpoint: CheckpointReader) -> SnapshotSummary:
 # -- the state of a dead cluster ---------------------------------------------------------------------------------------
 class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
     """`index`, `epoch`: of the last entry applied (0: nothing). `lost`: what could not be read, in words. `left_out`:
-    entries that were read but cannot be applied, because one before them is missing (Paxos chooses out of order)."""
+    entries that were read but cannot be applied, because one before them is missing (Paxos chooses out of order).
+    `unwritten`: the content of the files that the entries behind the checkpoint have created."""
 
     machine: ClusterMachine
     index: Index
@@ -103,6 +140,15 @@ class Rebuilt(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint_index: Index
     lost: str | None
     left_out: int = 0
+    unwritten: dict[OwnedFile, Sequence[bytes]] = {}
+
+    def seed(self, directories: Sequence[FileDirectory]) -> SeedState:
+        """Return the state for a new cluster. Its files are read from `directories`, or made again from the log."""
+
+        def read_file(file: OwnedFile) -> ReadAt:
+            return reader_of(self.unwritten[file]) if file in self.unwritten else read_any_copy(directories, file)
+
+        return SeedState(self.machine, self.index, self.log_time_ms, read_file)
 
 
 def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine | None = None) -> Rebuilt:
@@ -134,12 +180,18 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
     last = meta or SnapshotMeta(0, 0, Configuration())
     entries = [] if recovered.wiped else [entry for entry in recovered.entries if entry.index > last.index]
     applied = Applied(machine, last)
+    unwritten: dict[OwnedFile, Sequence[bytes]] = {}
     for entry in entries:
         if entry.index != applied.index + 1:
             break  # a hole: what lies behind it may have been chosen, but what it was to be applied to is not known
         while applied.index < entry.index:
             with suppress(Unfinished):
                 applied.apply(entry)
+        for service in machine.services.values():
+            created, dropped = service.files.take_changes()
+            unwritten.update(created)
+            for file in dropped:
+                unwritten.pop(file, None)
     return Rebuilt(
         machine=machine,
         index=applied.index,
@@ -148,30 +200,46 @@ def rebuild(disk: Disk, store: Store, spec: ClusterSpec, machine: ClusterMachine
         checkpoint_index=last.index,
         lost=str(recovered.damage) if recovered.damage is not None else None,
         left_out=sum(entry.index > applied.index for entry in entries),
+        unwritten=unwritten,
     )
 
 
 # -- a new cluster -----------------------------------------------------------------------------------------------------
 class SeedState(msgspec.Struct, frozen=True):
-    """The state to begin with: a machine, the index of its last entry (which the new log continues), its log time."""
+    """The state to begin with: a machine, the index of its last entry (which the new log continues), its log time.
+    `read_file` reads the files that the machine's services own."""
 
     machine: ClusterMachine
     index: Index
     log_time_ms: int
+    read_file: ReadFile = no_files
+
+    @property
+    def files(self) -> list[OwnedFile]:
+        return [file for service in self.machine.services.values() for file in service.files]
 
 
 def from_backup(backup: Backup, settings: Settings) -> SeedState:
     """Load a backup for a cluster with these settings. Raises: DamagedBackup, FormatTooNew, ValueError."""
     machine = machine_for(settings)
     machine.restore(backup.chunks())
-    return SeedState(machine, backup.manifest.index, backup.manifest.log_time_ms)
+    return SeedState(machine, backup.manifest.index, backup.manifest.log_time_ms, backup.read_file)
 
 
-def seed_nodes(disk_of: Callable[[str], Disk], spec: ClusterSpec, seed: SeedState) -> SnapshotMeta:
+def seed_nodes(
+    disk_of: Callable[[str], Disk],
+    spec: ClusterSpec,
+    seed: SeedState,
+    *,
+    progress: Progress = lambda done, size: None,
+    lost: Callable[[OwnedFile], None] | None = None,
+) -> SnapshotMeta:
     """Make the stores of all nodes of a new cluster, with the same state in each, synced.
 
     Args:
         disk_of: the disk of a node, by its name. The directories that `spec` names there are absent or empty.
+        progress: of copying the files.
+        lost: if given, a damaged file is reported here and left out. The state still names it, so reading it fails.
     Returns: where the log begins. The sessions in `seed.machine` have ended.
     Raises: Conflict, StorageError.
     """
@@ -180,9 +248,23 @@ def seed_nodes(disk_of: Callable[[str], Disk], spec: ClusterSpec, seed: SeedStat
     voters = tuple(sorted(node.replica_id for node in spec.nodes))
     configuration = Configuration(voters, accept_quorum=settings.accept_quorum)
     meta = SnapshotMeta(max(1, seed.index), FIRST_EPOCH, configuration, seed.log_time_ms)
+    files, targets = seed.files, []
     for node in spec.nodes:
         identity = Identity(FORMAT, spec.cluster_id, node.replica_id, settings.engine, voters, settings.accept_quorum)
         chunks = machine.capture().chunks()
         directory = spec.data_directory(node.name)
-        seed_store(disk_of(node.name), directory, identity, meta, chunks, segment_bytes=settings.segment_bytes)
+        disk = disk_of(node.name)
+        seed_store(disk, directory, identity, meta, chunks, files=files, segment_bytes=settings.segment_bytes)
+        targets.append(FileDirectory(disk, directory))
+    done, size_bytes = 0, sum(file.size_bytes for file in files)
+    for file in files:
+        try:
+            for target in targets:
+                target.write(file, seed.read_file(file))
+        except Corrupt:
+            if lost is None:
+                raise
+            lost(file)
+        done += file.size_bytes
+        progress(done, size_bytes)
     return meta

@@ -32,7 +32,7 @@ from zcluster.node.file_fetch import ABSENT, DAMAGED, INTACT, PIECE_BYTES, Fetch
 from zcluster.node.replica import Replica
 from zcluster.node.requests import Waiter
 from zcluster.owned_files import FileChanges, NewFile, OwnedFile, ReadAt
-from zcluster.storage.files import FileDirectory, Swept, file_name, reader_of, steps
+from zcluster.storage.files import FileDirectory, Swept, file_name, read_whole, reader_of
 from zcluster.types import MS, NEVER, Nanoseconds, ReplicaId
 
 READS_MAX: Final = 1_000
@@ -377,7 +377,7 @@ class NodeFiles:
     def _give_up(self, file: OwnedFile) -> None:
         """No peer has an intact copy. Fail the reads, unless the copy here was only unreadable for a while."""
         if file in self._damaged:
-            self._submit_read(file, partial(_read_whole, file), partial(self._checked_again, file))
+            self._submit_read(file, partial(read_whole, file), partial(self._checked_again, file))
         else:
             self._note_loss(file)
 
@@ -526,7 +526,7 @@ class NodeFiles:
             check.damaged += error is not None and self._note_damage(file, error)
             self._check_next(number, files)
 
-        self._submit_read(file, partial(_read_whole, file), checked)
+        self._submit_read(file, partial(read_whole, file), checked)
 
     def _begin_scrubbing(self) -> None:
         self._scrub_at = min(self._scrub_at, self._loop.now() + SCRUB_EVERY)
@@ -544,9 +544,4 @@ class NodeFiles:
             if error is not None:
                 self._note_damage(file, error)
 
-        self._submit_read(file, partial(_read_whole, file), checked)
-
-
-def _read_whole(file: OwnedFile, read_at: ReadAt) -> None:
-    for _ in steps(file, read_at):
-        pass
+        self._submit_read(file, partial(read_whole, file), checked)

@@ -36,7 +36,7 @@ from zcluster.config import ENGINES, ClusterSpec, NodeSpec, Settings, with_fitti
 from zcluster.errors import StorageError
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import limits_of
-from zcluster.node.backup import BARRIER, Rebuilt, SeedState, from_backup, manifest_of, open_covering, rebuild
+from zcluster.node.backup import BARRIER, Rebuilt, SeedState, from_backup, manifest_of, open_for_backup, rebuild
 from zcluster.node.first_revision import EPOCH_MS, first_revision
 from zcluster.sim.applied import Applied, KeyValueModel
 from zcluster.sim.disk import Crashed, SimulatedDisk
@@ -49,7 +49,8 @@ from zcluster.storage.backup_file import open_backup, write_backup
 from zcluster.types import KIND_FRAMES, MS, Entry, Index
 
 if TYPE_CHECKING:
-    from zcluster.storage.recover import RecoveredStore
+    from zcluster.storage.files import FileDirectory
+from zcluster.storage.recover import RecoveredStore
 
 ARCHIVIST: Final = b"a"  # asks beside the network
 TRIES: Final = 20
@@ -148,10 +149,9 @@ class Archive:
             disk.crash_after = attempt.draw.randint(1, 12)
         created_ms = self._world.now // MS
         try:
-            directory = spec.data_directory(node.name) / "checkpoints"
-            with open_covering(node.disk, directory, node.name, attempt.covering) as checkpoint:
+            with open_for_backup(node.disk, spec, node.name, attempt.covering, str(serial)) as (checkpoint, read_file):
                 manifest = manifest_of(spec, node.name, checkpoint, zcluster="simulated", created_ms=created_ms)
-                write_backup(disk, target, manifest, checkpoint, force=False)
+                write_backup(disk, target, manifest, checkpoint, force=False, read_file=read_file)
         except StorageError:  # its disk fails, or its checkpoint is damaged: another try
             disk.kill()
             return
@@ -273,7 +273,9 @@ class Restores:
             return
         model, agreed = self._check(generation, node, found, rebuilt, recorder)
         nodes = (NodeSpec(node.name, node.id),)
-        origin = SeedState(rebuilt.machine, rebuilt.index, rebuilt.log_time_ms)
+        origin = rebuilt.seed(
+            [FileDirectory(one.disk, generation.spec.data_directory(one.name)) for one in (node, *left)]
+        )
         lineage = self._promises.lineage_at(agreed)
         self._begin(nodes, generation.spec.settings.engine, origin, model, lineage)
 

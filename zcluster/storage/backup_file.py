@@ -1,10 +1,11 @@
-"""The bytes of a backup: a manifest that people and programs can read, and a checkpoint behind it.
+"""The bytes of a backup: a manifest that people and programs can read, a checkpoint, and the files that it names.
 
     0            8        10         12                16    20
-    | "zcbackup" | format | reserved | manifest length | crc | manifest, JSON | a checkpoint file, byte for byte |
+    | "zcbackup" | format | reserved | manifest length | crc | manifest, JSON | a checkpoint file | owned file | … |
 
 The crc covers everything in front of it and the manifest; the manifest names the size and the BLAKE2b digest of the
-rest, and nothing follows that. So a file that was cut off, changed or joined to another one is never taken for whole.
+checkpoint; the checkpoint names the size and the CRC-32 of each file that a service owns (format 2), in their order;
+and nothing follows. So a backup that was cut off, changed or joined to another one is never taken for whole.
 Little endian. A backup is written under a temporary name beside its place, read back, synced, and given its name.
 
 Not here: what the checkpoint means (`machines`), where it comes from and what becomes of it (`admin`).
@@ -18,6 +19,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import accumulate
 from pathlib import Path
 from struct import Struct
 from typing import IO, Any, Final, TypeVar
@@ -27,11 +29,14 @@ import msgspec
 from zcluster import syscalls
 from zcluster.checksum import crc32
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, FormatTooNew, InvalidInput, StorageError
+from zcluster.owned_files import OwnedFile, ReadAt, ReadFile
 from zcluster.storage.checkpoint import CheckpointReader
 from zcluster.storage.disk import Disk, storage_error
+from zcluster.storage.files import file_name, steps
 from zcluster.types import Index, Term
 
-BACKUP_FORMAT: Final = 1
+BACKUP_FORMAT: Final = 2
+"""A backup without files is written in format 1, which every release can read."""
 MAGIC: Final = b"zcbackup"
 HEADER: Final = Struct("<8sHHII")
 MANIFEST_BYTES_MAX: Final = 1 << 20
@@ -49,9 +54,14 @@ Progress = Callable[[int, int], None]
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a backup says about itself. Times are wall clock. `size_bytes`, `blake2b`: of the checkpoint in it."""
+    """What a backup says about itself. Times are wall clock.
 
-    format: int = BACKUP_FORMAT
+    Attributes:
+        size_bytes, blake2b: Of the checkpoint in it.
+        files, files_bytes: The number and total size of the files behind the checkpoint, such as stream segments.
+    """
+
+    format: int = 1
     zcluster: str
     cluster: str
     cluster_id: str
@@ -66,6 +76,18 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     settings: dict[str, Any] = {}
     size_bytes: int = 0
     blake2b: str = ""
+    files: int = 0
+    files_bytes: int = 0
+
+    @property
+    def body_bytes(self) -> int:
+        """The size of all that follows the manifest."""
+        return self.size_bytes + self.files_bytes
+
+
+def no_files(file: OwnedFile) -> ReadAt:
+    """The `ReadFile` of a state that names no files."""
+    raise StorageError(f"the state names the file {file_name(file)}, but there is no source for it")
 
 
 def write_backup(
@@ -75,6 +97,7 @@ def write_backup(
     checkpoint: CheckpointReader,
     *,
     force: bool,
+    read_file: ReadFile = no_files,
     progress: Progress = lambda done, size: None,
 ) -> Manifest:
     """Complete at `target`, or nothing there that was not there before.
@@ -82,6 +105,7 @@ def write_backup(
     Args:
         manifest: size and digest are filled in here, from what has arrived in the file.
         force: replace a file that is there already.
+        read_file: reads the files that the checkpoint names.
     Returns: the manifest as written.
     Raises: Conflict (there is a file), InvalidInput (cannot be written there), StorageError.
     """
@@ -90,10 +114,16 @@ def write_backup(
         handle = disk.open(temporary, create=True)
         try:
             disk.truncate(handle, 0)
-            manifest = msgspec.structs.replace(manifest, size_bytes=checkpoint.size, blake2b="0" * 2 * DIGEST_BYTES)
+            manifest = _describing(manifest, checkpoint, "0" * 2 * DIGEST_BYTES)
             base = len(_head(manifest))
-            _copy(disk, handle, base, checkpoint, progress)
-            with CheckpointReader(disk, temporary, base) as copy:
+            copier = _Copier(disk, handle, base, lambda done: progress(done, manifest.body_bytes))
+            copier.append(data for _, data in _pieces(checkpoint))
+            for file in checkpoint.files:
+                begin = copier.offset
+                copier.append(steps(file, read_file(file)))
+                if _checksum(_gently(steps(file, _reader(disk, temporary, begin)))) != file.checksum:
+                    raise Corrupt(target, begin, f"the copy of {file_name(file)} differs from what was written")
+            with CheckpointReader(disk, temporary, base, checkpoint.size) as copy:
                 manifest = msgspec.structs.replace(manifest, blake2b=_digest(_gently(_pieces(copy))))
                 for _ in _gently(copy.chunks()):  # every checksum in it, read back from what was written
                     pass
@@ -118,10 +148,11 @@ def stream_backup(
     manifest: Manifest,
     checkpoint: CheckpointReader,
     *,
+    read_file: ReadFile = no_files,
     progress: Progress = lambda done, size: None,
 ) -> Manifest:
-    """Write the same bytes to a pipe, from which nothing can be read back: so everything is checked before the first
-    byte is written, and the digest once more while writing.
+    """Write the same bytes to a pipe, from which nothing can be read back: so the checkpoint is checked before the
+    first byte is written, and its digest once more while writing. Files are checked as they are read.
 
     Args:
         write: takes all that it is given, or raises OSError.
@@ -131,14 +162,20 @@ def stream_backup(
     for _ in _gently(checkpoint.chunks()):
         pass
     digest = _digest(_gently(_pieces(checkpoint)))
-    manifest = msgspec.structs.replace(manifest, size_bytes=checkpoint.size, blake2b=digest)
+    manifest = _describing(manifest, checkpoint, digest)
     written = hashlib.blake2b(digest_size=DIGEST_BYTES)
     try:
         write(_head(manifest))
         for done, data in _gently(_pieces(checkpoint)):
             write(data)
             written.update(data)
-            progress(done, checkpoint.size)
+            progress(done, manifest.body_bytes)
+        done = checkpoint.size
+        for file in checkpoint.files:
+            for data in _gently(steps(file, read_file(file))):
+                write(data)
+                done += len(data)
+                progress(done, manifest.body_bytes)
     except BrokenPipeError:
         raise StorageError(
             "the reader closed the stream before the backup was complete; its copy is unusable"
@@ -185,23 +222,65 @@ def refusal(target: Path) -> Conflict:
     return Conflict(f"{target} already exists (--force replaces it)")
 
 
+def _describing(manifest: Manifest, checkpoint: CheckpointReader, digest: str) -> Manifest:
+    return msgspec.structs.replace(
+        manifest,
+        format=BACKUP_FORMAT if checkpoint.files else 1,
+        size_bytes=checkpoint.size,
+        blake2b=digest,
+        files=len(checkpoint.files),
+        files_bytes=sum(file.size_bytes for file in checkpoint.files),
+    )
+
+
 def _head(manifest: Manifest) -> bytes:
     """Everything in front of the checkpoint; its length does not depend on the digest."""
     text = msgspec.json.format(msgspec.json.encode(manifest), indent=2) + b"\n"
     assert len(text) <= MANIFEST_BYTES_MAX
-    covered = HEADER.pack(MAGIC, BACKUP_FORMAT, 0, len(text), 0)[:-4]
+    covered = HEADER.pack(MAGIC, manifest.format, 0, len(text), 0)[:-4]
     return covered + crc32(text, crc32(covered)).to_bytes(4, "little") + text
 
 
-def _copy(disk: Disk, handle: int, base: int, checkpoint: CheckpointReader, progress: Progress) -> None:
-    unsynced = 0
-    for done, data in _gently(_pieces(checkpoint)):
-        disk.pwritev(handle, [data], base + done - len(data))
-        unsynced += len(data)
-        if unsynced >= SYNC_EVERY_BYTES:
-            disk.fdatasync(handle)
-            unsynced = 0
-        progress(done, checkpoint.size)
+class _Copier:
+    """Writes the body of a backup from `base` on, and syncs it in steps. `progress` gets the bytes written so far."""
+
+    def __init__(self, disk: Disk, handle: int, base: int, progress: Callable[[int], None]) -> None:
+        self.offset = self._synced = self._base = base
+        self._disk = disk
+        self._handle = handle
+        self._progress = progress
+
+    def append(self, pieces: Iterable[bytes]) -> None:
+        for data in _gently(pieces):
+            self._disk.pwritev(self._handle, [data], self.offset)
+            self.offset += len(data)
+            if self.offset - self._synced >= SYNC_EVERY_BYTES:
+                self._disk.fdatasync(self._handle)
+                self._synced = self.offset
+            self._progress(self.offset - self._base)
+
+
+def _reader(disk: Disk, path: Path, base: int) -> ReadAt:
+    """Return a function that reads the content of a file which begins at `base` in a backup. It checks nothing."""
+
+    def read_at(offset: int, size: int) -> bytes:
+        try:
+            handle = disk.open(path)
+            try:
+                return disk.pread(handle, size, base + offset)
+            finally:
+                disk.close(handle)
+        except OSError as error:
+            raise storage_error("read", path, error) from error
+
+    return read_at
+
+
+def _checksum(pieces: Iterable[bytes]) -> int:
+    checksum = 0
+    for data in pieces:
+        checksum = crc32(data, checksum)
+    return checksum
 
 
 def _digest(pieces: Iterable[tuple[int, bytes]]) -> str:
@@ -232,9 +311,25 @@ def _gently(pieces: Iterable[T]) -> Iterator[T]:
 class Backup:
     """An open, wholly checked backup file. `chunks`: those of its checkpoint, checked once more as they are read."""
 
-    def __init__(self, manifest: Manifest, checkpoint: CheckpointReader) -> None:
+    def __init__(self, disk: Disk, manifest: Manifest, checkpoint: CheckpointReader, base: int) -> None:
         self.manifest = manifest
+        self._disk = disk
         self._checkpoint = checkpoint
+        starts = accumulate((file.size_bytes for file in checkpoint.files), initial=base + checkpoint.size)
+        self._starts = dict(zip(checkpoint.files, starts, strict=False))
+
+    def read_file(self, file: OwnedFile) -> ReadAt:
+        """See `ReadFile`; it works after the backup is closed, too. `FileDirectory.write` checks the content again."""
+        return _reader(self._disk, self._checkpoint.path, self._starts[file])
+
+    def check_files(self, progress: Progress) -> None:
+        """Read the files behind the checkpoint. Raises: DamagedBackup."""
+        path, done = self._checkpoint.path, self.manifest.size_bytes
+        for file, start in self._starts.items():
+            if _checksum(steps(file, self.read_file(file))) != file.checksum:
+                raise _damaged(path, start, f"its copy of {file_name(file)} does not match its checksum")
+            done += file.size_bytes
+            progress(done, self.manifest.body_bytes)
 
     def chunks(self) -> Iterator[bytes]:
         """Raises: DamagedBackup if the file has changed since."""
@@ -245,7 +340,7 @@ class Backup:
 
 
 @contextmanager
-def open_backup(disk: Disk, path: Path) -> Iterator[Backup]:
+def open_backup(disk: Disk, path: Path, progress: Progress = lambda done, size: None) -> Iterator[Backup]:
     """Check the whole file, then yield it.
 
     Raises: DamagedBackup, FormatTooNew, InvalidInput (there is no such file), StorageError.
@@ -261,24 +356,27 @@ def open_backup(disk: Disk, path: Path) -> Iterator[Backup]:
         raise InvalidInput(f"cannot read {path}: {error.strerror}") from None
     except OSError as error:
         raise storage_error("read", path, error) from error
-    if size_bytes < manifest.size_bytes:
+    if size_bytes < manifest.body_bytes:
         raise _damaged(
-            path, base + size_bytes, f"it is truncated: {size_bytes} of {manifest.size_bytes} bytes are present"
+            path, base + size_bytes, f"it is truncated: {size_bytes} of {manifest.body_bytes} bytes are present"
         )
-    if size_bytes > manifest.size_bytes:
-        raise _damaged(path, base + manifest.size_bytes, "extra bytes after its end")
+    if size_bytes > manifest.body_bytes:
+        raise _damaged(path, base + manifest.body_bytes, "extra bytes after its end")
     try:
-        with CheckpointReader(disk, path, base) as checkpoint:
+        with CheckpointReader(disk, path, base, manifest.size_bytes) as checkpoint:
             if _digest(_pieces(checkpoint)) != manifest.blake2b:
                 raise _damaged(path, base, "its content does not match the digest in its manifest")
-            if (checkpoint.meta.index, checkpoint.cluster_id) != (manifest.index, manifest.cluster_id):
+            described = checkpoint.meta.index, checkpoint.cluster_id, sum(one.size_bytes for one in checkpoint.files)
+            if described != (manifest.index, manifest.cluster_id, manifest.files_bytes):
                 raise _damaged(path, base, "its manifest describes a different checkpoint")
-            yield Backup(manifest, checkpoint)
+            backup = Backup(disk, manifest, checkpoint, base)
+            backup.check_files(progress)
+            yield backup
     except Corrupt as damage:
         raise _damaged(damage.path, damage.offset, damage.what) from None
 
 
-def copy_backup(stream: IO[bytes], copy: IO[bytes], name: Path) -> None:
+def copy_backup(stream: IO[bytes], copy: IO[bytes], name: Path, progress: Progress = lambda done, size: None) -> None:
     """Copy a backup from a pipe. Its head is checked first, and no more is taken than the manifest announces.
 
     Args:
@@ -294,9 +392,10 @@ def copy_backup(stream: IO[bytes], copy: IO[bytes], name: Path) -> None:
         return data
 
     manifest, _ = _read_manifest(name, take)
-    left = manifest.size_bytes + 1  # one more byte shows that something follows its end
+    left = manifest.body_bytes + 1  # one more byte shows that something follows its end
     while left > 0 and (piece := take(min(left, PIECE_BYTES))):
         left -= len(piece)
+        progress(min(manifest.body_bytes + 1 - left, manifest.body_bytes), manifest.body_bytes)
 
 
 def _read_manifest(path: Path, read: Callable[[int, int], bytes]) -> tuple[Manifest, int]:

@@ -64,6 +64,12 @@ def steps(file: OwnedFile, read_at: ReadAt) -> Iterator[bytes]:
         yield read_at(offset, min(STEP_BYTES, file.size_bytes - offset))
 
 
+def read_whole(file: OwnedFile, read_at: ReadAt) -> None:
+    """Read the whole content, so that `read_at` checks it."""
+    for _ in steps(file, read_at):
+        pass
+
+
 def reader_of(parts: Sequence[bytes]) -> ReadAt:
     """Return a function that reads ranges of a content that is still in memory.
 
@@ -144,12 +150,6 @@ class FileDirectory:
         finally:
             self._disk.close(handle)
 
-    def check(self, file: OwnedFile) -> None:
-        """Read a whole file. Raises: Corrupt."""
-        with self.open(file) as read_at:
-            for _ in steps(file, read_at):
-                pass
-
     # -- all files ----------------------------------------------------------------------------------------------------
     def lacking(self, files: Iterable[OwnedFile]) -> list[OwnedFile]:
         """Return the files that are missing or have the wrong size, without reading any. The others are durable."""
@@ -192,6 +192,7 @@ class FileDirectory:
         Raises:
             Conflict: The node took the new hold for an abandoned one; try again.
         """
+        self._create()
         path = self.path / (token + HOLD)
         with self._translating("hold the files in"):
             handle = self._disk.lock(path)
@@ -308,7 +309,7 @@ class _Reader:
 
 
 def read_any_copy(directories: Sequence[FileDirectory], file: OwnedFile) -> ReadAt:
-    """Return a function that reads each range from the first directory in which it is intact."""
+    """Return a function that reads each range from the first directory in which it is intact. It raises Corrupt."""
 
     def read_at(offset: int, size: int) -> bytes:
         errors: list[StorageError] = []
@@ -318,6 +319,7 @@ def read_any_copy(directories: Sequence[FileDirectory], file: OwnedFile) -> Read
                     return read_copy(offset, size)
             except StorageError as error:
                 errors.append(error)
-        raise StorageError(f"{errors[0]}; no node has an intact copy of these bytes") from errors[0]
+        what = errors[0].what if isinstance(errors[0], Corrupt) else str(errors[0])
+        raise Corrupt(directories[0].path_of(file), offset, f"{what}, and no other node has an intact copy")
 
     return read_at

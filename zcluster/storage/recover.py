@@ -4,6 +4,7 @@
                 lock            held while a process uses the directory
                 wal/            <id>-<first index>.wal, <id>.spare, proof (the sync watermark, see `record`)
                 checkpoints/    <index>-<epoch>.ckpt, *.tmp
+                files/          the files that services own (`files`), which opening does not touch
                 **/*.damaged    set aside by a repair, never read again, never deleted
 
     open_store ─> create_store      only the first time: directories, an empty log, the identity
@@ -35,7 +36,7 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import groupby
 from pathlib import Path
 from typing import Final
@@ -44,6 +45,7 @@ import msgspec
 
 from zcluster import wire
 from zcluster.errors import Conflict, Corrupt, FormatTooNew, QuorumChanged, StorageError, WrongCluster
+from zcluster.owned_files import OwnedFile
 from zcluster.storage import record
 from zcluster.storage.checkpoint import (
     DAMAGED,
@@ -799,7 +801,14 @@ class _Recovery:
 
 
 def seed_store(
-    disk: Disk, directory: Path, identity: Identity, meta: SnapshotMeta, chunks: Iterable[bytes], *, segment_bytes: int
+    disk: Disk,
+    directory: Path,
+    identity: Identity,
+    meta: SnapshotMeta,
+    chunks: Iterable[bytes],
+    *,
+    segment_bytes: int,
+    files: Sequence[OwnedFile] = (),
 ) -> None:
     """Make the store of a replica that begins with a state instead of nothing: `chunks`, as of `meta`.
 
@@ -810,12 +819,13 @@ def seed_store(
     Args:
         directory: absent or empty.
         meta: `epoch` at least 1: the new log continues from it.
+        files: those that the state names. The caller writes them.
     Raises: Conflict, StorageError.
     """
     assert meta.epoch >= 1 and meta.index >= 1
     store = open_store(disk, directory, identity=identity, boot_id="", create=True, segment_bytes=segment_bytes)
     try:
-        checkpoint = CheckpointWriter(disk, store.checkpoints, meta, identity.cluster_id)
+        checkpoint = CheckpointWriter(disk, store.checkpoints, meta, identity.cluster_id, files)
         try:
             for chunk in chunks:
                 checkpoint.write(chunk)

@@ -157,8 +157,8 @@ def test_newer_format_and_missing_file_are_not_damage(tmp_path: Path) -> None:
     target = tmp_path / "b"
     with pytest.raises(InvalidInput, match="No such file"), open_backup(PosixDisk(), target):
         pass
-    target.write_bytes(HEADER.pack(MAGIC, 2, 0, 0, 0))
-    with pytest.raises(FormatTooNew, match="format 2"), open_backup(PosixDisk(), target):
+    target.write_bytes(HEADER.pack(MAGIC, 3, 0, 0, 0))
+    with pytest.raises(FormatTooNew, match="format 3"), open_backup(PosixDisk(), target):
         pass
     target.write_bytes(b"#!/bin/sh\necho hello, this is no backup\n")
     with pytest.raises(DamagedBackup, match="not a backup made by zcluster"), open_backup(PosixDisk(), target):
