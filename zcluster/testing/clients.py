@@ -1,7 +1,8 @@
 """Clients whose store operations are recorded.
 
 Every call of a `kv` reaches its backend as `write`, `read` or `run_all`. The backends here record those three as wire
-operations, so they need not know the calls themselves.
+operations, so they need not know the calls themselves. The operations of streams take the same path, but are
+not recorded.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.watch import AsyncWatch, Change, Feed, Watch
 from zcluster.client.requests import AtReplica, Bounded, Consistency, Op, Ops
 from zcluster.config import ClusterSpec
+from zcluster.machines.kv.operations import OPERATIONS
 from zcluster.system.ask import outdated
 from zcluster.testing.recording import EVER, WATCHED, Entry, Recording
 
@@ -112,16 +114,23 @@ class RecordingBackend(_Recorder, Backend):
 
     def write(self, op: Op, size_bytes: int, timeout: float) -> Any:
         __tracebackhide__ = True  # in reports, an error comes from the call that was recorded
+        if op[0] not in OPERATIONS.rows:
+            return self._inner.write(op, size_bytes, timeout)
         return self._record([self._begin(op)], lambda: [self._inner.write(op, size_bytes, timeout)])[0]
 
     def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Any:
         __tracebackhide__ = True
+        if op[0] not in OPERATIONS.rows:
+            return self._inner.read(op, consistency, timeout)
         entry = self._begin(op, stale_ms(consistency))
         return self._record([entry], lambda: [self._inner.read(op, consistency, timeout)])[0]
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> list[Any]:
         __tracebackhide__ = True
         return self._record([self._begin(op) for op in ops], partial(self._inner.run_all, ops, size_bytes, timeout))
+
+    def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
+        return self._inner.ask(kind, body, wait, timeout)
 
     def watch(self, prefix: str, since: int, previous: bool) -> Watch:
         watch = RecordedWatch(self.new_feed(), prefix, since, previous)
@@ -144,15 +153,22 @@ class AsyncRecordingBackend(_Recorder, AsyncBackend):
     _inner: AsyncBackend
 
     def write(self, op: Op, size_bytes: int, timeout: float) -> Awaitable[Any]:
+        if op[0] not in OPERATIONS.rows:
+            return self._inner.write(op, size_bytes, timeout)
         return self._record([self._begin(op)], partial(self._inner.write, op, size_bytes, timeout))
 
     def read(self, op: Op, consistency: Consistency | AtReplica, timeout: float) -> Awaitable[Any]:
+        if op[0] not in OPERATIONS.rows:
+            return self._inner.read(op, consistency, timeout)
         entry = self._begin(op, stale_ms(consistency))
         return self._record([entry], partial(self._inner.read, op, consistency, timeout))
 
     def run_all(self, ops: Ops, size_bytes: int, timeout: float) -> Awaitable[list[Any]]:
         entries = [self._begin(op) for op in ops]
         return self._record(entries, partial(self._inner.run_all, ops, size_bytes, timeout), many=True)
+
+    def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Awaitable[Any]:
+        return self._inner.ask(kind, body, wait, timeout)
 
     def watch(self, prefix: str, since: int | asyncio.Future[Any], previous: bool) -> AsyncWatch:
         watch = RecordedAsyncWatch(self.new_feed(), prefix, since, previous)

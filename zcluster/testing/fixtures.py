@@ -94,7 +94,7 @@ class SharedCluster:
 
 
 def restored(cluster: ClusterUnderTest) -> bool:
-    """Close a test's clients, end its faults and delete its keys. Returns: whether the cluster can be reused."""
+    """Close a test's clients, end its faults and delete its data. Returns: whether the cluster can be reused."""
     cluster.close_clients()
     if cluster.closed or len(cluster.nodes) != cluster.nodes_at_first:
         return False
@@ -107,5 +107,7 @@ def restored(cluster: ClusterUnderTest) -> bool:
         with ClusterUnderTest.connect(cluster) as client:
             while delete_all(client.kv, "", timeout=CLEAN_S):
                 pass
+            for stream in client.streams(timeout=CLEAN_S):
+                client.stream(stream.name).delete(timeout=CLEAN_S)
         return True
     return False
