@@ -190,9 +190,16 @@ class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 decode_payload = msgspec.msgpack.Decoder(Payload).decode
 
+_BIN32: Final = struct.Struct(">BI")  # MessagePack's head for bytes of 64 KiB or more
+_BIN32_MARK: Final = 0xC6
+_BIN32_BYTES_MIN: Final = 1 << 16
+
 
 def encode_payload(group: int, log_time_ms: int, frames: list[bytes]) -> bytes:
     """Encode the data of a KIND_FRAMES entry. The frames' bytes are carried unchanged."""
+    if len(frames) == 1 and len(frames[0]) >= _BIN32_BYTES_MIN:  # the same bytes as below, with one copy less
+        head = _encode((group, log_time_ms, [None]))[:-1]
+        return head + _BIN32.pack(_BIN32_MARK, len(frames[0])) + frames[0]
     # The log keeps this, so copy it: the encoder's result occupies one and a half times its length.
     return bytes(memoryview(_encode((group, log_time_ms, frames))))
 
