@@ -85,11 +85,12 @@ CLOSED: Final = "this client is closed; make a new one with zcluster.connect()"
 TIMEOUT: Final = "no answer in time; nothing was changed"
 NO_QUORUM: Final = "no leader accepted the write in time; it was certainly not applied"
 UNKNOWN: Final = (
-    "the write was sent but not answered in time: it may have been applied, or may still be. Read the key to find out"
+    "the write was sent but not answered in time: it may have been applied, or may still be. Read the key or the "
+    "stream to find out"
 )
 LOST_SESSION: Final = (
     "the cluster no longer knows this client's session, and an earlier attempt of the write was not answered: it may "
-    "have been applied. Read the key to find out"
+    "have been applied. Read the key or the stream to find out"
 )
 REPLACED: Final = (
     "the cluster was removed before the write was answered, and another one made in its place: the write may have been "

@@ -95,11 +95,13 @@ class ClusterStreams(StreamBackend):
     def append_in(
         self, transaction: Operations, name: str, record: NewRecords, expect: int | None
     ) -> PipelineResult[int]:
+        transaction.check_place(self.store.place)
         return transaction.call(operations.APPEND, name, _payload(record), 1, expect)
 
     def append_all_in(
         self, transaction: Operations, name: str, records: NewRecords, expect: int | None
     ) -> PipelineResult[range]:
+        transaction.check_place(self.store.place)
         return transaction.call(operations.APPEND_ALL, name, _payload(records), len(records.values), expect)
 
     def hold(self, transaction: Operations, name: str, stream_id: int, group: str, partition: int, offset: int) -> None:

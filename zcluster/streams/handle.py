@@ -108,7 +108,7 @@ class BaseReader:
 
     @property
     def offset(self) -> int | None:
-        """The offset of the next record. None until the first answer, unless the reader started at an offset."""
+        """The offset of the next record. None while it is not known, if the reader did not start at an offset."""
         if self._records:
             return self._records[0].offset
         return self._start if isinstance(self._start, int) else None
@@ -148,5 +148,6 @@ class BaseReader:
         page = yield from stream.backend.fetch(stream.name, self._start, self._stream_id, wait, timeout)
         end = page.end if self._end is None else self._end
         records = page.records if self._follow else page.records[: end - page.start]
-        self._records, self._start = deque(records), page.start + len(records)
+        if records or not (self._follow and isinstance(self._start, datetime)):  # else the time may lie ahead
+            self._records, self._start = deque(records), page.start + len(records)
         self._stream_id, self._end = page.stream_id, end

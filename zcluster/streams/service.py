@@ -235,7 +235,7 @@ class Streams(Service):
 
     def _seal(self, stream: StreamState) -> None:
         self._tails_bytes -= stream.tail.size_bytes
-        stream.seal(self.files)
+        stream.seal(self.files, self.limits.segment_bytes)
 
     def _retain(self, stream: StreamState) -> None:
         self._remove_below(stream, stream.first_to_keep(self.now_ms))

@@ -24,7 +24,7 @@ from zcluster.streams.blocks import ENTRY, Blocks
 from zcluster.streams.operations import Fields, Name, Number
 
 SPAN_PARTS: Final = 16
-"""A span has about this fraction of its segment's bytes at most, and of the time that the segment covers."""
+"""A span has about this fraction of a full segment's bytes at most, and covers about this fraction of `max_age`."""
 NEVER_TRIMMED: Final = -1
 
 
@@ -122,11 +122,11 @@ class StreamState:
         self.segments.append(segment)
         self.sealed_bytes += segment.file.size_bytes
 
-    def seal(self, files: FileSet) -> None:
-        """Turn the tail, which must not be empty, into a stream segment."""
+    def seal(self, files: FileSet, full_bytes: int) -> None:
+        """Turn the tail, which must not be empty, into a stream segment. A full one would have `full_bytes`."""
         tail, self.tail = self.tail, Blocks()
         file = files.create(f"stream-{self.head.id}-{tail.index[0].offset}", tail.file_parts())
-        self.add_segment(Segment(file, len(tail), _spans_of(tail)))
+        self.add_segment(Segment(file, len(tail), _spans_of(tail, full_bytes, self.head.max_age_ms)))
 
     def trim(self, before: int, files: FileSet) -> None:
         """Remove the records below an offset, which lies above `first` and not beyond `end`."""
@@ -179,17 +179,26 @@ class StreamState:
             yield Span(entry.end, entry.time_ms, entry.payload_bytes + ENTRY.size)
 
 
-def _spans_of(blocks: Blocks) -> tuple[Span, ...]:
-    """Cut blocks into spans, at equal steps of size and at equal steps of time."""
+def _spans_of(blocks: Blocks, full_bytes: int, max_age_ms: int) -> tuple[Span, ...]:
+    """Cut blocks into spans, at equal steps of size and at equal steps of time.
+
+    Many busy streams seal small segments. These get few spans, so that the rows stay small beside the records.
+    """
     index, count = blocks.index, len(blocks)
     positions = [0, *accumulate(map(len, blocks.payloads))]
     first_ms, duration_ms = index[0].time_ms, index[count - 1].time_ms - index[0].time_ms
+    size_parts = _parts(blocks.size_bytes, full_bytes)
+    time_parts = _parts(duration_ms, max_age_ms) if max_age_ms else size_parts
     cuts = {0, count}
-    for step in range(1, SPAN_PARTS):
-        cuts.add(bisect_left(positions, positions[-1] * step // SPAN_PARTS))
-        cuts.add(index.since(first_ms + duration_ms * step // SPAN_PARTS + 1))
+    cuts.update(bisect_left(positions, positions[-1] * step // size_parts) for step in range(1, size_parts))
+    cuts.update(index.since(first_ms + duration_ms * step // time_parts + 1) for step in range(1, time_parts))
     spans = []
     for start, stop in pairwise(sorted(cuts)):
         last = index[stop - 1]
         spans.append(Span(last.end, last.time_ms, positions[stop] - positions[start] + (stop - start) * ENTRY.size))
     return tuple(spans)
+
+
+def _parts(amount: int, whole: int) -> int:
+    """Return how many of the SPAN_PARTS parts of `whole` it takes to hold `amount`, but no more than all."""
+    return min(SPAN_PARTS, -(-amount * SPAN_PARTS // whole))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Any
 
 from zcluster import wire
@@ -19,6 +20,7 @@ from zcluster.types import MS
 
 START_MS = 1_800_000_000_000
 SESSION = 1 << 32 | 7
+PLACES = count()
 
 
 class Leader(Backend):
@@ -34,6 +36,7 @@ class Leader(Backend):
 
     def __init__(self, version: int = wire.VERSION, **settings: Any) -> None:
         self.settings = make_settings(**settings)
+        self.place = f"leader {next(PLACES)}"
         self.machine = machine_for(self.settings)
         self.machine.upgrade(version)
         self.now = self.applied_index = self.barriers = self._requests = 0

@@ -38,6 +38,14 @@ def test_each_wait_ends_at_its_own_time_with_an_empty_page() -> None:
     assert leader.fetches.next_deadline() == leader.upkeep.next_deadline() == NEVER
 
 
+def test_reader_of_a_stream_that_was_emptied_waits_instead_of_spinning() -> None:
+    leader = Leader()
+    leader.stream().trim(leader.stream().append(b"") + 1)
+    for offset, time_ms in [(1, None), (None, None), (None, 1 << 50)]:
+        leader.send(wire.encode(Fetch("s", 1, offset, time_ms, 1000)))
+    assert leader.replies == {}
+
+
 def test_waiting_reader_learns_at_once_that_its_stream_was_deleted() -> None:
     leader = Leader()
     number = fetch(leader, "s", leader.stream().configure().id, 0)

@@ -92,6 +92,26 @@ def test_follower_goes_on_after_a_timeout_and_stops_when_closed() -> None:
     assert list(reader) == []
 
 
+def test_follower_of_a_time_ahead_passes_over_older_records() -> None:
+    leader = Leader()
+    stream = leader.stream()
+    reader = stream.read(START + timedelta(seconds=10), follow=True)
+    with pytest.raises(Timeout):
+        reader.next(timeout=0)
+    stream.append(b"early")
+    leader.sleep(10)
+    stream.append(b"in time")
+    assert next(reader).value == b"in time"
+
+
+def test_record_larger_than_a_page_does_not_stall_its_readers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fetches, "PAGE_BYTES", 10)
+    stream = Leader(stream_segment_bytes=128).stream()
+    for size in (200, 50, 1):
+        stream.append(bytes(size))
+    assert [len(stream.fetch(offset).records) for offset in range(4)] == [1, 1, 1, 0]
+
+
 # -- nothing is skipped silently ---------------------------------------------------------------------------------------
 @pytest.mark.parametrize("start", [0, 2, 6, START])
 def test_offset_that_is_gone_or_beyond_the_end_names_those_that_exist(start: int | datetime) -> None:
@@ -181,6 +201,11 @@ def test_failed_transaction_leaves_no_trace(failure: str) -> None:
 
     assert (list(map(wire.encode, leader.service.capture().sections)), leader.service.stored_bytes) == before
     assert (leader.kv.get("k"), leader.contents, values(kept)) == (None, {}, [b"a"])
+
+
+def test_transaction_of_another_cluster_is_refused() -> None:
+    with pytest.raises(InvalidInput, match="another cluster"):
+        Leader().stream().append(b"", transaction=Leader().kv.transaction())
 
 
 def test_operations_of_one_frame_keep_their_order_across_transactions() -> None:

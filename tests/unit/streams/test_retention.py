@@ -39,7 +39,31 @@ def test_records_go_at_their_age_without_further_writes(segment_bytes: int) -> N
     leader.sleep(200)
     assert (stream.info()[2:5], leader.contents) == ((10, 10, 0), {})
     assert leader.applied_index - index == 7, "the leader writes only when a record is due"
-    assert stream.append(b"") == 10
+    leader.take_over()
+    assert stream.append(b"") == 10, "an empty stream remembers its end"
+
+
+@both_places
+def test_restart_neither_hastens_nor_delays_the_end_of_a_record(segment_bytes: int) -> None:
+    leader = Leader(stream_segment_bytes=segment_bytes)
+    stream = leader.stream()
+    stream.configure(max_age=100)
+    stream.append(bytes(2000))
+    leader.sleep(90)
+    leader.take_over()
+    leader.sleep(9)
+    assert stream.info().first == 0
+    leader.sleep(2)
+    assert stream.info().first == 1
+
+
+def test_small_segment_has_a_small_row() -> None:
+    leader = Leader(stream_segment_bytes=16_000)
+    for number in range(64 * 34):  # 64 tails of 1,000 bytes each reach the bound on all tails
+        leader.sleep(1)
+        leader.stream(f"s{number % 64}").append(b"x")
+    span_counts = {len(row.spans) for stream in leader.service.streams.values() for row in stream.segments}
+    assert span_counts and max(span_counts) <= 3
 
 
 def test_new_leader_removes_what_grew_old_while_the_cluster_was_down() -> None:

@@ -50,7 +50,7 @@ class AsyncKV:
 
     def _attach(self, backend: AsyncBackend) -> None:
         self.backend = backend
-        self._builder = OperationBuilder(backend.settings)
+        self._builder = OperationBuilder(backend.settings, backend.place)
 
     async def put(
         self, key: str, value: bytes, *, ttl: float | None = None, lease: HeldLease | None = None, timeout: float = 10

@@ -32,11 +32,13 @@ class BaseBackend(ABC):
 
     Attributes:
         settings: The limits on keys, values and transactions, which the facade checks before it sends anything.
+        place: Equal for all clients of one cluster, and different for another cluster. Empty if it is not known.
         queued_waiters_max: The number of waiters of one lock that may hold a lease at a time, if renewals are
             expensive. None leaves the choice to `zcluster.coordination`.
     """
 
     settings: Settings
+    place: str = ""
     queued_waiters_max: int | None = None
 
     @abstractmethod

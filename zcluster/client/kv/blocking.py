@@ -76,7 +76,7 @@ class KV:
 
     def _attach(self, backend: Backend) -> None:
         self.backend = backend
-        self._builder = OperationBuilder(backend.settings)
+        self._builder = OperationBuilder(backend.settings, backend.place)
 
     def put(
         self, key: str, value: bytes, *, ttl: float | None = None, lease: HeldLease | None = None, timeout: float = 10

@@ -70,6 +70,7 @@ class BaseClusterBackend(BaseBackend):
     def __init__(self, spec: ClusterSpec, frames_in_flight: int, outdated: Callable[[ClusterSpec, int], str]) -> None:
         self.spec = spec
         self.settings = spec.settings
+        self.place = spec.socket_directory
         self._frames_in_flight = frames_in_flight
         self._outdated = outdated
         self._closed = False

@@ -33,9 +33,10 @@ __all__ = [
 
 
 class OperationBuilder:
-    """Checks arguments against a cluster's limits, and builds operations from them."""
+    """Checks arguments against a cluster's limits, and builds operations from them. `place` is the backend's."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, place: str = "") -> None:
+        self.place = place
         self._key_bytes_max = settings.key_bytes_max
         self._short_key = settings.key_bytes_max // 4  # a character has at most four bytes
         self._value_bytes_max = settings.value_bytes_max

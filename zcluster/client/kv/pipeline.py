@@ -128,6 +128,11 @@ class Operations(ABC):
         """Queue a `KV.call`. A transaction takes only the operations that their service allows in one."""
         return self._add(build_call(operation, arguments))
 
+    def check_place(self, place: str) -> None:
+        """Check that these operations go to the cluster of a backend with this `place`. Raises: InvalidInput."""
+        if place and self._builder.place and place != self._builder.place:
+            raise InvalidInput("this transaction belongs to another cluster; begin one with the same client's kv")
+
     def _add(self, sized: tuple[Op, int]) -> PipelineResult[Any]:
         op, size_bytes = sized
         self._check_room(size_bytes)
