@@ -265,7 +265,7 @@ def verify(cluster: Access, timeout: float, progress: Progress = _silent) -> dic
 def _check_files(cluster: Access, nodes: list[str], timeout: float, progress: Progress) -> dict[str, Map]:
     """Have each node read its files and repair the damaged ones, until nothing has changed for `timeout` seconds.
 
-    Returns: a `node.files.Check` for each node that has files.
+    Returns: a `node.files.checks.Check` for each node that has files.
     """
     question, still = wire.encode([secrets.randbits(63)]), cluster.still_answering()
     checks: dict[str, Map] = {}

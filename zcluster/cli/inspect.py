@@ -292,7 +292,7 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
 
 
 def _check_text(check: Map) -> str:
-    """Describe a `node.files.Check`."""
+    """Describe a `node.files.checks.Check`."""
     text = (
         f"read {check['checked']:,} of {plural(check['files'], 'stream segment')}, {size_text(check['checked_bytes'])}"
     )

@@ -16,6 +16,7 @@
       snapshot_transfer moves a checkpoint to a replica that is too far behind
       peers             addresses and deaths of peers, network faults
       observe           log lines, events, status
+    files               writes, reads, repairs and deletes the files that services own
     start               from a data directory to a replica
     features            the registered services and their duties
     backup              takes the state out of a cluster, and seeds a new cluster with it

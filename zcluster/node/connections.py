@@ -10,7 +10,7 @@ Checkpoints have sockets of their own, so that they hold up nothing else, least 
     leader   DEALER --> [envelope][term, meta, size, offset][bytes]      at most WINDOW pieces unanswered
     follower ROUTER --> [index, epoch, next offset, verdict]
 
-    any      DEALER --> [envelope][file, offset, size]                   see `file_fetch`
+    any      DEALER --> [envelope][file, offset, size]                   see `files.fetch`
     peer     ROUTER --> [request, verdict][bytes]
 
 Which piece is next and which one fits is decided in `snapshot_transfer`. Consensus hears of a checkpoint only when its
@@ -35,8 +35,8 @@ from zcluster.config import CLIENT, PEER, SNAPSHOT, ClusterSpec
 from zcluster.consensus.api import AnyMessage, InstallSnapshot
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
-from zcluster.node.file_fetch import FETCHING_MAX, PIECE_BYTES, FileReply, FileRequest
-from zcluster.node.files import NodeFiles
+from zcluster.node.files.fetch import FETCHING_MAX, PIECE_BYTES, FileReply, FileRequest
+from zcluster.node.files.keeper import NodeFiles
 from zcluster.node.observe import log
 from zcluster.node.peers import InjectedFaults
 from zcluster.node.replica import NameOf

@@ -29,7 +29,7 @@ from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, Storage
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.machines.service import Unfinished
 from zcluster.node.duty import LeaderDuty, Stage
-from zcluster.node.file_effects import FileRead, UnwrittenFiles
+from zcluster.node.files.effects import FileRead, UnwrittenFiles
 from zcluster.node.handover import HandoverPolicy
 from zcluster.node.requests import (
     Backlog,

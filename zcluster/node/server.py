@@ -29,9 +29,9 @@ from zcluster.events import EventLog, last_leader
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.node.connections import Connections
 from zcluster.node.disk_thread import DiskThread
-from zcluster.node.file_effects import FileRead
-from zcluster.node.file_fetch import FileRequest
-from zcluster.node.files import NodeFiles
+from zcluster.node.files.effects import FileRead
+from zcluster.node.files.fetch import FileRequest
+from zcluster.node.files.keeper import NodeFiles
 from zcluster.node.meter import Meter
 from zcluster.node.observe import EventRecorder, describe_log, describe_node, log
 from zcluster.node.peers import AddressBook, DeathWatch

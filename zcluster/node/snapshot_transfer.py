@@ -25,7 +25,7 @@ import msgspec
 from zcluster.consensus.api import InstallSnapshot
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
-from zcluster.node.file_fetch import FileReply, FileRequest
+from zcluster.node.files.fetch import FileReply, FileRequest
 from zcluster.owned_files import OwnedFile
 from zcluster.storage.checkpoint import CheckpointFile, CheckpointReceiver, list_checkpoints, read_checkpoint
 from zcluster.storage.disk import Disk
@@ -68,7 +68,7 @@ class Installed(msgspec.Struct, frozen=True):
 
 
 class FileSource(Protocol):
-    """The part of `node.files.NodeFiles` that the receiving end uses."""
+    """The part of `node.files.keeper.NodeFiles` that the receiving end uses."""
 
     def serve(self, request: FileRequest, reply: Callable[[FileReply, bytes], None]) -> None: ...
 

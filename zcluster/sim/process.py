@@ -30,9 +30,9 @@ from zcluster.errors import StorageError
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.node import snapshot_transfer as transfer
 from zcluster.node import start
-from zcluster.node.file_effects import UNWRITTEN_BYTES_MAX, FileRead
-from zcluster.node.file_fetch import FileReply, FileRequest
-from zcluster.node.files import NodeFiles
+from zcluster.node.files.effects import UNWRITTEN_BYTES_MAX, FileRead
+from zcluster.node.files.fetch import FileReply, FileRequest
+from zcluster.node.files.keeper import NodeFiles
 from zcluster.node.replica import Effects, Replica
 from zcluster.owned_files import FileChanges, OwnedFile
 from zcluster.sim.checkers import Checkers
@@ -629,7 +629,7 @@ class CheckpointTransfer:
 
 
 class SimulatedDiskThread:
-    """A `node.files.DiskQueue`. A job runs as one event after `duration`; the disk may end the process in it."""
+    """A `node.files.local.DiskQueue`. A job runs as one event after `duration`; the disk may end the process in it."""
 
     def __init__(self, world: World, loop: Loop, life: Life, duration: Callable[[], Nanoseconds]) -> None:
         self._world = world
@@ -666,7 +666,7 @@ class SimulatedDiskThread:
 
 
 class SimulatedFileLoop:
-    """The `node.files.FileLoop` of one process. `events` holds its reports."""
+    """The `node.files.local.FileLoop` of one process. `events` holds its reports."""
 
     def __init__(self, world: World, loop: Loop, life: Life) -> None:
         self.events: list[tuple[str, dict[str, Any]]] = []

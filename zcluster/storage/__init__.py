@@ -11,8 +11,9 @@ and never drops any silently.
     policy           what to write, when to sync, what to acknowledge (pure)
     writer           the policy carried out on the log, beside the event loop
     checkpoint       checkpoint files: write, read, verify, prune, ship, receive
+    files            immutable files that services own, such as stream segments: write, read, delete
     recover          a data directory: `open_store` creates or opens it, and says what it remembers
-    backup_file      a checkpoint behind a manifest, for taking away
+    backup_file      a checkpoint and its files behind a manifest, for taking away
 
     open_store ──> Store.recovered ──> consensus, machines
         │
@@ -26,6 +27,7 @@ Bytes, from the outside in (drawn in full in `wal`, `record`, `checkpoint`):
     frame                                      header (36) with the whole hard state, two checksums | records
     record                                     PUT, TRUNCATE, MARK
     checkpoints/<index>-<epoch>.ckpt           header with meta | blocks | footer, under one running checksum
+    files/<label>-<size>-<crc>.dat             content | a running checksum for each page
 
 Invariants.
 1. A batch is acknowledged when it is as durable as the mode asks, never before, and in the order of `seq`.

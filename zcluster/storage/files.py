@@ -30,12 +30,12 @@ from zcluster.checksum import crc32
 from zcluster.errors import Conflict, Corrupt, StorageError
 from zcluster.owned_files import LABEL, OwnedFile, ReadAt
 from zcluster.storage.checkpoint import (
-    DAMAGED,
     SYNC_EVERY_BYTES,
     TEMPORARY,
     CheckpointReader,
     TemporaryFile,
     list_checkpoints,
+    set_aside,
 )
 from zcluster.storage.disk import Disk, storage_error
 
@@ -127,7 +127,7 @@ class FileDirectory:
             temporary.append([b"".join(table)])
             if keep_damaged and self._disk.exists(path):
                 with suppress(OSError):  # only for a post-mortem
-                    self._disk.link(path, path.with_name(path.name + DAMAGED))
+                    set_aside(self._disk, path)
             temporary.publish()
         except BaseException:
             temporary.discard()

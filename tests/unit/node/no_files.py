@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
-from zcluster.node.file_fetch import ABSENT, FileReply, FileRequest
+from zcluster.node.files.fetch import ABSENT, FileReply, FileRequest
 from zcluster.owned_files import OwnedFile
 
 

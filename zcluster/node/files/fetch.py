@@ -2,19 +2,19 @@
 
     want(file) --> FileRequest(offset) --+-- INTACT, bytes --> next piece ... --> `fetched` --> stored(file)
                                          +-- ABSENT, DAMAGED or silence --> the same piece, from the next peer
-                                                  +-- no peer is left --> try again later; `lost` if all copies are bad
+                                                  +-- no peer is left --> `failed`, and try again later
 
 Repairs and checkpoint transfers both get their files this way. A file has the same bytes on every replica, so its
 pieces may come from different peers. Each file has one request under way, and several files are fetched at once.
 
-Not here: sockets (`connections`), answering requests and writing the files (`files`).
+Not here: sockets (`connections`), answering requests and writing the files (`repairs`).
 """
 
 from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -32,7 +32,7 @@ RETRY_AFTER: Final[Nanoseconds] = 1000 * MS
 RETRY_LOST_AFTER: Final[Nanoseconds] = 10_000 * MS
 
 INTACT, ABSENT, DAMAGED = 0, 1, 2
-"""A peer's copy. ABSENT: its state does not name the file, yet or any more, or it is too busy to answer."""
+"""A peer's copy. ABSENT: its state does not name the file, yet or any more, or it does not answer."""
 
 
 class FileRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -55,9 +55,9 @@ class FileReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Fetch:
-    """A file that is arriving. `untried`, `all_damaged`: the peers that are left for this piece, and the answers."""
+    """A file that is arriving. For its next piece, `untried` are the peers left, and `verdicts` the others' answers."""
 
-    __slots__ = ("all_damaged", "due", "parts", "peer", "request", "untried")
+    __slots__ = ("due", "parts", "peer", "request", "untried", "verdicts")
 
     def __init__(self, request: FileRequest) -> None:
         self.request = request
@@ -65,7 +65,7 @@ class _Fetch:
         self.peer: ReplicaId = NO_REPLICA
         self.due: Nanoseconds = NEVER
         self.untried: list[ReplicaId] = []
-        self.all_damaged = True
+        self.verdicts: set[int] = set()
 
 
 class Fetcher:
@@ -75,10 +75,11 @@ class Fetcher:
         send: Sends a request to a peer. It may be lost.
         peers: Returns the other replicas.
         fetched: Called with a whole file, which is still to be checked. Answer with `stored` or `retry`.
-        lost: Called whenever every peer has reported its copy as damaged, or there is no peer.
+        failed: Called whenever all peers were asked for a piece in vain, with their verdicts.
 
     Attributes:
         source: The peer to ask first.
+        wanted: The files that are neither stored nor forgotten.
     """
 
     def __init__(
@@ -86,7 +87,7 @@ class Fetcher:
         send: Callable[[ReplicaId, FileRequest], None],
         peers: Callable[[], Sequence[ReplicaId]],
         fetched: Callable[[NewFile], None],
-        lost: Callable[[OwnedFile], None],
+        failed: Callable[[OwnedFile, Collection[int]], None],
         piece_bytes: int = PIECE_BYTES,
     ) -> None:
         self.source: ReplicaId = NO_REPLICA
@@ -94,7 +95,7 @@ class Fetcher:
         self._send = send
         self._peers = peers
         self._fetched = fetched
-        self._lost = lost
+        self._failed = failed
         self._piece_bytes = piece_bytes
         self._queue: deque[OwnedFile] = deque()
         self._resting: list[tuple[Nanoseconds, OwnedFile]] = []  # a heap
@@ -136,7 +137,7 @@ class Fetcher:
     def turn(self, now: Nanoseconds) -> None:
         """Give up on silent peers, and begin the next files."""
         for fetch in [one for one in self._arriving.values() if now >= one.due]:
-            fetch.all_damaged = False
+            fetch.verdicts.add(ABSENT)
             self._ask_next_peer(fetch, now)
         while self._resting and self._resting[0][0] <= now:
             self._queue.append(heapq.heappop(self._resting)[1])
@@ -157,7 +158,7 @@ class Fetcher:
             return False
         if reply.verdict != INTACT or len(data) != request.size:
             if peer == fetch.peer:
-                fetch.all_damaged &= reply.verdict == DAMAGED
+                fetch.verdicts.add(DAMAGED if reply.verdict == DAMAGED else ABSENT)
                 self._ask_next_peer(fetch, now)
             return False
         self.source = peer
@@ -179,7 +180,7 @@ class Fetcher:
 
     def _begin_piece(self, fetch: _Fetch, now: Nanoseconds) -> None:
         fetch.untried = sorted(self._peers(), key=lambda peer: peer != self.source)
-        fetch.all_damaged = True
+        fetch.verdicts.clear()
         self._ask_next_peer(fetch, now)
 
     def _ask_next_peer(self, fetch: _Fetch, now: Nanoseconds) -> None:
@@ -187,6 +188,5 @@ class Fetcher:
             fetch.peer, fetch.due = fetch.untried.pop(0), now + ANSWER_WITHIN
             self._send(fetch.peer, fetch.request)
             return
-        self.retry(fetch.request.file, now + (RETRY_LOST_AFTER if fetch.all_damaged else RETRY_AFTER))
-        if fetch.all_damaged:
-            self._lost(fetch.request.file)
+        self.retry(fetch.request.file, now + (RETRY_AFTER if ABSENT in fetch.verdicts else RETRY_LOST_AFTER))
+        self._failed(fetch.request.file, fetch.verdicts)

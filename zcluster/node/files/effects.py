@@ -1,6 +1,6 @@
 """A replica's side of the files that its services own: those still to be written, and requests to read them. Pure.
 
-The loop carries both out with `node.files`.
+The loop carries both out with `keeper.NodeFiles`.
 """
 
 from __future__ import annotations

@@ -1,0 +1,98 @@
+"""Read whole files, so that damage is repaired before a reader needs them: on request, and in the background. Pure."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from zcluster.errors import StorageError
+from zcluster.node.files.local import LocalFiles
+from zcluster.node.files.repairs import Repairs
+from zcluster.owned_files import OwnedFile
+from zcluster.storage.files import file_name, read_whole
+from zcluster.types import MS, NEVER, Nanoseconds
+
+SCRUB_EVERY: Final[Nanoseconds] = 10_000 * MS
+"""One file is read in the background at this interval: 4 GiB in three hours."""
+CHECKS_MAX: Final = 8
+NAMES_MAX: Final = 20
+
+
+class Check(msgspec.Struct):
+    """The progress of reading all files, which answers `wire.CHECK_FILES`.
+
+    Attributes:
+        files, size_bytes: The files that the state named when the check began.
+        checked, checked_bytes: Those that have been read.
+        damaged: How many of them were missing or damaged.
+        unrepaired, lost: How many files are still being fetched, and of how many no node has an intact copy.
+        names: The first few that are unrepaired or lost.
+    """
+
+    files: int
+    size_bytes: int
+    checked: int = 0
+    checked_bytes: int = 0
+    damaged: int = 0
+    unrepaired: int = 0
+    lost: int = 0
+    names: list[str] = []
+
+
+class Checks:
+    """See above. `scrub_at` is the time of the next background read."""
+
+    def __init__(self, local: LocalFiles, repairs: Repairs) -> None:
+        self.scrub_at: Nanoseconds = NEVER
+        self._local = local
+        self._repairs = repairs
+        self._checks: dict[int, Check] = {}
+        self._to_scrub: list[OwnedFile] = []
+
+    def check(self, number: int) -> Check:
+        """Return the progress of the check with this number. A new number begins to read all files."""
+        check = self._checks.get(number)
+        if check is None:
+            if len(self._checks) >= CHECKS_MAX:
+                del self._checks[next(iter(self._checks))]
+            files = self._local.named()
+            check = self._checks[number] = Check(len(files), sum(file.size_bytes for file in files))
+            self._check_next(number, files)
+        check.lost = len(self._repairs.lost)
+        check.unrepaired = len(self._repairs.damaged) - check.lost
+        check.names = [file_name(file) for file in list(self._repairs.damaged)[:NAMES_MAX]]
+        return check
+
+    def begin_scrubbing(self) -> None:
+        self.scrub_at = min(self.scrub_at, self._local.loop.now() + SCRUB_EVERY)
+
+    def scrub(self, now: Nanoseconds) -> None:
+        """Read the next file. Scrubbing ends when the state names none."""
+        while self._to_scrub and not self._local.is_named(self._to_scrub[-1]):
+            self._to_scrub.pop()
+        self._to_scrub = self._to_scrub or self._local.named()
+        self.scrub_at = now + SCRUB_EVERY if self._to_scrub else NEVER
+        if self._to_scrub:
+            file = self._to_scrub.pop()
+            self._local.read(file, partial(read_whole, file), partial(self._scrubbed, file))
+            self._local.measure()
+
+    def _scrubbed(self, file: OwnedFile, error: StorageError | None) -> None:
+        if error is not None:
+            self._repairs.note_damage(file, error)
+
+    def _check_next(self, number: int, files: list[OwnedFile]) -> None:
+        check = self._checks.get(number)
+        if check is None or not files:
+            return
+        file = files.pop()
+
+        def checked(error: StorageError | None) -> None:
+            check.checked += 1
+            check.checked_bytes += file.size_bytes
+            check.damaged += error is not None and self._repairs.note_damage(file, error)
+            self._check_next(number, files)
+
+        self._local.read(file, partial(read_whole, file), checked)

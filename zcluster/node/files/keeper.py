@@ -1,0 +1,162 @@
+"""`NodeFiles`: carries out a replica's effects on files, and is the loop's one way to the rest of this package. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from zcluster.errors import StorageError
+from zcluster.node.files.checks import Checks
+from zcluster.node.files.fetch import PIECE_BYTES
+from zcluster.node.files.local import DiskQueue, FileLoop, LocalFiles
+from zcluster.node.files.repairs import Repairs, Transfer
+from zcluster.node.files.sweeper import LATER, SOON, Sweeper
+from zcluster.node.replica import Replica
+from zcluster.owned_files import FileChanges, NewFile, OwnedFile
+from zcluster.storage.files import FileDirectory
+from zcluster.types import MS, NEVER, Nanoseconds, ReplicaId
+
+REWRITE_AFTER: Final[Nanoseconds] = 1000 * MS
+
+
+class NodeFiles:
+    """The files of one replica. Call `turn` before the replica's turn, once `due` has come.
+
+    Attributes:
+        read: Carries out one of `Effects.file_reads`.
+        serve, answered: Take a peer's request for a piece of a file, and its answer to `FileLoop.request_file`.
+        check: Answers `wire.CHECK_FILES`.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        directory: FileDirectory,
+        checkpoints: Path,
+        loop: FileLoop,
+        writer: DiskQueue,
+        reader: DiskQueue,
+        piece_bytes: int = PIECE_BYTES,
+    ) -> None:
+        self._replica = replica
+        self._local = local = LocalFiles(replica, directory, loop, writer, reader)
+        self._repairs = repairs = Repairs(local, piece_bytes)
+        self._sweeper = Sweeper(local, checkpoints)
+        self._checks = Checks(local, repairs)
+        self._rewrites: list[NewFile] = []
+        self._rewrite_at: Nanoseconds = NEVER
+        self._in_use = False  # a node that has never had a file pays nothing for `due`
+        self.read, self.serve, self.answered = repairs.read, repairs.serve, repairs.answered
+        self.check = self._checks.check
+
+    def start(self) -> None:
+        """Look in the background for missing files, and for those that the last process left behind."""
+        local = self._local
+        if files := local.named():
+            local.writer.submit(partial(local.directory.lacking, files), self._compared)
+        if files or local.directory.exists():
+            self._begin_upkeep()
+            self._sweeper.sweep_within(LATER)
+            local.measure()
+
+    @property
+    def due(self) -> Nanoseconds:
+        if not self._in_use:
+            return NEVER
+        timers = self._rewrite_at, self._sweeper.due, self._checks.scrub_at, self._local.measure_at
+        return min(self._repairs.next_deadline(), *timers)
+
+    def turn(self, now: Nanoseconds) -> None:
+        self._repairs.turn(now)
+        if now >= self._rewrite_at:
+            rewrites, self._rewrites, self._rewrite_at = self._rewrites, [], NEVER
+            for new in rewrites:
+                self._write(new)
+        if now >= self._sweeper.due:
+            self._sweeper.sweep(now, self._repairs.transfer_files)
+        if now >= self._checks.scrub_at:
+            self._checks.scrub(now)
+        if now >= self._local.measure_at:
+            self._local.measure()
+
+    def change(self, changes: FileChanges) -> None:
+        """Carry out one of `Effects.file_changes`."""
+        self._begin_upkeep()
+        for new in changes.created:
+            self._write(new)
+        if changes.dropped:
+            self._repairs.state_changed()
+            self._sweeper.sweep_within(SOON)
+
+    def checkpoint_added(self) -> None:
+        """Take note that a checkpoint was written or installed, and that an older one is being removed."""
+        self._repairs.state_changed()
+        self._sweeper.checkpoint_added()
+
+    def obtain(
+        self,
+        files: Sequence[OwnedFile],
+        sender: ReplicaId,
+        progress: Callable[[Nanoseconds], None],
+        ready: Callable[[], None],
+    ) -> None:
+        """Make the files of a received checkpoint durable, and keep them until `release`.
+
+        `progress` is given the time whenever a piece arrives or a file is stored. `ready` is called once, at the end.
+        """
+        if files:
+            self._begin_upkeep()
+            self._sweeper.sweep_within(LATER)
+            self._repairs.begin_transfer(Transfer(files, progress, ready), sender)
+        else:
+            ready()
+
+    def release(self) -> None:
+        """End `obtain`: the checkpoint is about to be installed, or was given up."""
+        self._repairs.end_transfer()
+        if self._in_use:
+            self._begin_upkeep()
+            self._sweeper.sweep_within(LATER)
+
+    def status(self) -> dict[str, Any]:
+        """Return the fields for the node's status; none if it has no files."""
+        files, wanted = self._local.named(), self._repairs.fetcher.wanted
+        if not files and not wanted and not self._replica.disk_is_low:
+            return {}
+        return {
+            "files": {
+                "count": len(files),
+                "bytes": sum(file.size_bytes for file in files),
+                "unwritten_bytes": self._replica.unwritten.size_bytes,
+                "fetching": len(wanted),
+                "fetching_bytes": sum(file.size_bytes for file in wanted),
+                "damaged": len(self._repairs.damaged),
+                "lost": len(self._repairs.lost),
+                "failure": self._local.failure,
+                "disk_is_low": self._replica.disk_is_low,
+            }
+        }
+
+    def _begin_upkeep(self) -> None:
+        self._in_use = True
+        self._checks.begin_scrubbing()
+
+    def _compared(self, lacking: list[OwnedFile] | StorageError) -> None:
+        if not isinstance(lacking, StorageError):  # else scrubbing will find them
+            self._repairs.note_missing(lacking)
+
+    def _write(self, new: NewFile) -> None:
+        self._local.write(new, partial(self._written, new))
+
+    def _written(self, new: NewFile, error: StorageError | None) -> None:
+        now = self._local.loop.now()
+        if error is not None:
+            self._rewrites.append(new)
+            self._rewrite_at = min(self._rewrite_at, now + REWRITE_AFTER)
+            self._replica.file_failed(error, now)
+            return
+        self._replica.file_written(new.file)
+        if not self._local.is_named(new.file):
+            self._sweeper.sweep_within(SOON)

@@ -1,0 +1,61 @@
+"""Delete the files that nothing names, and ask for the checkpoints that release the others. Pure.
+
+A node keeps two checkpoints, so a dropped file can go only after two more have been written. Sweeps are repeated until
+no unused file is left; an idle node has no timer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from zcluster.errors import StorageError
+from zcluster.node.files.local import LocalFiles
+from zcluster.owned_files import OwnedFile
+from zcluster.storage.files import Swept
+from zcluster.types import MS, NEVER, Nanoseconds
+
+SOON: Final[Nanoseconds] = 300 * MS
+LATER: Final[Nanoseconds] = 3000 * MS
+"""The wait while unused files must stay, and after a start, when an interrupted transfer may be about to continue."""
+
+
+class Sweeper:
+    """See above. `due` is the time of the next sweep."""
+
+    def __init__(self, local: LocalFiles, checkpoints: Path) -> None:
+        self.due: Nanoseconds = NEVER
+        self._local = local
+        self._checkpoints = checkpoints
+        self._sweeping = False
+
+    def sweep_within(self, delay: Nanoseconds) -> None:
+        self.due = min(self.due, self._local.loop.now() + delay)
+
+    def checkpoint_added(self) -> None:
+        if self.due != NEVER or self._sweeping:
+            self.sweep_within(SOON)
+
+    def sweep(self, now: Nanoseconds, received: Iterable[OwnedFile]) -> None:
+        """Begin a sweep. `received` are the files of a checkpoint that is not installed yet."""
+        local, replica = self._local, self._local.replica
+        self.due = now + LATER
+        if self._sweeping or replica.core.status().repair:  # the state that was lost will need its files again
+            return
+        if not replica.checkpoints.index:  # likewise, unless this node has applied enough to write one
+            replica.checkpoints.release(0, now)
+            return
+        self.due, self._sweeping = NEVER, True
+        named = set(local.named())
+        in_transit = {*replica.captured_files, *local.loop.files_in_transfer(), *received}
+        job = partial(local.directory.sweep, named | in_transit, self._checkpoints)
+        local.writer.submit(job, partial(self._swept, spared=not in_transit <= named))
+
+    def _swept(self, swept: Swept | StorageError, *, spared: bool) -> None:
+        self._sweeping = False
+        if isinstance(swept, StorageError) or spared or swept.left:
+            self.sweep_within(LATER)
+        if not isinstance(swept, StorageError) and swept.checkpointed_bytes:
+            self._local.replica.checkpoints.release(swept.checkpointed_bytes, self._local.loop.now())
