@@ -351,7 +351,8 @@ class Cluster(Access):
         """Compare the states of all replicas at the same log index, without downtime.
 
         Returns: a dict with `index`, `equal`, `digests` (by node), `odd` (the nodes that differ) and `missing` (the
-            nodes that could not be compared).
+            nodes that could not be compared). Each node also reads its stream segments and repairs damaged ones:
+            `files` has the counts by node, and `intact` is false if one could not be repaired.
         Raises: NoQuorum.
         """
         from zcluster.admin.inspect import verify

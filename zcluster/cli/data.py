@@ -12,6 +12,7 @@ import os
 import shlex
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NoReturn
 
@@ -422,7 +423,7 @@ def _target(app: App, file: str) -> Path | BinaryIO:
 @click.option("-t", "--timeout", type=DURATION, default=30.0, metavar="TIME", help="Time limit (default 30s).")
 @pass_app
 def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool, timeout: float) -> None:
-    r"""Save all keys of a running cluster to FILE (`-`: standard output), without downtime.
+    r"""Save all keys and streams of a running cluster to FILE (`-`: standard output), without downtime.
 
     The backup contains every write that was acknowledged before the command started. An existing file is not replaced
     (exit 6) unless you pass --force. --verify and `restore` detect a modified or truncated backup (exit 8).
@@ -435,7 +436,8 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
     from zcluster.admin.restore import check_backup
 
     if only_verify:
-        manifest = check_backup(_source(file))
+        manifest = check_backup(_source(file), partial(_show_copying, app))
+        app.clear_transient()
         app.emit(_manifest_fields(file, manifest))
         app.show(f"{'the backup' if file == STDIO else file} is intact: {_manifest_text(manifest)}")
         return
@@ -445,9 +447,7 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
     began = time.monotonic()
     app.transient("   writing a checkpoint …")
 
-    def progress(done: int, size: int) -> None:
-        app.transient(f"   copying {size_text(done)} of {size_text(size)} …")
-
+    progress = partial(_show_copying, app, "copying")
     manifest = save(cluster, target, node=node, force=force or app.yes, timeout=timeout, progress=progress)
     app.clear_transient()
     seconds = time.monotonic() - began
@@ -460,9 +460,15 @@ def backup(app: App, file: str, node: str | None, force: bool, only_verify: bool
     app.say(f"restore: {app.program} -c NEW_NAME restore {shlex.quote(file)}")
 
 
+def _show_copying(app: App, work: str, done: int, size: int) -> None:
+    app.transient(f"   {work} {size_text(done)} of {size_text(size)} …")
+
+
 def _manifest_text(manifest: Manifest) -> str:
     when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(manifest.created_ms / 1000))
     keys = plural(manifest.keys, "key")
+    if manifest.files:
+        keys += f" and {size_text(manifest.files_bytes)} of stream segments"
     return f'{keys} of cluster "{manifest.cluster}" at revision {manifest.revision:,}, {when}'
 
 
@@ -531,7 +537,9 @@ def restore(app: App, /, file: str, wait_s: float, **flags: Any) -> None:
         app.transient(f'   starting cluster "{app.name}" …')
 
     try:
-        cluster, report, manifest = restore.restore(source, app.name, given, wait_s, StepReporter(app), seeded)
+        cluster, report, manifest = restore.restore(
+            source, app.name, given, wait_s, StepReporter(app), seeded, partial(_show_copying, app)
+        )
     except KeyboardInterrupt:
         app.clear_transient()
         if made:
@@ -592,9 +600,11 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
             raise InvalidInput(f"this may lose acknowledged writes{details} To confirm, add --yes")
         click.confirm(f"Create a new cluster from {node} alone?", abort=True, err=True)
     began = time.monotonic()
-    recovered, report, kept = recover.force_new(cluster, node, wait_s, StepReporter(app))
+    recovered, report, kept = recover.force_new(cluster, node, wait_s, StepReporter(app), partial(_show_copying, app))
     app.emit({**report, "recovered_from": _finding_fields(findings[node]), "kept": str(kept)})
     show_ending(app, recovered, report, time.monotonic() - began)
+    for name in report["lost_files"]:
+        app.say(f"LOST: no node has an intact copy of {name}; reading its records fails until they are trimmed")
     app.say(f"\nThe old cluster is kept, stopped: {kept}")
 
 

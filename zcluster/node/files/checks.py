@@ -76,11 +76,13 @@ class Checks:
         self.scrub_at = now + SCRUB_EVERY if self._to_scrub else NEVER
         if self._to_scrub:
             file = self._to_scrub.pop()
-            self._local.read(file, partial(read_whole, file), partial(self._scrubbed, file))
+            self._local.read(file, partial(read_whole, file), partial(self._judge, file))
             self._local.measure()
 
-    def _scrubbed(self, file: OwnedFile, error: StorageError | None) -> None:
-        if error is not None:
+    def _judge(self, file: OwnedFile, error: StorageError | None) -> None:
+        if error is None:
+            self._repairs.note_intact(file)
+        else:
             self._repairs.note_damage(file, error)
 
     def _check_next(self, number: int, files: list[OwnedFile]) -> None:
@@ -92,7 +94,8 @@ class Checks:
         def checked(error: StorageError | None) -> None:
             check.checked += 1
             check.checked_bytes += file.size_bytes
-            check.damaged += error is not None and self._repairs.note_damage(file, error)
+            self._judge(file, error)
+            check.damaged += file in self._repairs.damaged
             self._check_next(number, files)
 
         self._local.read(file, partial(read_whole, file), checked)

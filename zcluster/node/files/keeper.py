@@ -1,4 +1,4 @@
-"""`NodeFiles`: carries out a replica's effects on files, and is the loop's one way to the rest of this package. Pure."""
+"""`NodeFiles`: carries out a replica's effects on files, and is the loop's way to the rest of this package. Pure."""
 
 from __future__ import annotations
 

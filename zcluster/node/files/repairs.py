@@ -1,7 +1,7 @@
 """Answer readers, and get the files that this node lacks: damaged ones, and those of a received checkpoint. Pure.
 
-    a read fails --> damaged --> fetched from a peer --> written --> the waiting reads are run again
-                                   +-- every peer's copy is damaged too --> lost: the waiting reads fail
+a read fails --> damaged --> fetched from a peer --> written --> the waiting reads are run again
+                               +-- every peer's copy is damaged too --> lost: the waiting reads fail
 """
 
 from __future__ import annotations
@@ -142,6 +142,13 @@ class Repairs:
         self.fetcher.want(file)
         return True
 
+    def note_intact(self, file: OwnedFile) -> None:
+        """End the repair of a file that has been read whole."""
+        if file in self.damaged:
+            if not self._is_awaited(file):
+                self.fetcher.forget(file)
+            self._repaired(file)
+
     def note_missing(self, files: Sequence[OwnedFile]) -> None:
         for file in files:
             self.note_damage(file, Corrupt(self._local.directory.path_of(file), 0, "the file is missing or cut off"))
@@ -199,9 +206,7 @@ class Repairs:
         if file not in self.damaged:
             return
         if error is None:
-            if not self._is_awaited(file):
-                self.fetcher.forget(file)
-            self._repaired(file)
+            self.note_intact(file)
         elif is_lost:
             if file not in self.lost:
                 self.lost.add(file)
