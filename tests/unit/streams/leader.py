@@ -128,7 +128,8 @@ class Leader(Backend):
         return _value(op, *self.run_all([op]))
 
     def read(self, op, consistency, timeout) -> Any:
-        return _value(op, *wire.decode(self.machine.query([list(op)])))
+        value = _value(op, *wire.decode(self.machine.query([list(op)])))
+        return [*value, 1] if op[0] == wire.OP_SCAN else value  # a session adds the replica that answered
 
     def ask(self, kind, body, wait, timeout) -> Any:
         number = self.send(body)
