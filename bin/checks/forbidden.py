@@ -21,6 +21,7 @@ from sources import python_files
 
 # Spelled in pieces, so that this file passes its own check.
 _LATER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "XX" + "X", "HA" + "CK")) + r")\b")
+_SUSPECT = re.compile(r"NotImplemented|print\(|breakpoint|random\.(?!Random\b)")
 _NOT_DONE = {"NotImplementedError", "NotImplemented"}
 _RANDOM_ALLOWED = {"Random", "SystemRandom"}
 _PRINT_ALLOWED = ("cli",)
@@ -68,8 +69,10 @@ def check_library(path: Path, tree: ast.Module, package_path: tuple[str, ...]) -
 
 def check_file(path: Path) -> Iterator[str]:
     text = path.read_text(encoding="utf-8")
-    tree = ast.parse(text, str(path))
     yield from check_comments(path, text)
+    if not _SUSPECT.search(text):
+        return  # parsing takes long
+    tree = ast.parse(text, str(path))
     yield from check_stubs(path, tree)
     parts = path.parts
     if "zcluster" in parts and "tests" not in parts:

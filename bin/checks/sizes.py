@@ -26,9 +26,17 @@ def function_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return lines
 
 
+def statements(parent: ast.AST) -> Iterator[ast.AST]:
+    """Walk the tree below `parent`, but not its expressions, which are most of it and define no function."""
+    for node in ast.iter_child_nodes(parent):
+        if not isinstance(node, ast.expr):
+            yield node
+            yield from statements(node)
+
+
 def long_functions(path: Path) -> Iterator[str]:
     """A line for each function of `path` above the cap."""
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"), str(path))):
+    for node in statements(ast.parse(path.read_text(encoding="utf-8"), str(path))):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = function_lines(node)
             if lines > FUNCTION_LINES_MAX:

@@ -103,24 +103,25 @@ class Lane:
         return outcome
 
 
-def select(words: list[str]) -> list[Program]:
-    """Programs whose file name contains one of the words; a word may also be the path of a file."""
+def select(words: list[str], share: int, shares: int) -> list[Program]:
+    """Return one share of the programs whose file name contains one of the words, or whose path is one of them."""
     paths = [Path(word) for word in words if Path(word).is_file()]
     paths += [path for path in sorted(HERE.glob("corpus/*.py")) if not words or any(w in path.name for w in words)]
     if not paths:
         sys.exit(f"no program of the corpus matches {' '.join(words)}")
-    programs = [Program.parse(path, path.read_text()) for path in paths]
+    programs = [Program.parse(path, path.read_text()) for path in paths[share::shares]]
     return [program for program in programs if sys.version_info >= program.python]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("-k", action="append", default=[])
+    parser.add_argument("--share", type=int, nargs=2, default=[0, 1], metavar=("INDEX", "COUNT"))
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)) + 1)
     parser.add_argument("--private", action="store_true")
     parser.add_argument("--verbose", action="store_true")
     options = parser.parse_args()
-    programs = select(options.k)
+    programs = select(options.k, *options.share)
     version = f"Python {sys.version_info.major}.{sys.version_info.minor}"
     began, failed = time.monotonic(), []
     lanes: queue.LifoQueue[Lane] = queue.LifoQueue()

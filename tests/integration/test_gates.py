@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ast
 import doctest
 import importlib
 import importlib.machinery
 import importlib.util
+import inspect
 import os
 import pkgutil
 import re
@@ -24,6 +24,7 @@ import zcluster
 ROOT = Path(__file__).resolve().parents[2]
 SIZES = ROOT / "bin" / "checks" / "sizes.py"
 FORBIDDEN = ROOT / "bin" / "checks" / "forbidden.py"
+EXTRAS = ("distributed", "django", "google", "grpc", "joblib", "nats", "ray")
 
 
 def run_check(script: Path, root: Path) -> tuple[int, str]:
@@ -46,7 +47,9 @@ def load_script(name: str) -> ModuleType:
     spec = importlib.util.spec_from_loader(loader.name, loader)
     assert spec is not None
     module = importlib.util.module_from_spec(spec)
-    loader.exec_module(module)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(ROOT / "bin")
+        loader.exec_module(module)
     return module
 
 
@@ -118,14 +121,14 @@ def test_ci_runs_the_tests_last_and_fails_with_any(tmp_path: Path, failing: tupl
         (tmp_path / name).mkdir()
     shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci" / "run")
     install = tmp_path / ".ci" / "install"  # the real one changes the machine
-    install.write_text(f"#!/bin/sh\necho '{sys.executable}'\n")
+    install.write_text("#!/bin/sh\necho /bin/sh\n")  # the shell stands in for Python, and runs the steps
     install.chmod(0o755)
     for step in CI_STEPS:
-        script = f"import sys\nprint({step!r}, *sys.argv[1:])\nsys.exit({3 if step in failing else 0})\n"
-        (tmp_path / "bin" / step).write_text(script)
+        (tmp_path / "bin" / step).write_text(f'echo {step} "$@"\nexit {3 if step in failing else 0}\n')
     tests_code = 3 if "test" in failing else 0
     done = subprocess.run([str(tmp_path / ".ci" / "run")], capture_output=True, text=True, check=False)
-    assert done.stdout == "check-packages\ndocs\ndifferential\ntest\n"
+    *earlier, last = done.stdout.splitlines()
+    assert (sorted(earlier), last) == (["check-packages", "differential --quick", "docs"], "test")
     assert done.returncode == (tests_code or int(bool(failing)))
     done = subprocess.run([str(tmp_path / ".ci" / "run"), "-k", "x"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (tests_code, "test -k x\n")
@@ -185,10 +188,10 @@ def test_examples_in_docstrings_are_true() -> None:
         try:
             module = importlib.import_module(found.name)
         except ModuleNotFoundError as error:  # of an extra
-            assert (error.name or "").partition(".")[0] in ("distributed", "google", "grpc", "joblib", "ray")
+            assert (error.name or "").partition(".")[0] in EXTRAS
             continue
-        failures, _ = doctest.testmod(module)
-        failed += [found.name] * bool(failures)
+        if ">>>" in inspect.getsource(module) and doctest.testmod(module).failed:  # searching a module takes long
+            failed.append(found.name)
     assert not failed
 
 
@@ -198,7 +201,8 @@ def test_every_module_that_calls_itself_pure_is_held_to_it() -> None:
     loose = []
     for path in sorted((ROOT / "zcluster").rglob("*.py")):
         name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-        said = re.search(r"(?:^|[.;] )(?:[Pp]ure|PURE)[.:;]", ast.get_docstring(ast.parse(path.read_text())) or "")
+        opening = re.match(r'"""(.*?)"""', path.read_text(), re.DOTALL)
+        said = opening and re.search(r"(?:^|[.;] )(?:[Pp]ure|PURE)[.:;]", opening[1])
         if said and path.name != "__init__.py" and not any(f"{name}.".startswith(f"{one}.") for one in held):
             loose.append(name)
     assert loose == ["zcluster.chaos.schedule"], "which makes its own seeded generator, and nothing else"

@@ -1,6 +1,6 @@
 """The set-up of a checkout: once, again when something changed, never half; and what `bin/zcluster` passes on.
 
-Nothing is downloaded: pip and venv are replaced, in the tests of bin/zcluster the whole set-up.
+Nothing is downloaded: pip, uv and venv are replaced, in the tests of bin/zcluster the whole set-up.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class Setup:
         self.steps: list[str] = []
         self.said: list[str] = []
         self.fails: BaseException | None = None
+        self.uv_works = True
         self.real_run = self.module.run
         changes = {"ROOT": str(root), "VENV": str(root / ".venv"), "PYTHON": str(root / ".venv/bin/python")}
         changes |= {"STAMP": str(self.stamp), "UNFINISHED": str(self.unfinished)}
@@ -53,12 +54,15 @@ class Setup:
             (self.root / ".venv" / "bin").mkdir()
             (self.root / ".venv" / "bin" / "python").symlink_to(sys.executable)
             return
-        if "compileall" in command:
+        if "compileall" in command or command[-1] == "uv":
             return
         if "uninstall" in command:
             self.steps.append(f"remove {command[-1]}")
             return
-        self.steps.append("pip [dev]" if command[-1].endswith("[dev]") else "pip")
+        installer = command[command.index("-m") + 1]
+        self.steps.append(f"{installer} [dev]" if command[-1].endswith("[dev]") else installer)
+        if installer == "uv" and not self.uv_works:
+            raise self.module.SetupFailed("no index")
         if self.fails is not None:
             raise self.fails
 
@@ -86,7 +90,7 @@ def test_a_fresh_checkout_is_set_up_once(setup: Setup, capsys: pytest.CaptureFix
 def test_a_changed_pyproject_is_installed_anew_into_what_is_there(setup: Setup) -> None:
     setup("--dev")
     setup.pyproject.write_text("two")
-    assert setup() == (0, ["pip [dev]"])
+    assert setup() == (0, ["uv [dev]"])
     assert setup.said[-3] == "pyproject.toml has changed"
     assert setup() == (0, [])
 
@@ -97,18 +101,23 @@ def test_the_distribution_of_the_old_name_goes_before_the_new_one_comes(setup: S
     (setup.root / "zcluster.egg-info").mkdir()
     packages = setup.root / ".venv" / "lib" / "python3.11" / "site-packages"
     (packages / "zcluster_local-0.1.0.dist-info").mkdir(parents=True)
-    assert setup() == (0, ["pip [dev]"])
+    assert setup() == (0, ["uv [dev]"])
     assert not (setup.root / "zcluster.egg-info").exists()
     setup.pyproject.write_text("three")
     (packages / "zcluster-0.1.0.dist-info").mkdir()
-    assert setup() == (0, ["remove zcluster", "pip [dev]"])
+    assert setup() == (0, ["remove zcluster", "uv [dev]"])
 
 
 def test_the_tools_of_developers_come_on_top_and_stay(setup: Setup) -> None:
     assert setup() == (0, ["venv", "pip"])
-    assert setup("--dev") == (0, ["pip [dev]"])
+    assert setup("--dev") == (0, ["uv [dev]"])
     assert setup() == (0, [])
     assert setup("--dev") == (0, [])
+
+
+def test_pip_installs_the_tools_when_uv_cannot(setup: Setup) -> None:
+    setup.uv_works = False
+    assert setup("--dev") == (0, ["venv", "uv [dev]", "pip [dev]"])
 
 
 def test_a_set_up_that_was_cut_short_is_done_anew(setup: Setup) -> None:
