@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import get_native_id
@@ -29,6 +30,11 @@ settings.load_profile("repeatable")
 
 COMPUTING = [Path(__file__).parent / name for name in ("crash", "sim")]
 """Of these tests, none depends on the time of day."""
+PRELOADED = ("cloudpickle", "msgspec", "psutil")
+
+
+def pytest_sessionstart() -> None:
+    gc.set_threshold(100_000)  # collecting tests makes objects that stay
 
 
 def pytest_collection_finish() -> None:
@@ -36,6 +42,18 @@ def pytest_collection_finish() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000)  # simulations take 7 % less
+
+
+@pytest.fixture(scope="session", autouse=True)
+def preload_only_dependencies() -> Iterator[None]:
+    """Workers import the packages that their program's modules use. Here those modules are all the tests, whose tools
+    would cost each worker a second."""
+    from zcluster.tasks.shipping import description
+
+    in_use = description.modules_in_use
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(description, "modules_in_use", lambda: [name for name in in_use() if name in PRELOADED])
+        yield
 
 
 @pytest.hookimpl(tryfirst=True)
