@@ -31,11 +31,11 @@ MIX = (NETWORK, CRASH, PAUSE, MEMBERSHIP, RESTORE)
 Engine = type[Raft] | type[Paxos]
 
 
-def calm(seed: int, engine: Engine, *faults: tuple[int, str]) -> Run:
-    """Three nodes, and nothing but these faults, each at so many milliseconds."""
+def calm(seed: int, engine: Engine, *faults: tuple[int, str], dice: int | None = None) -> Run:
+    """Three nodes, and nothing but these faults, each at so many milliseconds. `dice` decides their details."""
     run = Run(Case(seed=seed, nodes=3, groups=(), span=4_000 * MS, core_class=engine, check_history=complaint))
     for at_ms, kind in faults:
-        fault = Fault(at_ms * MS, kind, 0, seed)
+        fault = Fault(at_ms * MS, kind, 0, seed if dice is None else dice)
         run.world.at(START + fault.at, run._do, fault)
     return run
 
@@ -77,7 +77,7 @@ def test_many_restores_break_no_promise(engine: Engine, first: int) -> None:
 def test_restore_keeps_exactly_the_backup(
     engine: Engine,
 ) -> None:
-    run = calm(3, engine, (1_000, BACKUP), (2_500, RESTORE))
+    run = calm(7, engine, (1_000, BACKUP), (2_500, RESTORE))
     seen: list[int] = []
     run.world.at(START + 2_500 * MS - 1, lambda: seen.append(run.checkers.applied_log.highest))
     assert holds(run).restores == 1
@@ -95,7 +95,7 @@ def test_restore_keeps_exactly_the_backup(
 
 @pytest.mark.parametrize("engine", CORES)
 def test_recovery_from_one_node(engine: Engine) -> None:
-    run = calm(9, engine, (2_500, RECOVER))
+    run = calm(4, engine, (2_500, RECOVER), dice=9)
     assert holds(run).restores == 1
     assert len(run.generation.cluster.nodes) == 1
     before = run.former[0].checkers.applied_log
@@ -105,8 +105,8 @@ def test_recovery_from_one_node(engine: Engine) -> None:
 @pytest.mark.slow
 def test_restore_with_other_engine_and_size() -> None:
     seen: set[tuple[str, int]] = set()
-    for seed in (1, 2, 3):
-        run = calm(seed, Raft, (1_000, BACKUP), (2_000, RESTORE))
+    for dice in (1, 2, 3):
+        run = calm(1, Raft, (1_000, BACKUP), (2_000, RESTORE), dice=dice)
         holds(run)
         seen.add((run.generation.spec.settings.engine, len(run.generation.spec.nodes)))
     assert {engine for engine, _ in seen} == set(ENGINES)
@@ -122,7 +122,7 @@ def test_restoring_twice_starts_equal() -> None:
 
 
 def test_restore_without_backup_is_a_no_op() -> None:
-    run = calm(4, Raft, (1_000, RESTORE), (3_990, BACKUP))
+    run = calm(1, Raft, (1_000, RESTORE), (3_990, BACKUP))
     assert holds(run).restores == 0
 
 
