@@ -1,8 +1,8 @@
 """How much the tests do, and which random choices they make. Also a pytest plugin, for the `deep` marker.
 
 The default run, at depth 1, tests every promise and takes minutes. A deep run (`bin/test --deep`, or any
-ZCLUSTER_TEST_DEPTH above 1) multiplies every loop over seeds, histories, crash states or kills, and adds the variants
-that are marked `deep`:
+ZCLUSTER_TEST_DEPTH above 1) multiplies every loop over seeds, histories, crash states or kills, puts ten times the
+load on clusters, and adds the variants that are marked `deep`:
 
     @pytest.mark.deep                           only in a deep run; another test must cover the same promise
     @pytest.mark.deep(keep=["flipped-raft"])    the cases with these ids always run, the others only in a deep run
@@ -21,6 +21,8 @@ import pytest
 
 DEPTH: Final = int(os.environ.get("ZCLUSTER_TEST_DEPTH", "1"))
 SEED: Final = int(os.environ.get("ZCLUSTER_TEST_SEED", "1"))
+PACE_S: Final = 0.03 if DEPTH == 1 else 0.003
+"""The pause between the operations of a caller that keeps a cluster busy in the background of a test."""
 
 
 def deep(count: int) -> int:

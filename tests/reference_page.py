@@ -89,3 +89,14 @@ class Fields:
         """Check one object of that kind, or a list or map of them."""
         is_map = isinstance(value, dict) and all(isinstance(each, dict) for each in value.values())
         return self.missing(kind, list(value.values()) if is_map else value)
+
+
+SLOW_FIELDS: Final = {"demo": set(Fields().known["demo"]), "bench kv": {"engines", "failover", "rounds"}}
+"""Fields that take clusters of their own to print. The tests of these commands check them with `assert_documented`."""
+
+
+def assert_documented(command: str, printed: dict[str, Any]) -> None:
+    """Check that the page has every field that `command` has printed, and that its SLOW_FIELDS were among them."""
+    fields = Fields()
+    assert fields.missing(command, printed) == set()
+    assert SLOW_FIELDS[command] <= fields.seen

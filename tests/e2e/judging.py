@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,7 @@ import msgspec
 import pytest
 
 import zcluster
+from tests.polling import Polling
 from zcluster.chaos.traffic import Traffic
 from zcluster.checker.history import write_history
 from zcluster.cli.proof import verdict_lines
@@ -79,34 +79,34 @@ def election_number(cluster: zcluster.LocalCluster, term: int) -> int:
 
 def wait_for(cluster: zcluster.LocalCluster, node: str, role: str, timeout: float = 30.0) -> dict[str, Any]:
     """Until the node has this role ("failed", ...). Returns its state."""
-    give_up = time.monotonic() + timeout
+    polling = Polling(timeout)
     while (found := state(cluster, node))["role"] != role:
-        assert time.monotonic() < give_up, found
+        polling.pause(found)
     return found
 
 
 def wait_hand_over(cluster: zcluster.LocalCluster, why: str) -> dict[str, Any]:
     """What the event file says of a leader that handed over for that reason; perhaps it does so a moment later."""
-    give_up = time.monotonic() + 30
+    polling = Polling(30)
     while True:
         told = [event for event in cluster.events() if event["event"] == "hands_over"]
         for event in told:
             if why in event["why"]:
                 return event
-        assert time.monotonic() < give_up, told
+        polling.pause(told)
 
 
 def wait_applied(cluster: zcluster.LocalCluster, node: str) -> None:
     """Until the node has applied all that the cluster has committed by now."""
-    give_up = time.monotonic() + 30
+    polling = Polling(30)
     goal = max(found["commit_index"] or 0 for found in cluster.status()["nodes"])
     while (state(cluster, node)["last_applied"] or 0) < goal:
-        assert time.monotonic() < give_up, state(cluster, node)
+        polling.pause(state(cluster, node))
 
 
 def wait_other_leader(cluster: zcluster.LocalCluster, old: str, timeout: float = 30.0) -> str:
     """Until somebody else leads (the old one may still believe that it does). Returns its name."""
-    give_up = time.monotonic() + timeout
+    polling = Polling(timeout)
     while (found := cluster.wait_leader(timeout).name) == old:
-        assert time.monotonic() < give_up, f"{old} still leads"
+        polling.pause(f"{old} still leads")
     return found

@@ -16,7 +16,9 @@ import pytest
 from click.testing import CliRunner
 
 import zcluster
+from tests.depth import PACE_S
 from tests.e2e.judging import ANSWERS_MIN
+from tests.polling import Polling
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import down, up
 from zcluster.chaos import Chaos, run_chaos
@@ -27,6 +29,8 @@ from zcluster.errors import Conflict, Degraded, Timeout
 from zcluster.status import Fix
 
 pytestmark = pytest.mark.slow
+
+RATE = f"--rate={3 / PACE_S}"
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +57,9 @@ def test_every_default_fault_leaves_the_history_linearizable_and_the_users_data_
 ) -> None:
     with named.connect() as client:
         client.kv.put("mine", b"precious")
-        code, found = call("chaos", "--every", "2s", "--for", "16s", "--seed", "3", "-o", str(tmp_path / "h.jsonl"))
+        code, found = call(
+            "chaos", "--every", "2s", "--for", "16s", RATE, "--seed", "3", "-o", str(tmp_path / "h.jsonl")
+        )
         assert (code, found["verdict"]["result"], found["problems"]) == (0, "linearizable", [])
         assert {fault["kind"] for fault in found["faults"]} >= {"kill", "pause", "partition"}
         assert not any(fault["problem"] for fault in found["faults"])
@@ -92,19 +98,18 @@ def test_a_kill_of_all_nodes_loses_nothing(named: Cluster) -> None:
 @pytest.mark.deep(keep=["1"])
 def test_other_sizes(nodes: int) -> None:
     with zcluster.LocalCluster(nodes=nodes, workers=0) as cluster:
-        outcome = run_chaos(cluster, seed=nodes, every_s=2, for_s=6)
+        outcome = run_chaos(cluster, seed=nodes, every_s=2, for_s=6, rate=3 / PACE_S)
         assert (outcome.verdict.result, outcome.problems, outcome.history) == ("linearizable", [], None)
         assert len(outcome.done) == 3
 
 
 def begin(named: Cluster, kind: str, state: str, *more: str) -> subprocess.Popen[str]:
     """A run of one kind of fault, in the middle of the first one."""
-    command = [sys.executable, "-m", "zcluster", "chaos", "--every", "8s", "--for", "2m", "--seed", "1"]
+    command = [sys.executable, "-m", "zcluster", "chaos", "--every", "8s", "--for", "2m", "--seed", "1", RATE]
     process = subprocess.Popen([*command, "--faults", kind, *more], text=True, stdout=subprocess.PIPE)
-    give_up = time.monotonic() + 60
+    polling = Polling()
     while not is_in(named, state):
-        assert time.monotonic() < give_up
-        time.sleep(0.02)
+        polling.pause()
     return process
 
 
@@ -167,7 +172,7 @@ def test_what_is_not_as_it_should_be_is_told_even_if_the_run_fails(named: Cluste
 
 
 def test_the_event_file_tells_each_fault_with_what_it_cost(named: Cluster) -> None:
-    code, found = call("chaos", "--every", "2s", "--for", "6s", "--seed", "3", "--faults", "kill,pause,partition")
+    code, found = call("chaos", "--every", "2s", "--for", "6s", "--seed", "3", RATE, "--faults", "kill,pause,partition")
     assert code == 0
     events = named.events()
     assert [e["text"] for e in events if e["event"] == "chaos_fault"] == [f["text"] for f in found["faults"]]
@@ -185,19 +190,18 @@ def is_in(cluster: Cluster, state: str) -> bool:
 
 
 def test_a_run_that_was_killed_leaves_no_cut_for_good_and_the_next_run_cleans_up(named: Cluster) -> None:
-    arguments = ["--every", "2s", "--for", "1m", "--seed", "1", "--faults", "split"]
+    arguments = ["--every", "2s", "--for", "1m", "--seed", "1", RATE, "--faults", "split"]
     process = subprocess.Popen([sys.executable, "-m", "zcluster", "chaos", *arguments])
-    give_up = time.monotonic() + 60
+    polling = Polling()
     while not is_in(named, "cut"):
-        assert time.monotonic() < give_up
-        time.sleep(0.02)
+        polling.pause()
     os.kill(process.pid, signal.SIGKILL)
     process.wait()
     named.wait_healthy(30)
     with named.connect() as client:
         assert client.kv.list(PREFIX)
         client.kv.put(f"{PREFIX}notes", b"not a run's")
-        assert call("chaos", "--every", "2s", "--for", "2s", "--faults", "slow")[0] == 0
+        assert call("chaos", "--every", "2s", "--for", "2s", RATE, "--faults", "slow")[0] == 0
         assert client.kv.list(PREFIX) == {f"{PREFIX}notes": b"not a run's"}
 
 

@@ -13,7 +13,9 @@ from typing import Any
 import pytest
 
 import zcluster
-from tests.e2e.judging import both_engines, election_number, state, wait_applied, wait_hand_over
+from tests.depth import PACE_S
+from tests.e2e.judging import both_engines, election_number, state, wait_applied, wait_for, wait_hand_over
+from tests.polling import Polling, until
 from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import control
@@ -54,11 +56,12 @@ def test_a_stalled_disk_of_a_follower_stops_neither_heartbeats_nor_the_cluster(c
         name = next(n for n in cluster.nodes if n != leader)
         term = state(cluster, leader)["term"]
         with stalled(cluster, name):
-            until = time.monotonic() + 2 * TIMEOUT_S
+            end = time.monotonic() + 2 * TIMEOUT_S
             number = 0
-            while time.monotonic() < until:  # the two other disks are a majority
+            while time.monotonic() < end:  # the two other disks are a majority
                 number += 1
                 client.kv.put("k", b"%d" % number)
+                time.sleep(PACE_S)
             assert state(cluster, name)["responsive"]
         assert client.kv.get("k") == b"%d" % number
         assert cluster.wait_leader().name == leader
@@ -75,13 +78,14 @@ def test_a_leader_whose_disk_is_stuck_hands_over_and_writes_go_on(cluster: zclus
         number, longest, moved_after = 0, 0.0, None
         with stalled(cluster, leader):
             began = last = time.monotonic()
+            polling = Polling()
             while moved_after is None or time.monotonic() - began < moved_after + 1:
                 number += 1
                 client.kv.put("k", b"%d" % number)
                 longest, last = max(longest, time.monotonic() - last), time.monotonic()
                 if moved_after is None and (found := cluster.leader) is not None and found.name != leader:
                     moved_after = time.monotonic() - began
-                assert time.monotonic() - began < 60, "it keeps its leadership although its disk is stuck"
+                polling.pause("it keeps its leadership although its disk is stuck")
             assert state(cluster, leader)["responsive"]
             assert state(cluster, leader)["role"] == "follower"
         assert moved_after < 5 * TIMEOUT_S
@@ -103,7 +107,7 @@ def test_a_failed_sync_stops_the_node_which_says_so_and_nothing_is_lost(cluster:
         fault = cluster.directory / "run" / f"{leader.name}.eio"
         fault.touch()
         client.kv.put("after", b"y")
-        cluster_waits_for(cluster, leader.name, "failed")
+        wait_for(cluster, leader.name, "failed")
         assert "Input/output error" in str(state(cluster, leader.name)["failure"])
         assert not fault.exists()  # one sync failed, and none was tried again
         leader.start()
@@ -159,11 +163,11 @@ def test_a_damaged_log_is_repaired_from_the_peers(cluster: zcluster.LocalCluster
         cluster.nodes[name].start()
         cluster.wait("healthy", timeout=30)
         client.kv.put("later", b"w")
-        give_up = time.monotonic() + 30
+        polling = Polling(30)
         while (found := state(cluster, name))["repair"] or found["last_applied"] != state(cluster, leader)[
             "last_applied"
         ]:
-            assert time.monotonic() < give_up, found
+            polling.pause(found)
         assert found["damage"]
         for other in cluster.nodes:
             if other not in (name, leader):
@@ -180,7 +184,7 @@ def test_a_damaged_log_of_a_lone_node_is_refused_not_truncated(monkeypatch: pyte
         cluster.nodes["n1"].kill()
         flip_bits(cluster.spec.data_directory("n1") / "wal", 20_000)
         cluster.nodes["n1"].start()
-        cluster_waits_for(cluster, "n1", "failed")
+        wait_for(cluster, "n1", "failed")
         assert "no peer to repair it from" in str(state(cluster, "n1")["failure"])
 
 
@@ -191,9 +195,9 @@ def test_a_damaged_checkpoint_falls_back_to_the_older_one_and_the_log(cluster: z
         for generation in range(3):
             for number in range(20):
                 client.kv.put(f"k{generation}-{number}", b"v")
-            give_up = time.monotonic() + 30
+            polling = Polling(30)
             while len(written := cluster.checkpoint()) < 3 or len(set(written.values())) > 1:
-                assert time.monotonic() < give_up, f"somebody does not catch up: {written}"
+                polling.pause(f"somebody does not catch up: {written}")
         leader = cluster.wait_leader().name
         name = next(n for n in cluster.nodes if n != leader)
         cluster.nodes[name].kill()
@@ -214,19 +218,18 @@ def test_missing_data_of_a_known_node_are_refused(cluster: zcluster.LocalCluster
     with cluster.connect() as client:
         client.kv.put("k", b"v")
         name = next(n for n in cluster.nodes if n != cluster.wait_leader().name)
-        while not cluster.spec.created:
-            assert cluster.running  # the supervisor notes that all stores exist; then a missing one was lost
+        until(lambda: cluster.spec.created)  # from then on a missing store is one that was lost
         cluster.nodes[name].kill()
         shutil.rmtree(cluster.spec.data_directory(name))
         cluster.nodes[name].start()
-        cluster_waits_for(cluster, name, "failed")
+        wait_for(cluster, name, "failed")
         assert "must not" in str(state(cluster, name)["failure"])
         assert client.kv.get("k") == b"v"
 
 
 def wait_disk_full(cluster: zcluster.LocalCluster, count: int) -> dict[str, Any]:
     """A status with one that says so, once so many have. Each is tried again now and then: the real disk has room."""
-    give_up = time.monotonic() + 60
+    polling = Polling()
     seen: set[str] = set()
     while True:
         found = cluster.status()
@@ -234,20 +237,14 @@ def wait_disk_full(cluster: zcluster.LocalCluster, count: int) -> dict[str, Any]
         seen |= full
         if full and len(seen) >= count:
             return found
-        assert time.monotonic() < give_up, found
+        polling.pause(found)
 
 
 def wait_healthy_again(cluster: zcluster.LocalCluster) -> None:
     """`wait` gives up on a node that has failed, and it may not have been tried yet."""
-    give_up = time.monotonic() + 60
+    polling = Polling()
     while (found := cluster.status())["state"] != "healthy":
-        assert time.monotonic() < give_up, found
-
-
-def cluster_waits_for(cluster: zcluster.LocalCluster, node: str, role: str) -> None:
-    give_up = time.monotonic() + 30
-    while (found := state(cluster, node))["role"] != role:
-        assert time.monotonic() < give_up, found
+        polling.pause(found)
 
 
 def flip_bits(directory: Path, offset: int) -> None:

@@ -47,15 +47,15 @@ def test_a_backup_is_restored_into_the_other_engine(tmp_path: Path, engine: str,
 
 
 def test_a_backup_is_restored_with_an_accept_quorum_of_its_own(tmp_path: Path) -> None:
-    cluster, _ = lifecycle.up("old", {"nodes": 5, "workers": 0, "engine": "paxos", "accept_quorum": 4})
+    cluster, _ = lifecycle.up("old", {"nodes": 3, "workers": 0, "engine": "paxos", "accept_quorum": 3})
     with cluster.connect() as client:
         client.kv.put("k", b"v")
     cluster.backup(tmp_path / "b")
     for name, given, expected in (
-        ("same", {}, 4),
-        ("other", {"accept_quorum": 2}, 2),
+        ("same", {}, 3),
+        ("other", {"accept_quorum": 1}, 1),
         ("majorities", {"accept_quorum": 0}, 0),
-        ("smaller", {"nodes": 3}, 0),  # four cannot accept where there are three
+        ("smaller", {"nodes": 2}, 0),  # three cannot accept where there are two
         ("raft", {"engine": "raft"}, 0),
     ):
         restored, report, _ = restore.restore(tmp_path / "b", name, given)
@@ -65,7 +65,7 @@ def test_a_backup_is_restored_with_an_accept_quorum_of_its_own(tmp_path: Path) -
         restored.down(purge=True)
     for given, said in (
         ({"nodes": 3, "accept_quorum": 4}, "needs at least 4 nodes"),
-        ({"engine": "raft", "accept_quorum": 4}, "requires the engine paxos"),
+        ({"engine": "raft", "accept_quorum": 3}, "requires the engine paxos"),
     ):
         with pytest.raises(zcluster.InvalidInput, match=said):
             restore.restore(tmp_path / "b", "never", given)

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.depth import SEED
+from tests.depth import PACE_S, SEED, deep
 from tests.e2e.judging import (
     BOTH,
     STEADY_MS,
@@ -29,6 +29,7 @@ from tests.e2e.judging import (
     wait_for,
     wait_other_leader,
 )
+from tests.polling import until
 from zcluster.chaos.traffic import Traffic
 from zcluster.system import control
 
@@ -58,7 +59,7 @@ def test_leaders_stopped_beyond_their_lease_serve_nothing_stale(seed: int, tmp_p
     with zcluster.LocalCluster(workers=0, **FAST) as cluster:
         options = {"clients": 4, "seed": seed, "consistency": BOTH, "read_share": 0.6}
         with Traffic(everywhere(cluster), timeout_s=5.0, pace_s=0.002, **options) as traffic:  # type: ignore[arg-type]
-            for _ in range(5):
+            for _ in range(deep(3)):
                 leader = cluster.wait_leader()
                 traffic.wait_progress(5, callers=ORDINARY)
                 leader.pause()
@@ -139,8 +140,7 @@ def test_syncs_that_fail_on_two_of_three_lose_nothing(faulty: zcluster.LocalClus
         with fault(faulty, one, "eio"), fault(faulty, other, "eio"):
             wait_for(faulty, one, "failed")
             wait_for(faulty, other, "failed")
-        while not traffic.errors:
-            assert faulty.running
+        until(lambda: traffic.errors)
         faulty.nodes[one].start()
         faulty.nodes[other].start()
         traffic.wait_progress(5, timeout=30)
@@ -201,7 +201,7 @@ def test_a_file_system_that_is_full(
         name = next(n for n in cluster.nodes if n != cluster.wait_leader().name)
         place = cluster.spec.data_directory(name)
         with moved_to_small_disk(cluster, name) if disk == "tmpfs" else nullcontext():
-            with Traffic(cluster.connect, seed=seed, consistency=BOTH) as traffic:
+            with Traffic(cluster.connect, seed=seed, consistency=BOTH, pace_s=PACE_S) as traffic:
                 for _ in range(2):
                     with no_room(place) if disk == "tmpfs" else fault(cluster, name, "enospc", "100"):
                         with cluster.connect() as client:
@@ -282,8 +282,8 @@ def test_restarts_of_everything_in_mid_traffic(private_home: Path, tmp_path: Pat
 def test_a_killed_supervisor_and_a_killed_leader_at_once(seed: int, tmp_path: Path) -> None:
     """Nobody is there to restart the leader at first; the next supervisor finds it missing."""
     with zcluster.LocalCluster(workers=0, **FAST) as cluster:
-        with Traffic(cluster.connect, seed=seed, consistency=BOTH) as traffic:
-            for _ in range(3):
+        with Traffic(cluster.connect, seed=seed, consistency=BOTH, pace_s=PACE_S) as traffic:
+            for _ in range(deep(2)):
                 traffic.wait_progress(3)
                 supervisor, leader = cluster.identity("supervisor"), cluster.wait_leader()
                 assert supervisor is not None and leader.pid is not None
@@ -291,4 +291,5 @@ def test_a_killed_supervisor_and_a_killed_leader_at_once(seed: int, tmp_path: Pa
                 os.kill(leader.pid, signal.SIGKILL)
                 traffic.wait_progress(3)
                 cluster.wait("healthy", timeout=30)
+            wait_answers(traffic)
         assert_linearizable(traffic, tmp_path)

@@ -11,6 +11,7 @@ import pytest
 
 import zcluster
 from tests.e2e.judging import STEADY_MS, both_engines, wait_hand_over
+from tests.polling import Polling
 from zcluster.system import control
 
 pytestmark = pytest.mark.slow
@@ -96,10 +97,10 @@ def test_a_leader_whose_event_loop_hangs_again_and_again_hands_over(monkeypatch:
         client.kv.put("k", b"v")
         leader = cluster.wait_leader().name
         (cluster.directory / "run" / f"{leader}.lag").write_text(f"{hangs_s}")
-        give_up = time.monotonic() + 60
+        polling = Polling()
         while (found := cluster.leader) is None or found.name == leader:
             client.kv.put("k", b"v")
-            assert time.monotonic() < give_up, "it keeps its leadership although it hangs"
+            polling.pause("it keeps its leadership although it hangs")
         assert "the event loop hangs again and again" in (cluster.directory / "logs" / f"{leader}.log").read_text()
         assert wait_hand_over(cluster, "the event loop hangs again and again")["node"] == leader
         took = []
@@ -111,9 +112,9 @@ def test_a_leader_whose_event_loop_hangs_again_and_again_hands_over(monkeypatch:
 
 
 def wait_for_leader(cluster: zcluster.LocalCluster, name: str) -> None:
-    give_up = time.monotonic() + 60
+    polling = Polling()
     while (leader := cluster.leader) is None or leader.name != name:
-        assert time.monotonic() < give_up
+        polling.pause()
 
 
 def test_a_preferred_leader_with_a_new_disk_is_preferred_still() -> None:

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.depth import SEED
+from tests.depth import PACE_S, SEED
 from tests.e2e.judging import BOTH, assert_linearizable, everywhere, wait_answers, wait_applied, wait_other_leader
 from tests.e2e.links import Links
+from tests.polling import Polling
 from zcluster.chaos.traffic import Traffic
 from zcluster.system import control
 
@@ -64,7 +65,7 @@ def net(private_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
             checkpoint_bytes=20_000,
             segment_bytes=65_536,
         ) as cluster,
-        Traffic(everywhere(cluster), clients=4, seed=SEED, consistency=BOTH, timeout_s=3.0) as traffic,
+        Traffic(everywhere(cluster), clients=4, seed=SEED, consistency=BOTH, timeout_s=3.0, pace_s=PACE_S) as traffic,
     ):
         traffic.wait_progress(5, callers=ORDINARY)
         yield Net(cluster, links, traffic, tmp_path)
@@ -87,8 +88,9 @@ def test_messages_that_take_longer_than_an_election(net: Net) -> None:
         net.cluster.nodes["n1"].kill()
         net.cluster.nodes["n1"].start()
         goal = net.links.set(**weather)["slow"] + 40
+        polling = Polling()
         while net.links.set(**weather)["slow"] < goal:
-            net.cluster.status()
+            polling.pause()
     net.finish(slow=100, duplicated=20)
 
 

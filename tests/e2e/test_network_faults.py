@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -13,7 +12,9 @@ import msgspec
 import pytest
 
 import zcluster
-from tests.e2e.judging import election_number
+from tests.depth import PACE_S
+from tests.e2e.judging import BOTH, election_number
+from tests.polling import Polling
 from zcluster import wire
 from zcluster.chaos.traffic import Traffic
 from zcluster.client.kv.blocking import KV
@@ -32,16 +33,15 @@ LARGE_VALUES = 20
 
 def until(condition: Callable[[], object], what: str) -> None:
     """For what nobody announces to us: ask again and again."""
-    give_up = time.monotonic() + WATCHDOG_S
+    polling = Polling(WATCHDOG_S)
     while not condition():
-        assert time.monotonic() < give_up, what
-        time.sleep(0.02)
+        polling.pause(what)
 
 
 @contextmanager
 def load(cluster: zcluster.LocalCluster) -> Iterator[Traffic]:
     """Callers while the block runs; what they saw must be linearizable."""
-    with Traffic(cluster.connect, clients=6, callers=1, consistency=("linearizable", "lease"), pace_s=0.02) as traffic:
+    with Traffic(cluster.connect, clients=6, callers=1, consistency=BOTH, pace_s=2 * PACE_S) as traffic:
         assert traffic.wait_writes(5, WATCHDOG_S)
         yield traffic
     verdict = traffic.verdict()

@@ -17,6 +17,7 @@ import psutil
 import pytest
 
 from tests.depth import SEED, deep
+from tests.polling import Polling
 from zcluster.admin.directory import ephemeral_directory
 
 pytestmark = pytest.mark.slow
@@ -85,17 +86,15 @@ def left(place: Path) -> list[str]:
 
 
 def wait_until_nothing_is_left(place: Path) -> None:
-    give_up = time.monotonic() + GONE_S
+    polling = Polling(GONE_S)
     while found := left(place):
-        assert time.monotonic() < give_up, found
-        time.sleep(0.02)
+        polling.pause(found)
 
 
 def wait_until_no_process_is_left(place: Path) -> None:
-    give_up = time.monotonic() + GONE_S
+    polling = Polling(GONE_S)
     while found := processes(place):
-        assert time.monotonic() < give_up, found
-        time.sleep(0.02)
+        polling.pause(found)
 
 
 def assert_swept_by_the_next(place: Path) -> None:
@@ -165,9 +164,9 @@ def test_when_owner_and_supervisor_are_killed_while_everything_starts(place: Pat
     draw = random.Random(SEED)
     for attempt in range(deep(3)):
         with start("script") as process:
-            give_up = time.monotonic() + GONE_S
+            deadline = time.monotonic() + GONE_S
             while not (supervisors := supervisors_of(process.pid)):
-                assert time.monotonic() < give_up
+                assert time.monotonic() < deadline
             time.sleep(draw.uniform(0, 0.4) if attempt % 3 else 0)  # at any moment
             process.kill()
             for supervisor in supervisors:

@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.depth import PACE_S
 from tests.e2e.judging import STEADY_MS
 from tests.e2e.running import node_of
+from tests.polling import Polling
 from zcluster.admin.report import directory_bytes
 
 pytestmark = pytest.mark.slow
@@ -85,7 +87,7 @@ def test_stopping_the_leader_hands_over_at_once_and_leaves_a_checkpoint() -> Non
             with cluster.connect() as mine:
                 mine.kv.put("w", b"x")
                 last = time.monotonic()
-                while not stop.is_set():
+                while not stop.wait(PACE_S):
                     mine.kv.put("w", b"x")
                     longest, last = max(longest, time.monotonic() - last), time.monotonic()
 
@@ -113,9 +115,9 @@ def test_logs_stay_bounded_while_a_node_is_away_and_it_catches_up_by_checkpoint(
 
         def shrunk_below(size_bytes: float) -> int:
             """What is not needed any more is removed beside service, so perhaps a moment later. Returns: the size."""
-            give_up = time.monotonic() + 30
+            polling = Polling(30)
             while (largest := max(directory_bytes(str(cluster.spec.data_directory(n))) for n in away)) >= size_bytes:
-                assert time.monotonic() < give_up, f"{largest:,} bytes, and there should be less than {size_bytes:,.0f}"
+                polling.pause(f"{largest:,} bytes, and there should be less than {size_bytes:,.0f}")
             return largest
 
         sizes = []
@@ -127,9 +129,9 @@ def test_logs_stay_bounded_while_a_node_is_away_and_it_catches_up_by_checkpoint(
         cluster.nodes[name].start()
         cluster.wait_healthy()
         client.kv.put("last", b"x")
-        give_up = time.monotonic() + 30
+        polling = Polling(30)
         while (found := cluster.verify())["missing"]:
-            assert time.monotonic() < give_up, found
+            polling.pause(found)
         assert found["equal"]
         log = (cluster.directory / "logs" / f"{name}.log").read_text()
         assert "received checkpoint" in log

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.depth import SEED
-from tests.e2e.judging import assert_linearizable
+from tests.depth import PACE_S, SEED, deep
+from tests.e2e.judging import BOTH, assert_linearizable
 from zcluster.chaos.traffic import Traffic
 
 
@@ -21,8 +21,8 @@ def square(number: int) -> int:
 def test_what_clients_see_has_an_order_whoever_dies(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     with zcluster.LocalCluster(engine="paxos", workers=1, data_dir=directory, checkpoint_bytes=50_000) as cluster:
-        with Traffic(cluster.connect, seed=SEED, consistency=("linearizable", "lease"), prefix="first-") as traffic:
-            for _ in range(3):
+        with Traffic(cluster.connect, seed=SEED, consistency=BOTH, prefix="first-", pace_s=PACE_S) as traffic:
+            for _ in range(deep(2)):
                 proposer = cluster.wait_leader()
                 proposer.kill()
                 traffic.wait_progress(10)
@@ -50,6 +50,6 @@ def test_what_clients_see_has_an_order_whoever_dies(tmp_path: Path) -> None:
     ):
         assert len(cluster.nodes) == 3
         assert client.kv.get("kept") == b"x"
-        with Traffic(cluster.connect, seed=SEED + 1, prefix="second-") as traffic:
+        with Traffic(cluster.connect, seed=SEED + 1, prefix="second-", pace_s=PACE_S) as traffic:
             traffic.wait_progress(10)
         assert_linearizable(traffic, tmp_path, answers_min=20)

@@ -31,6 +31,7 @@ def start_pytest(directory: Path, *options: str, **files: str) -> subprocess.Pop
     for name, text in files.items():
         (directory / f"{name}.py").write_text(text)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--rootdir", str(directory), *options]
+    command += ["-p", "no:hypothesispytest", "-p", "no:anyio"]  # these plugins are slow to load
     return subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 

@@ -36,8 +36,17 @@ def programs(page: str) -> dict[str, str]:
     return {f"{Path(page).stem}_{number}": source for number, source in enumerate(sources, 1)}
 
 
-TYPED = programs("README.md") | programs("docs/store.md") | programs("docs/coordination.md")
-PROGRAMS = TYPED | programs("docs/tasks.md") | programs("docs/checking.md") | programs("docs/operations.md")
+TYPED = {
+    **programs("README.md"),
+    **programs("docs/store.md"),
+    **programs("docs/coordination.md"),
+}
+PROGRAMS = {
+    **TYPED,
+    **programs("docs/tasks.md"),
+    **programs("docs/checking.md"),
+    **programs("docs/operations.md"),
+}
 
 
 def run(script: Path, directory: Path) -> str:
@@ -107,7 +116,7 @@ def test_commands_can_be_pasted_one_after_the_other(clone: Path) -> None:
     """All but the commands that wait for a person or need lost data."""
     use, manage, _, faults = blocks("docs/command-line.md", "sh")
     backup, wipe, _ = blocks("docs/operations.md", "sh")
-    faults = faults.replace("--every 5s --for 1m", "--every 1s --for 2s")
+    faults = faults.replace("--every 5s --for 1m", "--every 1s --for 1s --rate 100")
 
     output, failed = paste([*blocks("README.md", "sh"), use, manage, backup, wipe, faults], clone)
 

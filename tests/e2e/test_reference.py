@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.reference_page import Fields
+from tests.reference_page import SLOW_FIELDS, Fields
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ logs -n 2
 checkpoint
 verify
 backup a.zb
--c copy restore a.zb
+-c copy restore a.zb -n 1
 -c copy down --purge
 slow n2 5ms --for 1m
 flaky n2 1%
@@ -73,7 +73,7 @@ bench tasks --duration 200ms --warmup 0s --rate 10
 bench sweep --duration 200ms --warmup 0s --callers-max 2
 bench compare a.json a.json
 chaos --dry-run
-chaos --every 1s --for 1s -o h.jsonl
+chaos --every 1s --for 1s --rate 100 -o h.jsonl
 check h.jsonl
 run script.py
 del a
@@ -84,9 +84,7 @@ status
 recover
 recover --force-new n1
 down --purge
-demo
-bench kv --engine both --rounds 1 --duration 200ms --warmup 0s --failover 1
-sim --seeds 1
+sim --seed 19
 check wrong.jsonl
 config show
 doctor
@@ -149,4 +147,4 @@ def test_the_reference_has_every_field_and_no_other(tmp_path: Path) -> None:
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", SHELL], stdin=pipe, stdout=pipe, text=True, cwd=tmp_path) as shell:
         assert {name for command in COMMANDS.splitlines() for name in lacking(command, shell)} == set()
-    assert FIELDS.unseen() == RARE
+    assert FIELDS.unseen().difference(*SLOW_FIELDS.values()) == RARE

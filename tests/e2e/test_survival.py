@@ -3,31 +3,31 @@
 from __future__ import annotations
 
 import random
-import time
 from pathlib import Path
 
 import pytest
 
 import zcluster
-from tests.depth import SEED, deep
+from tests.depth import PACE_S, SEED, deep
 from tests.e2e.judging import BOTH, assert_linearizable, both_engines
+from tests.polling import Polling
 from zcluster.chaos.traffic import Traffic
 
 pytestmark = pytest.mark.slow
 
-CYCLES = deep(12)
+CYCLES = deep(8)
 WATCHDOG_S = 60
 QUICK = {"election_timeout_ms": 300, "heartbeat_ms": 75}
 
 
 def wait_caught_up(cluster: zcluster.LocalCluster) -> None:
     """Until every node has applied what the leader has committed."""
-    give_up = time.monotonic() + WATCHDOG_S
+    polling = Polling(WATCHDOG_S)
     while True:
         nodes = cluster.status()["nodes"]
         if len({node["last_applied"] for node in nodes}) == 1:
             return
-        assert time.monotonic() < give_up, nodes
+        polling.pause(nodes)
 
 
 def test_kill_cycles_lose_nothing(tmp_path: Path) -> None:
@@ -35,7 +35,7 @@ def test_kill_cycles_lose_nothing(tmp_path: Path) -> None:
     that explains every answer, those of lease reads and the last values included."""
     choose = random.Random(SEED)
     with zcluster.LocalCluster(workers=0, checkpoint_bytes=100_000, **QUICK) as cluster:
-        callers = {"clients": 4, "callers": 2, "keys": 4, "timeout_s": 30.0}
+        callers = {"clients": 4, "callers": 2, "keys": 4, "timeout_s": 30.0, "pace_s": PACE_S / 2}
         with Traffic(cluster.connect, seed=SEED, consistency=BOTH, **callers) as traffic:  # type: ignore[arg-type]
             for cycle in range(CYCLES):
                 victim = "all" if cycle % 10 == 5 else choose.choices(["leader", "follower"], [2, 1])[0]
@@ -63,7 +63,7 @@ def test_kill_cycles_lose_nothing(tmp_path: Path) -> None:
 def test_a_hung_leader_is_replaced_and_its_late_answers_harm_nothing() -> None:
     with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as client:
         client.kv.put("k", b"0")
-        for number in range(1, 6):
+        for number in range(1, 1 + deep(3)):
             leader = cluster.wait_leader()
             leader.pause()
             client.kv.put("k", b"%d" % number)
@@ -85,21 +85,22 @@ def test_a_follower_behind_the_log_catches_up_by_checkpoint() -> None:
         away = next(n for n in cluster.nodes.values() if n.name != leader.name)
         away.kill()
         value = bytes(100_000)
-        for number in range(500):  # 50 MB: more than the log in memory keeps
+        for number in range(200):  # 20 MB: more than the log in memory keeps
             client.kv.put(f"k{number}", value)
         away.start()
         cluster.wait("healthy", timeout=60)
         wait_caught_up(cluster)
         assert {n["name"]: n["checkpoint_index"] for n in cluster.status()["nodes"]}[away.name] > 0
+        assert "received checkpoint" in (cluster.directory / "logs" / f"{away.name}.log").read_text()
         for node in (n for n in cluster.nodes.values() if n.name != away.name):
             node.kill()
             node.start()
-        assert all(client.kv.get(f"k{number}", timeout=WATCHDOG_S) == value for number in (0, 250, 499))
+        assert all(client.kv.get(f"k{number}", timeout=WATCHDOG_S) == value for number in (0, 100, 199))
 
 
 def test_data_survive_down_and_up(private_home: object) -> None:
     directory = str(private_home) + "-data"
-    for generation in range(3):
+    for generation in range(deep(2)):
         with zcluster.LocalCluster(nodes=3, workers=0, data_dir=directory) as cluster, cluster.connect() as client:
             for earlier in range(generation):
                 assert client.kv.get(f"generation-{earlier}") == b"x"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 import zcluster
+from tests.depth import PACE_S
+from tests.polling import Polling
 from zcluster.cli.main import root
 from zcluster.system import control
 
@@ -40,6 +41,7 @@ def test_equal_replicas_are_equal_under_load_checkpoints_and_restarts(cluster: z
                 for key in range(20):
                     client.kv.append(f"w{number}-{key}", b"x")
                     client.kv.delete(f"w{number}-{(key * 7) % 20}")
+                    stop.wait(PACE_S / 3)
 
     writers = [threading.Thread(target=write, args=(number,)) for number in range(3)]
     for writer in writers:
@@ -81,10 +83,10 @@ def test_a_replica_with_another_state_is_found(cluster: zcluster.LocalCluster, v
         assert code == 8
         assert f"the states differ: {name}" in text
         # By itself as well: whoever looks at the status sees it.
-        give_up = time.monotonic() + 20
+        polling = Polling(20)
         while not (status := cluster.status())["verified"] or status["verified"]["equal"]:
             client.kv.put("more", b"x")
-            assert time.monotonic() < give_up, status["verified"]
+            polling.pause(status["verified"])
         assert status["verified"]["odd"] == [name]
         assert status["state"] == "degraded"
         told = [event for event in cluster.events() if event["event"] == "diverged"]
@@ -97,10 +99,10 @@ def test_a_replica_with_another_state_is_found(cluster: zcluster.LocalCluster, v
 
 def test_states_are_compared_in_the_background_without_being_asked(cluster: zcluster.LocalCluster) -> None:
     with cluster.connect() as client:
-        give_up = time.monotonic() + 20
+        polling = Polling(20)
         while (found := cluster.status()["verified"]) is None or len(found["nodes"]) < 3:
             client.kv.put("k", b"v")
-            assert time.monotonic() < give_up
+            polling.pause()
     assert found["equal"]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import resource
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
@@ -11,6 +10,7 @@ from typing import Any
 import pytest
 
 import zcluster
+from tests.polling import Polling
 from zcluster.metrics.collect import collect
 
 pytestmark = pytest.mark.slow
@@ -24,10 +24,9 @@ def shared() -> Iterator[zcluster.LocalCluster]:
 
 def await_node(cluster: zcluster.LocalCluster, holds: Callable[[dict[str, Any]], object]) -> None:
     """Gives up before the leader would drop a silent watch by itself."""
-    give_up = time.monotonic() + 18
+    polling = Polling(18)
     while not holds(node := cluster.status()["nodes"][0]):
-        assert time.monotonic() < give_up, node
-        time.sleep(0.01)
+        polling.pause(node)
 
 
 def test_closed_dropped_and_disconnected_watches_stop_counting(shared: zcluster.LocalCluster) -> None:

@@ -6,6 +6,7 @@ import threading
 import time
 
 import zcluster
+from tests.depth import PACE_S
 
 WATCHDOG_S = 60
 
@@ -26,7 +27,7 @@ class Writer(threading.Thread):
 
     def run(self) -> None:
         number = 0
-        while not self.stop.is_set():
+        while not self.stop.wait(PACE_S):
             number += 1
             try:
                 value = self.client.kv.append(self.key, b"%d;" % number, timeout=30)

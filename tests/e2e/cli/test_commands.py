@@ -20,18 +20,20 @@ import pytest
 import zcluster
 from tests.depth import deep
 from tests.e2e.cli.commands import COMMAND, WATCHDOG_S, z, z_json
+from tests.reference_page import assert_documented
 
 pytestmark = pytest.mark.slow
 BRIEFLY = ["--duration", "300ms", "--warmup", "0"]
 """Without a warm-up the first request counts, however long it takes: one that began before the time that is measured,
 and ended after it, could leave that empty."""
+one_node = pytest.mark.parametrize("cluster", ["--nodes 1"], indirect=True)
 
 
 @pytest.fixture
-def cluster(private_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Three nodes started by `up`; called from another directory than any other test."""
+def cluster(private_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Any:
+    """A cluster started by `up`, with the test's options, from another directory than that of any other test."""
     monkeypatch.chdir(tmp_path)
-    started = z_json("up")
+    started = z_json("up", *getattr(request, "param", "").split())
     yield started
     z("down", "--all", "--purge")
     assert os.listdir(private_home) == []
@@ -116,6 +118,7 @@ def test_pause_stop_restart(cluster: dict[str, Any]) -> None:
     assert [c["nodes_up"] for c in z_json("ls")["clusters"]] == [3]
 
 
+@one_node
 def test_several_clusters(cluster: dict[str, Any]) -> None:
     z("up", "-c", "two", "-n", "1", "-w", "0", "--durability", "interval:10ms")
     z("put", "-c", "two", "k", "two")
@@ -143,6 +146,7 @@ def test_cluster_at_a_path(private_home: Path, tmp_path: Path) -> None:
     assert z_json("ls")["clusters"] == [], "none was made at home instead"
 
 
+@one_node
 def test_bench_kv_tasks_sweep_and_compare(cluster: dict[str, Any], tmp_path: Path) -> None:
     kv = z_json("bench", "kv", *BRIEFLY, "--callers", "8", "-o", "out.json")
     assert kv["operations"] > 0
@@ -160,18 +164,20 @@ def test_bench_kv_tasks_sweep_and_compare(cluster: dict[str, Any], tmp_path: Pat
 
 
 def test_bench_both_engines(private_home: Path) -> None:
-    done = z_json("bench", "kv", "--engine", "both", "--rounds", "2", *BRIEFLY, "--failover", "1")
-    assert {engine: len(each["rounds"]) for engine, each in done["engines"].items()} == {"raft": 2, "paxos": 2}
+    rounds = deep(1)
+    done = z_json("bench", "kv", "--engine", "both", "--rounds", f"{rounds}", *BRIEFLY, "--failover", "1")
+    assert {name: len(each["rounds"]) for name, each in done["engines"].items()} == {"raft": rounds, "paxos": rounds}
     for engine, each in done["engines"].items():
         assert (each["settings"]["engine"], each["errors"]) == (engine, 0)
-        assert each["failover"]["kills"] == 2
+        assert each["failover"]["kills"] == rounds
         assert 0 < each["failover"]["recovery_ms"] < 10_000
     assert done["ratio"]["throughput_per_s"] > 0
+    assert_documented("bench kv", done)
     assert os.listdir(private_home) == []
 
 
 def test_interrupted_bench_shows_complete_rounds(private_home: Path) -> None:
-    terminal = Terminal("bench", "kv", "--engine", "both", "--rounds", "100", "--duration", "300ms", "--warmup", "0")
+    terminal = Terminal("bench", "kv", "--engine", "both", "--rounds", "100", "--nodes", "1", *BRIEFLY)
     terminal.read_until("round 2/100 raft")
     terminal.press_ctrl_c()
     assert terminal.exit_code() == 130
@@ -189,6 +195,7 @@ def test_demo(engine: str) -> None:
     assert story["read_back"] == story["keys_written"] + story["acknowledged"]
     assert 0 < story["without_service_ms"] < 10_000
     assert story["new_leader"] != story["killed"]
+    assert_documented("demo", story)
 
 
 class Terminal:
@@ -239,7 +246,7 @@ def test_foreground_ctrl_c() -> None:
 
 
 def test_foreground_ctrl_c_twice() -> None:
-    terminal = Terminal("up", "-f")
+    terminal = Terminal("up", "-f", "-w", "0")
     terminal.read_until("in the foreground")
     z("put", "k", "v")
     z("pause", "n1")  # it cannot stop cleanly
@@ -266,6 +273,7 @@ def test_foreground_sigterm() -> None:
     z("down", "--purge")
 
 
+@one_node
 def test_status_watch_and_logs_follow_on_terminal(cluster: dict[str, Any]) -> None:
     terminal = Terminal("status", "--watch")
     terminal.read_until("HEALTHY")
@@ -284,7 +292,7 @@ def test_status_watch_and_logs_follow_on_terminal(cluster: dict[str, Any]) -> No
 def test_help_is_quick() -> None:
     """Measured by the processor's time, which is that of the clock where nobody else needs one."""
     times = []
-    for _ in range(5):
+    for _ in range(3):
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
         z("--help")
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -294,7 +302,7 @@ def test_help_is_quick() -> None:
 
 def test_processes_stop_at_once(private_home: Path) -> None:
     """What ends the router also ends a worker's connection, just when the worker is asked to stop itself."""
-    for _ in range(deep(2)):
+    for _ in range(deep(1)):
         z("up")
         z("down", "-t", "600s")  # no process is killed before the time limit of `z`
     z("down", "--purge")

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -50,14 +49,6 @@ def cluster(home: Path) -> Iterator[Cluster]:
     started, _ = up("default", {})
     yield started
     started.down(2)
-
-
-def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
-    """For what nothing announces (a restart, say): look every few milliseconds."""
-    give_up = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < give_up, "it did not come true"
-        time.sleep(0.003)
 
 
 def kill_supervisor(cluster: Cluster) -> int:

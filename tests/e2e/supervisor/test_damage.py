@@ -12,7 +12,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.e2e.supervisor.conftest import pids, started_below, until
+from tests.e2e.supervisor.conftest import pids, started_below
+from tests.polling import until
 from zcluster import config
 from zcluster.admin import access
 from zcluster.admin.cluster import Cluster

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from tests.polling import Polling
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.faults import OneOrBoth
 from zcluster.admin.local import LocalCluster
@@ -25,13 +26,13 @@ Event = dict[str, Any]
 
 def wait_event(cluster: Cluster, matches: Callable[[Event], bool], after_ns: int) -> Event:
     """The first such event after a moment; events are written beside service, so a little later."""
-    give_up = time.monotonic() + 30
+    polling = Polling(30)
     while True:
-        for event in cluster.events():
-            if event["monotonic_ns"] >= after_ns and matches(event):
+        events = [event for event in cluster.events() if event["monotonic_ns"] >= after_ns]
+        for event in events:
+            if matches(event):
                 return event
-        assert time.monotonic() < give_up, [e for e in cluster.events() if e["monotonic_ns"] >= after_ns]
-        time.sleep(0.02)
+        polling.pause(events)
 
 
 def is_event(name: str, node: str | None = None) -> Callable[[Event], bool]:

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.supervisor.conftest import COMMANDS, kill_supervisor, pids, started_below, until
+from tests.e2e.supervisor.conftest import COMMANDS, kill_supervisor, pids, started_below
+from tests.polling import until
 from zcluster.admin.local import LocalCluster
 from zcluster.errors import Conflict, InvalidInput
 

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.supervisor.conftest import pids, started_below, until
+from tests.e2e.supervisor.conftest import pids, started_below
+from tests.polling import until
 from zcluster import config
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import clusters, down, up

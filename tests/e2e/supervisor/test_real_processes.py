@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.supervisor.conftest import pids, started_below, until
+from tests.e2e.supervisor.conftest import pids, started_below
 from tests.e2e.supervisor.test_local import assert_nothing_left, end, line_of, script
+from tests.polling import until
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import up
 from zcluster.admin.local import LocalCluster

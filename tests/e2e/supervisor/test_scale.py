@@ -19,8 +19,9 @@ import pytest
 
 import zcluster
 from tests.e2e.judging import STEADY_MS
-from tests.e2e.supervisor.conftest import kill_supervisor, until
+from tests.e2e.supervisor.conftest import kill_supervisor
 from tests.e2e.writers import Writer
+from tests.polling import until
 from zcluster import config
 from zcluster.admin.access import Control
 from zcluster.admin.cluster import Cluster, Node, OnSteps

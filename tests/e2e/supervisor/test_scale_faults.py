@@ -14,9 +14,10 @@ import zcluster
 from tests.e2e.judging import BOTH, assert_linearizable, both_engines
 from tests.e2e.links import Links
 from tests.e2e.running import home_of
-from tests.e2e.supervisor.conftest import kill_supervisor, until
+from tests.e2e.supervisor.conftest import kill_supervisor
 from tests.e2e.supervisor.test_scale import assert_settled, when
 from tests.e2e.test_links import LINKED
+from tests.polling import until
 from zcluster.chaos.traffic import Traffic
 from zcluster.status import ChangeStep
 from zcluster.system import control

@@ -14,7 +14,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.e2e.supervisor.conftest import kill_supervisor, pids, started_below, until
+from tests.e2e.supervisor.conftest import kill_supervisor, pids, started_below
+from tests.polling import until
 from zcluster.admin.access import Control
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import create
