@@ -1,65 +1,64 @@
-"""A feed in which followers read every post of the people they follow, once and in order.
+"""A feed in which followers get every post of the people they follow, once and in order.
 
-That holds although the cluster's leader is killed, and although Dora's phone is off for most of the day.
+Posts go to a stream, and a consumer group copies them to each follower's timeline. That holds although the cluster's
+leader is killed, and although one of the group's members fails in the middle of a batch.
 """
 
+import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple
+from contextlib import suppress
 
 import zcluster
+from zcluster.streams import Group
 
 FOLLOWS = {"ada": ["ben", "cleo"], "ben": ["ada"], "cleo": ["ada", "ben"], "dora": ["ada", "ben", "cleo"]}
 AUTHORS = ["ada", "ben", "cleo"]
-POSTS_A_DAY = 200
+POSTS = [f"thought {number}".encode() for number in range(200)]
 
 
-class Post(NamedTuple):
-    revision: int  # the store's revision rises with every change, so it orders the posts
-    author: str
-    text: str
+def write(author: str) -> None:
+    for text in POSTS:
+        posts.append(text, key=author)  # the key keeps each author's posts in order
 
 
-def write(author: str) -> list[Post]:
-    """Post all day long, then say good night. Return the posts."""
-    posts = []
-    for number in range(1, POSTS_A_DAY + 1):
-        text = f"thought {number}" if number < POSTS_A_DAY else "good night"
-        revision = client.kv.put(f"post/{author}/{number}", text.encode())
-        posts.append(Post(revision, author, text))
-    return posts
-
-
-def read(follower: str, since: int = 0, most: int | None = None) -> list[Post]:
-    """Read the posts after revision `since`, until all authors have said good night or `most` posts are read."""
-    timeline: list[Post] = []
-    awake = set(FOLLOWS[follower])
-    # A follower who missed 100,000 changes would get `Compacted` here, and would start from `kv.list("post/")`.
-    for key, value, revision in client.kv.watch("post/", since=since):
-        author = key.split("/")[1]
-        if value is None or author not in FOLLOWS[follower]:
-            continue
-        timeline.append(Post(revision, author, value.decode()))
-        if value == b"good night":
-            awake.remove(author)
-        if not awake or len(timeline) == most:
-            break
-    return timeline
+def deliver(member: Group, *, crashes: bool = False) -> None:
+    """Copy posts to the timelines of their authors' followers."""
+    with member:
+        for batch in member:
+            with batch.transaction() as step:  # the appends and the commit happen together, or not at all
+                for follower, followed in FOLLOWS.items():
+                    wanted = [(post.key, post.value) for post in batch if post.key in followed]
+                    client.stream(f"timeline/{follower}").append_all(wanted, transaction=step)
+                if crashes:
+                    raise ConnectionError
 
 
 with zcluster.LocalCluster(nodes=3, workers=0) as cluster, cluster.connect() as client:
-    with ThreadPoolExecutor(len(FOLLOWS) + len(AUTHORS)) as people:
-        readers = {name: people.submit(read, name) for name in ("ada", "ben", "cleo")}
-        writers = [people.submit(write, name) for name in AUTHORS]
+    posts = client.stream("posts")
+    members = [posts.group("delivery", partitions=4) for _ in range(2)]
+    with ThreadPoolExecutor(len(AUTHORS) + len(members)) as threads:
+        writers = [threads.submit(write, author) for author in AUTHORS]
+        with suppress(ConnectionError):
+            deliver(members[0], crashes=True)
+        print("a member failed in the middle of a batch")
 
-        before = read("dora", most=50)  # then her phone is off
-        print(f"{cluster.kill('leader')[0]} killed while people post")
-        posts = sorted(post for writer in writers for post in writer.result())
-        after = read("dora", since=before[-1].revision)  # she resumes where she left off
+        deliveries = [threads.submit(deliver, member) for member in members]
+        try:
+            print(f"{cluster.kill('leader')[0]} killed while people post")
+            for writer in writers:
+                writer.result()
+            while members[0].lag() > 0 and not any(delivery.done() for delivery in deliveries):
+                time.sleep(0.05)
+        finally:
+            for member in members:
+                member.stop()
+    for delivery in deliveries:
+        delivery.result()
+    timelines = {follower: list(client.stream(f"timeline/{follower}").read()) for follower in FOLLOWS}
 
-    timelines = {name: reader.result() for name, reader in readers.items()}
-    timelines["dora"] = before + after
-
-for name, timeline in timelines.items():
-    print(f"{name:>4} follows {' and '.join(FOLLOWS[name])}: {len(timeline)} posts")
-    assert timeline == [post for post in posts if post.author in FOLLOWS[name]]
-print(f"All followers read every post once and in order. Dora caught up on {len(after)} of {len(posts)}.")
+for follower, timeline in timelines.items():
+    print(f"{follower:>4} follows {' and '.join(FOLLOWS[follower])}: {len(timeline)} posts")
+    for author in AUTHORS:
+        expected = POSTS if author in FOLLOWS[follower] else []
+        assert [post.value for post in timeline if post.key == author] == expected
+print("All followers got every post once and in order.")

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
     ("example", "guard", "instead"),
     [
         ("shop.py", 'sale.compare(f"stock/{thing}", b"%d" % stock[thing])', HESITATE),
-        ("feed.py", "since=before[-1].revision", "since=before[0].revision"),
+        ("feed.py", "wanted, transaction=step", "wanted"),
         ("scheduler.py", "election.transaction()", "client.kv.transaction()"),
         ("visits.py", 'day.compare(f"counted/{log.stem}", None)', "pass"),
     ],

@@ -15,6 +15,7 @@ segment*, which the node writes, checks, transfers and backs up (`zcluster.owned
                 feature      registers these
 
     client      blocking     `Stream` and `Reader`; `aio` has their async twins
+                groups       consumer groups, a package with a manual of its own
                 handle       the logic that both share; `arguments` has the checks
                 backend      the interface to a system that holds streams; `cluster` is a zcluster cluster's
 
@@ -29,13 +30,34 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from zcluster.streams.aio import AsyncReader, AsyncStream
     from zcluster.streams.blocking import Reader, Stream
+    from zcluster.streams.groups.aio import AsyncBatch, AsyncGroup
+    from zcluster.streams.groups.blocking import Batch, Group
+    from zcluster.streams.groups.info import GroupInfo
     from zcluster.streams.records import Page, Record, StreamInfo
 
-__all__ = ["AsyncReader", "AsyncStream", "Page", "Reader", "Record", "Stream", "StreamInfo"]
+__all__ = [
+    "AsyncBatch",
+    "AsyncGroup",
+    "AsyncReader",
+    "AsyncStream",
+    "Batch",
+    "Group",
+    "GroupInfo",
+    "Page",
+    "Reader",
+    "Record",
+    "Stream",
+    "StreamInfo",
+]
 
 _MODULES = {
+    "AsyncBatch": "groups.aio",
+    "AsyncGroup": "groups.aio",
     "AsyncReader": "aio",
     "AsyncStream": "aio",
+    "Batch": "groups.blocking",
+    "Group": "groups.blocking",
+    "GroupInfo": "groups.info",
     "Page": "records",
     "Reader": "blocking",
     "Record": "records",

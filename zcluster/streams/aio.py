@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Generator, Iterable
+from contextlib import suppress
 from datetime import datetime
 from types import EllipsisType
 from typing import Any, Generic, Self, TypeVar, overload
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.coordination.steps import run_async
+from zcluster.errors import NotSupported
 from zcluster.streams.arguments import Item, checked_retention
+from zcluster.streams.groups.admin import delete_orphans, stream_groups
+from zcluster.streams.groups.aio import AsyncGroup
+from zcluster.streams.groups.info import GroupInfo
+from zcluster.streams.groups.member import Options
 from zcluster.streams.handle import BaseReader, BaseStream
 from zcluster.streams.records import NO_STREAM, Page, Record, StreamInfo
 
@@ -122,7 +128,27 @@ class AsyncStream(BaseStream):
 
     async def delete(self, *, timeout: float = 10) -> bool:
         """See Stream.delete."""
-        return await run_async(None, self.backend.delete(self.name, timeout))
+        existed = await run_async(None, self.backend.delete(self.name, timeout))
+        with suppress(NotSupported):
+            await run_async(self.client.kv, delete_orphans(self.backend, self.name))
+        return existed
+
+    def group(
+        self,
+        name: str,
+        *,
+        partitions: int | None = None,
+        attempts: int = 3,
+        dead_letters: str | None = None,
+        batch_size: int = 256,
+        ttl: float = 10,
+    ) -> AsyncGroup:
+        """See Stream.group."""
+        return AsyncGroup(self, name, Options(partitions, attempts, dead_letters, batch_size, ttl))
+
+    async def groups(self) -> list[GroupInfo]:
+        """See Stream.groups."""
+        return await run_async(self.client.kv, stream_groups(self.backend, self.name))
 
 
 class AsyncReader(BaseReader):

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import datetime
 from types import EllipsisType
 from typing import Self, overload
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.coordination.steps import run
+from zcluster.errors import NotSupported
 from zcluster.streams.arguments import Item, checked_retention
+from zcluster.streams.groups.admin import delete_orphans, stream_groups
+from zcluster.streams.groups.blocking import Group
+from zcluster.streams.groups.info import GroupInfo
+from zcluster.streams.groups.member import Options
 from zcluster.streams.handle import BaseReader, BaseStream
 from zcluster.streams.records import NO_STREAM, Page, Record, StreamInfo
 
@@ -146,11 +152,39 @@ class Stream(BaseStream):
         return run(None, self._trim(before, timeout))
 
     def delete(self, *, timeout: float = 10) -> bool:
-        """Delete the stream with its records and its retention, and return whether it existed.
+        """Delete the stream with its records, retention and groups, and return whether it existed.
 
         The next append creates a new stream, whose offsets start at 0. Readers of the old one get Compacted.
         """
-        return run(None, self.backend.delete(self.name, timeout))
+        existed = run(None, self.backend.delete(self.name, timeout))
+        with suppress(NotSupported):  # a client without a store has no groups
+            run(self.client.kv, delete_orphans(self.backend, self.name))
+        return existed
+
+    def group(
+        self,
+        name: str,
+        *,
+        partitions: int | None = None,
+        attempts: int = 3,
+        dead_letters: str | None = None,
+        batch_size: int = 256,
+        ttl: float = 10,
+    ) -> Group:
+        """Return a handle of a consumer group, which its first use creates. See docs/consumer-groups.md.
+
+        Args:
+            partitions: How many members can work at once. By default the group's own number, or 1 for a new group.
+            attempts: How often a record may fail before it goes to `dead_letters`, or is reported as blocking.
+            dead_letters: The name of the stream for such records. Without one, they are retried until they succeed.
+            batch_size: The most records in a batch.
+            ttl: The seconds after this program's death until other members get its partitions.
+        """
+        return Group(self, name, Options(partitions, attempts, dead_letters, batch_size, ttl))
+
+    def groups(self) -> list[GroupInfo]:
+        """Describe the stream's consumer groups, in the order of their names."""
+        return run(self.client.kv, stream_groups(self.backend, self.name))
 
 
 class Reader(BaseReader):

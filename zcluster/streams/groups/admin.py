@@ -1,0 +1,194 @@
+"""Recipes (`coordination.steps`) that act on a whole group, whether or not the caller is one of its members.
+
+Each reads the group's keys before it describes the stream. Stream ids never come back, so a group whose id differs from
+the later description certainly belongs to a deleted stream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from typing import Any, Final, Literal
+
+from zcluster.client.lookup import random_number
+from zcluster.coordination.steps import CALL_S, Steps
+from zcluster.errors import Conflict, InvalidInput
+from zcluster.streams.backend import StreamBackend
+from zcluster.streams.groups.info import GroupInfo, describe
+from zcluster.streams.groups.layout import ROOT, GroupState, Keys, Settings, encode, group_states, stream_prefix
+from zcluster.streams.records import StreamInfo, compacted
+
+SeekTarget = int | datetime | Literal["start", "end"]
+DELETED_AT_ONCE: Final = 100
+"""Keys in one transaction; etcd allows 128 operations."""
+
+
+def _list(prefix: str) -> Steps[dict[str, bytes]]:
+    return dict((yield lambda kv, seconds: kv.list(prefix, timeout=seconds)))
+
+
+def read_state(keys: Keys) -> Steps[GroupState]:
+    return GroupState(keys, (yield from _list(keys.prefix)))
+
+
+def open_group(backend: StreamBackend, keys: Keys, partitions: int | None) -> Steps[GroupState]:
+    """Create the stream and the group if needed, and give the group this number of partitions.
+
+    Raises: Conflict, if the number differs and the group has members.
+    """
+    while True:
+        state = yield from read_state(keys)
+        stream = yield from _existing_stream(backend, keys)
+        if not state.belongs_to(stream.id):
+            yield from _create(backend, state, stream, partitions or 1)
+        elif partitions in (None, state.settings.partitions):
+            return state
+        else:
+            _check_stopped(state, f"change its partitions from {state.settings.partitions} to {partitions}")
+            yield from _replace(backend, state, state.repartitioned(partitions or 1, random_number()))
+
+
+def _existing_stream(backend: StreamBackend, keys: Keys) -> Steps[StreamInfo]:
+    stream = yield from backend.info(keys.stream, CALL_S)
+    return stream if stream.exists else (yield from backend.configure(keys.stream, {}, CALL_S))
+
+
+def _create(backend: StreamBackend, state: GroupState, stream: StreamInfo, partitions: int) -> Steps[None]:
+    settings = _starting_at(stream, stream.first, partitions)
+    if (yield from _replace(backend, state, settings)):
+        # Until this write, `until_consumed` did not wait for the group, so the stream's start may have moved.
+        later = yield from backend.info(stream.name, CALL_S)
+        if later.id == stream.id and later.first > stream.first:
+            created = GroupState(state.keys, {**state.values, state.keys.settings: encode(settings)})
+            yield from _replace(backend, created, _starting_at(later, later.first, partitions))
+
+
+def _starting_at(stream: StreamInfo, offset: int, partitions: int) -> Settings:
+    return Settings(stream.id, random_number(), partitions, start=offset, done=offset)
+
+
+def _replace(backend: StreamBackend, state: GroupState, settings: Settings) -> Steps[bool]:
+    """Store new settings, unless they have changed or a member has joined since `state` was read."""
+    keys = state.keys
+
+    def write(kv: Any, seconds: float) -> Any:
+        transaction = _if_unchanged(kv, state)
+        transaction.put(keys.settings, encode(settings))
+        backend.release(transaction, keys.stream, keys.group)
+        for number in range(settings.partitions):
+            backend.hold(transaction, keys.stream, settings.stream_id, keys.group, number, settings.start)
+        return transaction.commit(seconds)
+
+    return bool((yield write))
+
+
+def _if_unchanged(kv: Any, state: GroupState) -> Any:
+    transaction = kv.transaction()
+    for key in (state.keys.settings, state.keys.joined):
+        transaction.compare(key, state.values.get(key))
+    return transaction
+
+
+def _check_stopped(state: GroupState, action: str) -> None:
+    if state.members:
+        names = ", ".join(sorted({member.name for member in state.members.values()}))
+        raise Conflict(
+            f"{state.keys} has members: {names}. Close them before you {action}; a member that was killed counts "
+            "until its ttl has passed"
+        )
+
+
+def seek(backend: StreamBackend, keys: Keys, target: SeekTarget, partitions: int | None) -> Steps[int]:
+    """Move all partitions to one offset, and return it. A missing group is created with `partitions`.
+
+    Raises: Compacted, if the stream does not have that offset.
+    """
+    while True:
+        state = yield from read_state(keys)
+        stream = yield from _existing_stream(backend, keys)
+        if isinstance(target, datetime):
+            offset = (yield from backend.fetch(keys.stream, target, stream.id, 0, CALL_S)).start
+        elif isinstance(target, str):
+            offset = stream.first if target == "start" else stream.end
+        elif stream.first <= target <= stream.end:
+            offset = target
+        else:
+            raise compacted(keys.stream, target, stream.first, stream.end)
+        count = state.settings.partitions if state.belongs_to(stream.id) else partitions or 1
+        if (yield from _replace(backend, state, _starting_at(stream, offset, count))):
+            return offset
+
+
+def delete(backend: StreamBackend, keys: Keys) -> Steps[bool]:
+    """Delete a group, and return whether it existed. Raises: Conflict, if it has members."""
+    while True:
+        state = yield from read_state(keys)
+        existed = state.belongs_to((yield from backend.info(keys.stream, CALL_S)).id)
+        if existed:
+            _check_stopped(state, "delete it")
+        if (yield from _erase(backend, state)):
+            return existed
+
+
+def delete_orphans(backend: StreamBackend, stream: str) -> Steps[None]:
+    """Delete the groups that belonged to deleted streams of this name."""
+    states = group_states((yield from _list(stream_prefix(stream))))
+    if states:
+        stream_id = (yield from backend.info(stream, CALL_S)).id
+        for state in states:
+            if not state.belongs_to(stream_id):
+                yield from _erase(backend, state)
+
+
+def _erase(backend: StreamBackend, state: GroupState) -> Steps[bool]:
+    """Delete the settings, which ends the group, and then its other keys unless it has been created again."""
+    keys = state.keys
+
+    def end(kv: Any, seconds: float) -> Any:
+        transaction = _if_unchanged(kv, state)
+        transaction.delete(keys.settings)
+        backend.release(transaction, keys.stream, keys.group)
+        return transaction.commit(seconds)
+
+    def clean(leftovers: list[str], kv: Any, seconds: float) -> Any:
+        transaction = kv.transaction()
+        transaction.compare(keys.settings, None)
+        for key in leftovers:
+            transaction.delete(key)
+        return transaction.commit(seconds)
+
+    if not (yield end):
+        return False
+    leftovers = list(state.values)
+    for start in range(0, len(leftovers), DELETED_AT_ONCE):
+        yield partial(clean, leftovers[start : start + DELETED_AT_ONCE])
+    return True
+
+
+def group_info(backend: StreamBackend, keys: Keys) -> Steps[GroupInfo]:
+    state = yield from read_state(keys)
+    return describe(state, (yield from backend.info(keys.stream, CALL_S)))
+
+
+def stream_groups(backend: StreamBackend, stream: str) -> Steps[list[GroupInfo]]:
+    """Describe the groups of one stream, in the order of their names."""
+    values = yield from _list(stream_prefix(stream))
+    return _describe_all(values, [(yield from backend.info(stream, CALL_S))])[stream]
+
+
+def all_groups(streams: Iterable[StreamInfo]) -> Steps[dict[str, list[GroupInfo]]]:
+    """Describe the groups of these streams with one listing. The result has an entry for each stream's name."""
+    return _describe_all((yield from _list(ROOT)), streams)
+
+
+def _describe_all(values: dict[str, bytes], streams: Iterable[StreamInfo]) -> dict[str, list[GroupInfo]]:
+    by_name = {stream.name: stream for stream in streams}
+    groups: dict[str, list[GroupInfo]] = {name: [] for name in by_name}
+    for state in group_states(values):
+        stream = by_name.get(state.keys.stream)
+        with suppress(InvalidInput):  # a foreign value must not hide the other groups; this group's calls report it
+            if stream is not None and state.belongs_to(stream.id):
+                groups[stream.name].append(describe(state, stream))
+    return groups

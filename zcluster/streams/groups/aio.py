@@ -1,0 +1,114 @@
+"""`AsyncGroup` and `AsyncBatch`: a member of a consumer group, for a task of an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from types import TracebackType
+from typing import Self, TypeVar
+
+from zcluster.client.kv.transaction import AsyncTransaction
+from zcluster.coordination.arguments import checked_timeout
+from zcluster.coordination.steps import Steps, run_async
+from zcluster.errors import Closed
+from zcluster.streams.groups import admin
+from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
+from zcluster.streams.groups.info import GroupInfo
+
+T = TypeVar("T")
+
+
+class AsyncBatch(BaseBatch["AsyncGroup"]):
+    """See Batch."""
+
+    async def commit(self, timeout: float = 10) -> None:
+        """See Batch.commit."""
+        if not self._delivery.committed:
+            async with self.transaction(timeout):
+                pass
+
+    @asynccontextmanager
+    async def transaction(self, timeout: float = 10) -> AsyncIterator[AsyncTransaction]:
+        """See Batch.transaction. Use it with `async with`."""
+        with self._committing(timeout) as commit:
+            yield commit.transaction
+            await self._group._run(self._member.finish(self._delivery, commit, timeout))
+
+
+class AsyncGroup(BaseGroup):
+    """See Group. The event loop keeps the member's lease alive, so do not block it for as long as the `ttl`.
+
+    >>> async with orders.group("billing") as group:           # doctest: +SKIP
+    ...     async for batch in group:
+    ...         await batch.commit()
+    """
+
+    def _reset(self) -> None:
+        super()._reset()
+        self._lock = asyncio.Lock()
+
+    async def _run(self, steps: Steps[T], deadline: float = math.inf) -> T:
+        async with self._lock:
+            return await run_async(self._stream.client.kv, steps, deadline)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> AsyncBatch:
+        if (batch := await self._next(math.inf)) is None:
+            raise StopAsyncIteration
+        return batch
+
+    async def next(self, timeout: float | None = None) -> AsyncBatch:
+        """See Group.next. A call that is cancelled loses nothing."""
+        if (batch := await self._next(checked_timeout(timeout))) is None:
+            raise self._stopped_error()
+        return batch
+
+    async def _next(self, timeout: float) -> AsyncBatch | None:
+        member = self._own_member()
+        delivery = await self._run(member.next_batch(timeout, self._is_stopped), time.monotonic() + timeout)
+        if delivery is None:
+            await self.close()
+            return None
+        return AsyncBatch(self, member, delivery)
+
+    async def seek(self, target: admin.SeekTarget) -> int:
+        """See Group.seek."""
+        return await run_async(self._stream.client.kv, self._own_member().seek(checked_target(target)))
+
+    async def info(self) -> GroupInfo:
+        """See Group.info."""
+        return await run_async(self._stream.client.kv, admin.group_info(self._stream.backend, self._keys))
+
+    async def lag(self) -> int:
+        """See Group.lag."""
+        return (await self.info()).lag
+
+    async def delete(self) -> bool:
+        """See Group.delete."""
+        await self.close()
+        return await run_async(self._stream.client.kv, admin.delete(self._stream.backend, self._keys))
+
+    async def close(self) -> None:
+        """See Group.close."""
+        await self._close(None)
+
+    async def _close(self, error: BaseException | None) -> None:
+        member = self._own_member()
+        self.stop()
+        with suppress(Closed):
+            await self._run(member.leave(error), time.monotonic() + self._options.ttl)
+
+    async def __aenter__(self) -> Self:
+        await self._run(self._reopen())
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not isinstance(error, GeneratorExit):  # a coroutine that is being destroyed cannot await
+            await self._close(error)

@@ -1,0 +1,149 @@
+"""`Group` and `Batch`: a member of a consumer group, for a thread."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from types import TracebackType
+from typing import Self, TypeVar
+
+from zcluster.client.kv.transaction import Transaction
+from zcluster.coordination.arguments import checked_timeout
+from zcluster.coordination.steps import Steps, run
+from zcluster.errors import Closed
+from zcluster.streams.groups import admin
+from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
+from zcluster.streams.groups.info import GroupInfo
+
+T = TypeVar("T")
+
+
+class Batch(BaseBatch["Group"]):
+    """Records of one partition, in order. A batch is a sequence of `Record`, and is never empty.
+
+    Commit it before you ask the group for the next one. Otherwise it counts as failed, and its records come again.
+    """
+
+    def commit(self, timeout: float = 10) -> None:
+        """Mark the records as processed. Does nothing if the batch is already committed.
+
+        Raises: LeaseExpired, if this member has lost the partition. Unknown or NoQuorum, as `kv.put` does; it is safe
+            to call again.
+        """
+        if not self._delivery.committed:
+            with self.transaction(timeout):
+                pass
+
+    @contextmanager
+    def transaction(self, timeout: float = 10) -> Iterator[Transaction]:
+        """Give a `with` block a transaction of the store that also commits this batch, when the block ends.
+
+        Its writes are applied exactly once for these records. If the block raises an exception, nothing is written.
+
+        Raises: As `commit` and `Transaction.commit` do. Conflict, if a comparison that the block added does not hold.
+        """
+        with self._committing(timeout) as commit:
+            yield commit.transaction
+            self._group._run(self._member.finish(self._delivery, commit, timeout))
+
+
+class Group(BaseGroup):
+    """A consumer group, from `Stream.group`. Iterating over it makes this object a member, and yields batches.
+
+    >>> with orders.group("billing", partitions=4) as group:   # doctest: +SKIP
+    ...     for batch in group:
+    ...         with batch.transaction() as step:
+    ...             step.increment("billed", len(batch))
+
+    One thread at a time may consume; any thread may call `stop` or `close`. A pickled or forked copy is a new member.
+    """
+
+    def _reset(self) -> None:
+        super()._reset()
+        self._lock = threading.RLock()
+        self._is_running = False
+
+    def _run(self, steps: Steps[T], deadline: float = math.inf) -> T:
+        """Carry out a recipe of the member."""
+        with self._lock:
+            self._is_running = True
+            try:
+                return run(self._stream.client.kv, steps, deadline)
+            finally:
+                self._is_running = False
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Batch:
+        if (batch := self._next(math.inf)) is None:
+            raise StopIteration
+        return batch
+
+    def next(self, timeout: float | None = None) -> Batch:
+        """Return the next batch, waiting at most `timeout` seconds (None: no limit; 0: only what is there).
+
+        Raises: Timeout, which leaves the group open. Closed, after `stop` or `close`. Compacted, if the stream has
+            dropped records that the group has not read, or was deleted; call `seek` to go on.
+        """
+        if (batch := self._next(checked_timeout(timeout))) is None:
+            raise self._stopped_error()
+        return batch
+
+    def _next(self, timeout: float) -> Batch | None:
+        member = self._own_member()
+        delivery = self._run(member.next_batch(timeout, self._is_stopped), time.monotonic() + timeout)
+        if delivery is None:
+            self.close()
+            return None
+        return Batch(self, member, delivery)
+
+    def seek(self, target: admin.SeekTarget) -> int:
+        """Move the whole group to an offset, a time, "start" or "end", and return the offset.
+
+        Running members follow within a second, and the batches that they have in hand cannot be committed. A group that
+        does not exist is created.
+
+        Raises: Compacted, if the stream does not have that offset.
+        """
+        return run(self._stream.client.kv, self._own_member().seek(checked_target(target)))
+
+    def info(self) -> GroupInfo:
+        """Describe the group: its lag, members, partitions, and the records that block it."""
+        return run(self._stream.client.kv, admin.group_info(self._stream.backend, self._keys))
+
+    def lag(self) -> int:
+        """Return the number of records that the group has not committed."""
+        return self.info().lag
+
+    def delete(self) -> bool:
+        """Close this member, delete the group's offsets, and return whether the group existed.
+
+        Raises: Conflict, if the group has other members.
+        """
+        self.close()
+        return run(self._stream.client.kv, admin.delete(self._stream.backend, self._keys))
+
+    def close(self) -> None:
+        """Leave the group, so that other members get this one's partitions at once. Commits nothing. Idempotent."""
+        self._close(None)
+
+    def _close(self, error: BaseException | None) -> None:
+        member = self._own_member()
+        self.stop()
+        with self._lock, suppress(Closed):
+            if not self._is_running:  # a signal handler may have interrupted a recipe
+                self._run(member.leave(error), time.monotonic() + self._options.ttl)
+
+    def __enter__(self) -> Self:
+        """Create the stream and the group if needed. Raises: Conflict, if a running group has other `partitions`."""
+        self._run(self._reopen())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._close(error)

@@ -1,0 +1,88 @@
+"""The description of a group, for programs, the command line, the dashboard and the metrics."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from zcluster.streams.groups.layout import GroupState, Position
+from zcluster.streams.groups.partition import DIED
+from zcluster.streams.records import StreamInfo
+
+
+class PartitionInfo(NamedTuple):
+    """One partition of a group.
+
+    Attributes:
+        offset: All of the partition's records below this offset are committed.
+        member: The name of the member that holds it, or None.
+    """
+
+    number: int
+    offset: int
+    member: str | None
+
+
+class Blocked(NamedTuple):
+    """A record that has used up its attempts. Its partition waits until it is committed or goes to the dead letters.
+
+    Attributes:
+        attempts: How often it has failed.
+        error: The reason for its last failure.
+    """
+
+    partition: int
+    offset: int
+    attempts: int
+    error: str
+
+
+class GroupInfo(NamedTuple):
+    """The description of a consumer group.
+
+    Attributes:
+        lag: The number of records that the group has not committed. If `compacted`, at most those that are left.
+        offset: The group has committed all records below this offset.
+        members: The names of the live members: each one's program and process id.
+        compacted: The stream has dropped records that the group has not read. Members raise Compacted until a `seek`.
+    """
+
+    name: str
+    stream: str
+    lag: int
+    offset: int
+    members: list[str]
+    partitions: list[PartitionInfo]
+    blocked: list[Blocked]
+    compacted: bool
+
+
+def describe(state: GroupState, stream: StreamInfo) -> GroupInfo:
+    """Describe a group. One that does not exist on this stream has no partitions, and all records ahead of it."""
+    if not state.belongs_to(stream.id):
+        return GroupInfo(state.keys.group, stream.name, stream.end - stream.first, stream.first, [], [], [], False)
+    names: dict[int | None, str] = {member_id: member.name for member_id, member in state.members.items()}
+    blocked = (
+        _blocked(number, position, has_holder=state.holders[number] is not None)
+        for number, position in enumerate(state.positions)
+    )
+    return GroupInfo(
+        name=state.keys.group,
+        stream=stream.name,
+        lag=max(0, stream.end - max(state.done, stream.first)),  # the stream's description may be the older one
+        offset=min(state.offsets),
+        members=sorted(names.values()),
+        partitions=[
+            PartitionInfo(number, offset, names.get(state.holders[number]))
+            for number, offset in enumerate(state.offsets)
+        ],
+        blocked=[record for record in blocked if record is not None],
+        compacted=min(state.offsets) < stream.first,
+    )
+
+
+def _blocked(number: int, position: Position, *, has_holder: bool) -> Blocked | None:
+    undecided = position.running and has_holder
+    if position.tries - undecided < 1 or position.attempts - undecided < position.limit:
+        return None
+    error = DIED if position.running and not has_holder else position.error
+    return Blocked(number, position.offset, position.attempts - undecided, error)

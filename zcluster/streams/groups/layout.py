@@ -1,0 +1,227 @@
+"""The keys of a group, and what their values mean. All values are JSON.
+
+    zcluster/streams/STREAM/GROUP/settings       Settings; replaced by a seek and by a new number of partitions
+                                  position/N     Position of partition N
+                                  holder/N       Holder of partition N, bound to that member's lease
+                                  member/ID      Presence of a member, bound to its lease
+                                  joined         the id of the member that joined last
+
+A position counts only if it has the generation of the settings, so one write moves all partitions. Comparing `joined`
+proves that a stopped group has stayed stopped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import cached_property
+from typing import Final, TypeVar
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from zcluster.checksum import crc32
+from zcluster.errors import InvalidInput
+from zcluster.streams.records import Record
+
+T = TypeVar("T")
+ROOT: Final = "zcluster/streams/"
+
+
+class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The part of a group's state that is common to its partitions.
+
+    Attributes:
+        stream_id: The group ends with this stream. Another stream of the same name has no groups at first.
+        generation: A random number that changes with every change of the settings.
+        start: The offset of each partition that has no position of this generation.
+        done: The records that were committed or skipped before this generation, counted from offset 0.
+        earlier: The offsets of the partitions before their number changed. Records below them are committed.
+    """
+
+    stream_id: int
+    generation: int
+    partitions: int
+    start: int
+    done: int
+    earlier: tuple[tuple[int, ...], ...] = ()
+
+
+class Position(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The progress of one partition.
+
+    Attributes:
+        offset: All of the partition's records below this offset are committed.
+        done: The number of records that the partition has committed in this generation.
+        held: A member has taken the partition and not given it up. Without a holder, that member has died.
+        suspect_until: The records below this offset were in a batch that failed.
+        tries: How often the record at `offset` was handed out alone.
+        running: The last of these tries has no known outcome yet.
+        limit: The `attempts` of the member that made the last try.
+        error: The reason for the last failure.
+    """
+
+    generation: int
+    offset: int
+    done: int = 0
+    held: bool = False
+    suspect_until: int = 0
+    tries: int = 0
+    running: bool = False
+    limit: int = 0
+    error: str = ""
+
+    @property
+    def attempts(self) -> int:
+        """The attempts of the record at `offset`, including the one in a batch that failed."""
+        return self.tries + (self.offset < self.suspect_until)
+
+
+class Holder(msgspec.Struct, frozen=True):
+    """The member that holds a partition. `serial` differs each time that this member takes a partition."""
+
+    member: int
+    serial: int
+
+
+class Presence(msgspec.Struct, frozen=True):
+    """A live member. It raises `requests` each time that it asks the others for partitions."""
+
+    name: str
+    requests: int = 0
+
+
+encode: Final = msgspec.json.Encoder().encode
+
+
+def stream_prefix(stream: str) -> str:
+    """The prefix of the keys of all groups of a stream."""
+    return f"{ROOT}{quote(stream, safe='')}/"
+
+
+class Keys:
+    """The names of one group's keys.
+
+    >>> Keys("shop/orders", "billing").position(2)
+    'zcluster/streams/shop%2Forders/billing/position/2'
+    """
+
+    def __init__(self, stream: str, group: str) -> None:
+        self.stream = stream
+        self.group = group
+        self.prefix = f"{stream_prefix(stream)}{quote(group, safe='')}/"
+        self.settings = self.prefix + "settings"
+        self.joined = self.prefix + "joined"
+
+    def position(self, partition: int) -> str:
+        return f"{self.prefix}position/{partition}"
+
+    def holder(self, partition: int) -> str:
+        return f"{self.prefix}holder/{partition}"
+
+    def member(self, member_id: int) -> str:
+        return f"{self.prefix}member/{member_id}"
+
+    def __str__(self) -> str:
+        return f"group {self.group!r} of stream {self.stream!r}"
+
+
+class GroupState:
+    """One group's keys, read at one revision. Reading an attribute raises InvalidInput if a key holds a foreign value.
+
+    Attributes:
+        values: The values as they are stored, for comparisons.
+    """
+
+    def __init__(self, keys: Keys, values: Mapping[str, bytes]) -> None:
+        self.keys = keys
+        self.values = values
+
+    def _decode(self, key: str, kind: type[T]) -> T | None:
+        if (value := self.values.get(key)) is None:
+            return None
+        try:
+            return msgspec.json.decode(value, type=kind)
+        except msgspec.DecodeError as error:
+            raise InvalidInput(
+                f"the key {key!r} does not hold the state of {self.keys} ({error}); restore its value, or delete the "
+                f"keys with the prefix {self.keys.prefix!r} to start the group again"
+            ) from None
+
+    def belongs_to(self, stream_id: int) -> bool:
+        """Whether the group exists, and on this stream rather than on a deleted one of the same name."""
+        return self.keys.settings in self.values and self.settings.stream_id == stream_id
+
+    @cached_property
+    def settings(self) -> Settings:
+        settings = self._decode(self.keys.settings, Settings)
+        assert settings is not None, "check belongs_to first"
+        return settings
+
+    @cached_property
+    def members(self) -> dict[int, Presence]:
+        prefix = self.keys.prefix + "member/"
+        ids = [key.removeprefix(prefix) for key in self.values if key.startswith(prefix)]
+        return {int(id_): member for id_ in ids if id_.isdecimal() and (member := self._decode(prefix + id_, Presence))}
+
+    @cached_property
+    def holders(self) -> list[int | None]:
+        """The id of each partition's member."""
+        holders = (self._decode(self.keys.holder(number), Holder) for number in range(self.settings.partitions))
+        return [None if holder is None else holder.member for holder in holders]
+
+    @cached_property
+    def positions(self) -> list[Position]:
+        initial = Position(self.settings.generation, self.settings.start)
+        stored = (self._decode(self.keys.position(number), Position) for number in range(self.settings.partitions))
+        return [position if position and position.generation == initial.generation else initial for position in stored]
+
+    @cached_property
+    def done(self) -> int:
+        """The number of records that are committed or were skipped. The stream's end minus this is the lag."""
+        return self.settings.done + sum(position.done for position in self.positions)
+
+    @cached_property
+    def offsets(self) -> list[int]:
+        """The offset from which each partition must read.
+
+        A partition's position may trail behind records that are not its own. If the count shows that every record below
+        the highest position is committed, none of them needs to be read again.
+        """
+        offsets = [position.offset for position in self.positions]
+        highest = max(map(max, (offsets, *self.settings.earlier)))
+        return [highest] * len(offsets) if self.done == highest else offsets
+
+    def repartitioned(self, partitions: int, generation: int) -> Settings:
+        """Return settings with another number of partitions, under which exactly the same records are committed."""
+        start = min(self.offsets)
+        earlier = tuple(offsets for offsets in (*self.settings.earlier, tuple(self.offsets)) if max(offsets) > start)
+        return Settings(self.settings.stream_id, generation, partitions, start, self.done, earlier)
+
+
+def group_states(values: Mapping[str, bytes]) -> list[GroupState]:
+    """Sort a listing of keys below `ROOT` by group, in the order of the streams' and groups' names."""
+    groups: dict[tuple[str, str], dict[str, bytes]] = {}
+    for key, value in values.items():
+        match key.removeprefix(ROOT).split("/"):
+            case [stream, group, _, *_]:
+                groups.setdefault((unquote(stream), unquote(group)), {})[key] = value
+    return [GroupState(Keys(*names), groups[names]) for names in sorted(groups)]
+
+
+def split(records: list[Record], settings: Settings) -> list[list[Record]]:
+    """Sort records by partition, and drop those that were committed under an earlier number of partitions.
+
+    A record's partition is the CRC-32 of its key, or else its offset, modulo the number of partitions. Members must
+    agree on this, so it is part of the stored format.
+    """
+    if settings.partitions == 1 and not settings.earlier:
+        return [records]
+    spread: Iterable[tuple[Record, int]] = [
+        (record, record.offset if record.key is None else crc32(record.key.encode())) for record in records
+    ]
+    for offsets in settings.earlier:
+        spread = [(record, number) for record, number in spread if record.offset >= offsets[number % len(offsets)]]
+    partitions: list[list[Record]] = [[] for _ in range(settings.partitions)]
+    for record, number in spread:
+        partitions[number % settings.partitions].append(record)
+    return partitions

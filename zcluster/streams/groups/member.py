@@ -1,0 +1,462 @@
+"""One member of a group, as recipes (`coordination.steps`) that threads and event loops share.
+
+    join --> refresh --> fetch --> hand out a batch --> commit, or count a failure --> ... --> leave
+                ^  twice a second, between batches: balance, notice a seek, move past other partitions' records
+
+A member has at most one batch outstanding, and does nothing in the background but keep its lease alive.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zcluster.client.kv.pipeline import PipelineResult
+from zcluster.client.log import LOGGER
+from zcluster.coordination.claims import holder_name
+from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, call_seconds, is_outage
+from zcluster.errors import Busy, Compacted, Conflict, Error, InvalidInput, LeaseExpired, NotSupported, Timeout, Unknown
+from zcluster.streams.backend import StreamBackend
+from zcluster.streams.groups import admin
+from zcluster.streams.groups.balance import Balancer
+from zcluster.streams.groups.layout import GroupState, Holder, Keys, Position, Presence, Settings, encode, split
+from zcluster.streams.groups.partition import Partition
+from zcluster.streams.handle import StreamClient
+from zcluster.streams.records import NewRecords, Record, compacted
+
+REFRESH_S: Final = 0.5
+PARTITIONS_AT_ONCE: Final = 16
+"""Partitions in one transaction; etcd allows 128 operations."""
+ERROR_CHARACTERS_MAX: Final = 300
+NOT_COMMITTED: Final = "the consumer asked for the next batch without committing this one"
+
+
+class Options(NamedTuple):
+    """The arguments of `Stream.group`."""
+
+    partitions: int | None
+    attempts: int
+    dead_letters: str | None
+    batch_size: int
+    ttl: float
+
+
+@dataclass(eq=False)
+class Delivery:
+    """A batch that was handed out.
+
+    Attributes:
+        attempt: 1, plus the failed attempts of its records.
+        target: The partition's position once the batch is committed.
+        error: The last exception in the batch's transaction or commit.
+        lost: A commit has shown that the member lost the partition.
+    """
+
+    partition: Partition
+    records: list[Record]
+    attempt: int
+    target: Position
+    error: BaseException | None = None
+    committed: bool = False
+    lost: bool = False
+
+
+class Commit(NamedTuple):
+    """A transaction that commits a batch. `receipt` is the result of the operation that stores the position."""
+
+    transaction: Any
+    receipt: PipelineResult[int]
+
+
+def _is_failure(error: BaseException | None) -> bool:
+    """Whether an exception counts against the records, unlike an interrupt, an outage or a full cluster."""
+    return isinstance(error, Exception) and not (is_outage(error) or isinstance(error, Unknown | Busy))
+
+
+class Member:
+    """Not thread-safe: the handle runs one recipe at a time."""
+
+    def __init__(
+        self, client: StreamClient, keys: Keys, options: Options, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._client = client
+        self._keys = keys
+        self._options = options
+        self._clock = clock
+        self._state: GroupState | None = None  # as last read; None until the group is opened
+        self._lease: Any = None
+        self._balancer = Balancer()
+        self._held: dict[int, Partition] = {}  # the partition that was served last comes last
+        self._serial = 0
+        self._has_moved = False
+        self._refresh_at = -math.inf
+        self._outstanding: Delivery | None = None
+
+    @property
+    def _backend(self) -> StreamBackend:
+        return self._client.stream_backend
+
+    @property
+    def _settings(self) -> Settings:
+        assert self._state is not None
+        return self._state.settings
+
+    def open(self) -> Steps[None]:
+        """Create or repartition the group, without joining it."""
+        if self._state is None:
+            self._state = yield from admin.open_group(self._backend, self._keys, self._options.partitions)
+
+    def seek(self, target: admin.SeekTarget) -> Steps[int]:
+        """Move the group. This member then follows it, even to a new stream. May run beside the other recipes."""
+        offset = yield from admin.seek(self._backend, self._keys, target, self._options.partitions)
+        self._has_moved = True
+        return offset
+
+    # -- handing out batches ------------------------------------------------------------------------------------------
+    def next_batch(self, timeout: float, stop: Callable[[], bool]) -> Steps[Delivery | None]:
+        """Wait for a batch, also through outages. Return None once `stop()` is true. Raises: Timeout, Compacted."""
+        deadline = self._clock() + timeout
+        while not stop():
+            try:
+                if (delivery := (yield from self._turn(deadline))) is not None:
+                    return delivery
+            except Error as error:
+                if not (is_outage(error) or isinstance(error, Unknown | LeaseExpired)):
+                    raise
+                if self._clock() >= deadline:
+                    raise Timeout(f"no batch of {self._keys} arrived within {timeout:g} s: {error}") from error
+                yield Sleep(POLL_S)
+            else:
+                if self._clock() >= deadline:
+                    raise Timeout(f"no batch of {self._keys} arrived within {timeout:g} s; the group is still open")
+        return None
+
+    def _turn(self, deadline: float) -> Steps[Delivery | None]:
+        if self._has_moved:
+            self._has_moved = False
+            self._forget(self._held.values())
+            self._state = None
+        yield from self._settle()
+        yield from self.open()
+        if self._lease is None or not self._lease.alive:
+            yield from self._renew_lease()
+        while self._clock() >= self._refresh_at:
+            if (yield from self._refresh()):
+                break
+        if (ready := self._ready()) is None or ready.position.tries:  # retries must not starve the other partitions
+            yield from self._fetch(deadline)
+        while self._lease.alive and (partition := self._ready()) is not None:
+            if self._options.dead_letters is None or not partition.is_exhausted(self._options.attempts):
+                return (yield from self._hand_out(partition))
+            yield from self._dead_letter(partition, self._options.dead_letters)
+        return None
+
+    def _ready(self) -> Partition | None:
+        now = self._clock()
+        return next((held for held in self._held.values() if held.pending and held.retry_at <= now), None)
+
+    def _hand_out(self, partition: Partition) -> Steps[Delivery | None]:
+        records = partition.next_records(self._options.batch_size)
+        trying = partition.trying(self._options.batch_size, self._options.attempts)
+        if trying is not None and not (yield from self._store({partition: trying})):
+            return None
+        self._held[partition.number] = self._held.pop(partition.number)
+        attempt = 1 if trying is None else trying.attempts
+        self._outstanding = Delivery(partition, records, attempt, partition.committed(len(records)))
+        return self._outstanding
+
+    def _fetch(self, deadline: float) -> Steps[None]:
+        """Fetch a page for each partition with an empty buffer. Those at neighbouring offsets share a page."""
+        retries = [held.retry_at for held in self._held.values() if held.pending]
+        wait = max(0, min(deadline, self._refresh_at, *retries) - self._clock())
+        unserved = sorted((held for held in self._held.values() if not held.pending), key=lambda held: held.cursor)
+        if not unserved:
+            yield Sleep(wait)
+        elif unserved[0].cursor != unserved[-1].cursor:
+            wait = 0
+        while unserved:
+            first, settings = unserved[0], self._settings
+            try:
+                page = yield from self._backend.fetch(
+                    self._keys.stream, first.cursor, settings.stream_id, wait, call_seconds(deadline)
+                )
+            except Compacted as error:
+                yield from self._report_gap(first, error)
+                return
+            records = split(page.records, settings)
+            for held in unserved:
+                held.accept(page, records[held.number])
+            unserved = [held for held in unserved if held.cursor > page.start + len(page.records)]
+
+    def _report_gap(self, partition: Partition, error: Compacted) -> Steps[None]:
+        """Raise Compacted, unless a seek or the commits of the other members show that nothing is missing."""
+        offset = partition.cursor
+        if (yield from self._backend.info(self._keys.stream, CALL_S)).id != self._settings.stream_id:
+            raise error
+        yield from self._refresh()
+        if self._held.get(partition.number) is partition and partition.cursor == offset:
+            raise Compacted(
+                text=f"{self._keys} needs offset {offset}, but the stream begins at {error.first} and "
+                f'ends before {error.end}. To go on without the missing records, call group.seek("start")',
+                first=error.first,
+                end=error.end,
+            ) from None
+
+    # -- membership ---------------------------------------------------------------------------------------------------
+    def _renew_lease(self) -> Steps[None]:
+        self._forget(self._held.values())
+        if (expired := self._lease) is not None:
+            yield lambda kv, seconds: expired.revoke(timeout=seconds)  # the cluster may still have it
+        self._lease = yield lambda kv, seconds: kv.lease(self._options.ttl, timeout=seconds)
+
+    def _refresh(self) -> Steps[bool]:
+        """Read the group's keys, and act on them. Return False if they should be read again at once."""
+        state = yield from admin.read_state(self._keys)
+        if not state.belongs_to(self._settings.stream_id):
+            self._forget(self._held.values())
+            raise (yield from self._deletion_error())
+        self._forget(held for held in self._held.values() if not self._is_intact(held, state))
+        self._state = state
+        me = self._lease.id
+        if me not in state.members:
+            yield from self._announce(Presence(holder_name(None)), joining=True)
+            return False
+        for held in self._held.values():
+            held.cursor = max(held.cursor, state.offsets[held.number])
+        requests = {member_id: member.requests for member_id, member in state.members.items()}
+        plan = self._balancer.plan(me, requests, state.holders, self._clock())
+        forgotten = [number for number, holder in enumerate(state.holders) if holder == me and number not in self._held]
+        if not (yield from self._take(state, forgotten + plan.take)):
+            return False
+        yield from self._release([self._held[number] for number in plan.give_up])
+        yield from self._store(
+            {held: held.current() for held in self._held.values() if held.current().offset > held.position.offset}
+        )
+        if plan.ask:
+            yield from self._announce(replace(state.members[me], requests=requests[me] + 1))
+        self._refresh_at = self._clock() + REFRESH_S
+        return True
+
+    def _deletion_error(self) -> Steps[Error]:
+        stream = yield from self._backend.info(self._keys.stream, CALL_S)
+        if stream.id != self._settings.stream_id:
+            return compacted(stream.name, None, stream.first, stream.end, deleted=True)
+        return Conflict(f"{self._keys} was deleted; open it again with stream.group() to read from the start")
+
+    def _announce(self, presence: Presence, *, joining: bool = False) -> Steps[None]:
+        transaction = self._fenced(())
+        transaction.put(self._keys.member(self._lease.id), encode(presence), lease=self._lease)
+        if joining:
+            transaction.put(self._keys.joined, encode(self._lease.id))
+        yield lambda kv, seconds: transaction.commit(seconds)
+
+    def _take(self, state: GroupState, numbers: list[int]) -> Steps[bool]:
+        """Become the holder of these partitions. Return False if another member was faster."""
+        for start in range(0, len(numbers), PARTITIONS_AT_ONCE):
+            self._serial += 1
+            holder = encode(Holder(self._lease.id, self._serial))
+            transaction = self._fenced(())
+            positions = {}
+            for number in numbers[start : start + PARTITIONS_AT_ONCE]:
+                holder_key, position_key = self._keys.holder(number), self._keys.position(number)
+                stored = state.values.get(position_key)
+                transaction.compare(holder_key, state.values.get(holder_key))
+                transaction.compare(position_key, stored)
+                transaction.put(holder_key, holder, lease=self._lease)
+                position = replace(state.positions[number], offset=state.offsets[number])
+                partition = Partition(number, holder, position, stored, was_mine=state.holders[number] is not None)
+                positions[partition] = partition.current()
+            if not (yield from self._apply(transaction, positions)):
+                return False
+            self._held.update({partition.number: partition for partition in positions})
+        return True
+
+    def _release(self, partitions: list[Partition]) -> Steps[None]:
+        yield from self._store({partition: partition.released() for partition in partitions}, release=True)
+        for partition in partitions:
+            self._held.pop(partition.number, None)
+
+    def leave(self, error: BaseException | None) -> Steps[None]:
+        """Give up all partitions. `error` ended the consumer's work; it may count against the outstanding batch.
+
+        If the cluster cannot be reached, the partitions become free when the lease expires.
+        """
+        lease, self._lease = self._lease, None
+        try:
+            with suppress(Error):
+                if (delivery := self._outstanding) is not None:
+                    delivery.error = delivery.error or error
+                    if _is_failure(delivery.error):
+                        yield from self._settle()
+                    elif self._holds(delivery.partition):  # on its own, since a commit may have moved it
+                        yield from self._release([delivery.partition])
+                yield from self._release(list(self._held.values()))
+        finally:
+            self._outstanding = self._state = None
+            self._forget(self._held.values())
+        if lease is not None:
+            with suppress(Error):
+                yield lambda kv, seconds: lease.revoke(timeout=min(seconds, lease.ttl))
+
+    # -- the outcome of a batch ---------------------------------------------------------------------------------------
+    def begin(self, delivery: Delivery) -> Commit:
+        """Start a transaction that commits the batch. Raises: InvalidInput, LeaseExpired."""
+        self._check_outstanding(delivery)
+        transaction = self._fenced([delivery.partition])
+        return Commit(transaction, self._put_position(transaction, delivery.partition, delivery.target))
+
+    def _check_outstanding(self, delivery: Delivery) -> None:
+        if delivery.committed:
+            raise InvalidInput("this batch is already committed; put all of its writes into one batch.transaction()")
+        if delivery is not self._outstanding and not delivery.lost:
+            raise InvalidInput(
+                "this batch was given up when the next one was requested or the group was closed, and its records come "
+                "again. Commit each batch before that; for parallel work, open the group in each thread or task"
+            )
+        if not self._holds(delivery.partition):
+            raise self._lost(delivery)
+
+    def finish(self, delivery: Delivery, commit: Commit, timeout: float) -> Steps[None]:
+        """Send the transaction, unless the consumer has done so. Raises: LeaseExpired, Conflict, and as it does."""
+        if len(commit.transaction.otherwise):
+            raise InvalidInput(
+                "the transaction of a batch has no `otherwise`, which a member that lost its partition could still "
+                "apply; catch Conflict instead"
+            )
+        if commit.receipt.done:
+            applied = False
+            with suppress(Error):
+                applied = commit.receipt.result() > 0
+        else:
+            self._check_outstanding(delivery)
+            applied = bool((yield lambda kv, seconds: commit.transaction.commit(timeout)))
+        if not applied:
+            yield from self._explain_refusal(delivery)
+        delivery.committed = True
+        delivery.partition.move_to(delivery.target, encode(delivery.target))
+        if self._outstanding is delivery:
+            self._outstanding = None
+
+    def _explain_refusal(self, delivery: Delivery) -> Steps[None]:
+        """Raise the reason why a commit was not applied. Return if an earlier one, of unknown outcome, was."""
+        partition = delivery.partition
+        values = (yield from admin.read_state(self._keys)).values
+        position = values.get(self._keys.position(partition.number))
+        if values.get(self._keys.holder(partition.number)) == partition.holder and position == encode(delivery.target):
+            return
+        if self._holds(partition) and self._is_intact(partition, GroupState(self._keys, values)):
+            raise Conflict(
+                "a comparison in the batch's transaction does not hold, so nothing was changed and the batch is not "
+                "committed; try another transaction, or batch.commit()"
+            )
+        self._forget([partition])
+        raise self._lost(delivery)
+
+    def _lost(self, delivery: Delivery) -> LeaseExpired:
+        delivery.lost = True
+        return LeaseExpired(
+            f"this member has lost partition {delivery.partition.number} of {self._keys}: its lease ran out, or the "
+            "group was moved or deleted. This commit changed nothing; go on with the next batch"
+        )
+
+    def _settle(self) -> Steps[None]:
+        """Count the failure of a batch that was not committed."""
+        delivery, self._outstanding = self._outstanding, None
+        if delivery is None or not self._holds(partition := delivery.partition):
+            return
+        error = delivery.error
+        if error is not None and not _is_failure(error):
+            self._forget([partition])  # a commit may still be on its way
+            return
+        reason = NOT_COMMITTED if error is None else _reason(error)
+        LOGGER.warning("%s: the batch at offset %d failed: %s", self._keys, delivery.records[0].offset, reason)
+        yield from self._store({partition: partition.failed(len(delivery.records), reason, self._options.attempts)})
+        if self._options.dead_letters is None or not partition.is_exhausted(self._options.attempts):
+            partition.retry_at = self._clock() + partition.backoff_s()
+
+    def _dead_letter(self, partition: Partition, stream: str) -> Steps[None]:
+        record, failed = partition.pending[0], partition.position
+        letter = NewRecords(None if record.key is None else [record.key], [record.value])
+        transaction = self._fenced([partition])
+        try:
+            self._backend.append_in(transaction, stream, letter, None)
+        except NotSupported:  # a crash between the two writes leaves the letter twice, rather than not at all
+            yield from self._backend.append(stream, letter, None, CALL_S)
+        if (yield from self._apply(transaction, {partition: partition.committed(1)})):
+            message = "%s: the record at offset %d went to %r after %d attempts: %s"
+            LOGGER.warning(message, self._keys, record.offset, stream, failed.attempts, failed.error)
+
+    # -- fenced writes ------------------------------------------------------------------------------------------------
+    def _fence(self, partitions: Iterable[Partition]) -> dict[str, bytes | None]:
+        """The values that prove that this member holds these partitions and knows their positions."""
+        assert self._state is not None
+        fence = {self._keys.settings: self._state.values.get(self._keys.settings)}
+        for partition in partitions:
+            fence[self._keys.holder(partition.number)] = partition.holder
+            fence[self._keys.position(partition.number)] = partition.stored
+        return fence
+
+    def _fenced(self, partitions: Iterable[Partition]) -> Any:
+        transaction = self._client.kv.transaction()
+        for key, value in self._fence(partitions).items():
+            transaction.compare(key, value)
+        return transaction
+
+    def _is_intact(self, partition: Partition, state: GroupState) -> bool:
+        return all(state.values.get(key) == value for key, value in self._fence([partition]).items())
+
+    def _put_position(self, transaction: Any, partition: Partition, position: Position) -> PipelineResult[int]:
+        keys = self._keys
+        receipt: PipelineResult[int] = transaction.put(keys.position(partition.number), encode(position))
+        stream_id = self._settings.stream_id
+        self._backend.hold(transaction, keys.stream, stream_id, keys.group, partition.number, position.offset)
+        return receipt
+
+    def _store(self, positions: dict[Partition, Position], *, release: bool = False) -> Steps[bool]:
+        """Store the positions of held partitions, and return whether all were accepted."""
+        partitions, accepted = list(positions), True
+        for start in range(0, len(partitions), PARTITIONS_AT_ONCE):
+            some = partitions[start : start + PARTITIONS_AT_ONCE]
+            transaction = self._fenced(some)
+            for partition in some if release else ():
+                transaction.delete(self._keys.holder(partition.number))
+            accepted &= yield from self._apply(transaction, {partition: positions[partition] for partition in some})
+        return accepted
+
+    def _apply(self, transaction: Any, positions: dict[Partition, Position]) -> Steps[bool]:
+        """Commit a fenced transaction with these positions. Forget the partitions unless it certainly succeeded."""
+        for partition, position in positions.items():
+            self._put_position(transaction, partition, position)
+        succeeded = False
+        try:
+            succeeded = bool((yield lambda kv, seconds: transaction.commit(seconds)))
+        finally:
+            if not succeeded:
+                self._forget(positions)
+        for partition, position in positions.items() if succeeded else ():
+            partition.move_to(position, encode(position))
+        return succeeded
+
+    def _holds(self, partition: Partition) -> bool:
+        return self._held.get(partition.number) is partition
+
+    def _forget(self, partitions: Iterable[Partition]) -> None:
+        """Drop these partitions from memory. The next refresh takes again those that the store still lists as ours."""
+        for partition in list(partitions):
+            if self._holds(partition):
+                del self._held[partition.number]
+        self._refresh_at = -math.inf
+
+
+def _reason(error: BaseException) -> str:
+    try:
+        text = f"{type(error).__name__}: {error}".removesuffix(": ")
+    except Exception:  # the exception's own __str__ has failed
+        text = type(error).__name__
+    return text[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace").decode()

@@ -1,0 +1,122 @@
+"""One partition as its holder sees it: the records that it has fetched, and the position to store after each event.
+
+    a batch fails, or its member dies  -->  its records are suspects, and come one at a time
+    a single record is handed out      -->  the try is stored first, so that it counts if the process dies
+    its attempts are used up           -->  it goes to the dead letters, or blocks the partition
+
+A record is never given up without a try of its own, so a bad record takes no other with it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from operator import attrgetter
+from typing import Final
+
+from msgspec.structs import replace
+
+from zcluster.streams.groups.layout import Position
+from zcluster.streams.records import Page, Record
+
+BACKOFF_S: Final = 0.05
+BACKOFF_S_MAX: Final = 5.0
+DIED: Final = "its consumer died or lost its lease"
+
+
+class Partition:
+    """The methods that return a Position change nothing. The member stores the position, and then calls `move_to`.
+
+    Attributes:
+        holder: The value of the partition's holder key.
+        stored: The value of its position key, or None if there is none.
+        cursor: The offset of the next fetch.
+        pending: The partition's uncommitted records below `cursor`.
+        retry_at: The monotonic time before which a failed record is not tried again.
+    """
+
+    def __init__(self, number: int, holder: bytes, position: Position, stored: bytes | None, *, was_mine: bool) -> None:
+        """Prepare taking a partition at `position`. `was_mine`: this member is still its holder in the store."""
+        self.number = number
+        self.holder = holder
+        self.stored = stored
+        self.cursor = position.offset
+        self.pending: list[Record] = []
+        self.retry_at = 0.0
+        # A holder that died outside of the suspects may have been working on the partition's next batch.
+        self._orphaned = position.held and not was_mine and not position.attempts
+        if position.running:
+            position = _excused(position) if was_mine else replace(position, running=False, error=DIED)
+        self.position = position
+
+    def accept(self, page: Page, records: list[Record]) -> None:
+        """Buffer the partition's `records` of a page, unless the buffer is in use or the page does not fit on."""
+        page_end = page.start + len(page.records)
+        if self.pending or not page.start <= self.cursor <= page_end:
+            return
+        self.pending = records[bisect_left(records, self.cursor, key=attrgetter("offset")) :]
+        self.cursor = page_end
+        if not self.pending and page_end >= page.end:
+            self._orphaned = False
+
+    def move_to(self, position: Position, stored: bytes) -> None:
+        """Note that a position was stored."""
+        del self.pending[: position.done - self.position.done]
+        self.position, self.stored = position, stored
+        if position.attempts:
+            self._orphaned = False
+
+    def next_records(self, batch_size: int) -> list[Record]:
+        return self.pending[: 1 if self._is_suspect else batch_size]
+
+    @property
+    def _is_suspect(self) -> bool:
+        return self._orphaned or self.current().attempts > 0
+
+    def is_exhausted(self, attempts: int) -> bool:
+        """Whether the next record has failed on its own, and has no attempt left."""
+        return self.position.tries > 0 and self.position.attempts >= attempts
+
+    # -- positions ----------------------------------------------------------------------------------------------------
+    def current(self) -> Position:
+        """The position past the records of other partitions."""
+        return replace(self.position, offset=self._offset_after(0), held=True)
+
+    def trying(self, batch_size: int, attempts: int) -> Position | None:
+        """The position to store before the next records are handed out, or None if they are not under suspicion."""
+        if not self._is_suspect:
+            return None
+        position = self.current()
+        if self._orphaned:
+            position = replace(position, suspect_until=self.pending[:batch_size][-1].offset + 1, error=DIED)
+        return replace(position, tries=position.tries + 1, running=True, limit=attempts)
+
+    def committed(self, count: int) -> Position:
+        """The position after the next `count` records."""
+        old, offset = self.position, self._offset_after(count)
+        suspect_until = old.suspect_until if offset < old.suspect_until else 0
+        return Position(old.generation, offset, old.done + count, held=True, suspect_until=suspect_until)
+
+    def failed(self, count: int, error: str, attempts: int) -> Position:
+        """The position after a failure of the next `count` records."""
+        position = replace(self.current(), running=False, limit=attempts, error=error)
+        if self.position.running:
+            return position
+        if count == 1:
+            return replace(position, tries=1)
+        return replace(position, suspect_until=self.pending[count - 1].offset + 1)
+
+    def released(self) -> Position:
+        """The position for the next holder. An unfinished try does not count, but an inherited suspicion stays."""
+        position = replace(self.current(), held=self._orphaned)
+        return _excused(position) if position.running else position
+
+    def backoff_s(self) -> float:
+        """The pause after a failure. It doubles with each attempt."""
+        return min(BACKOFF_S * (1 << min(self.position.attempts, 16)), BACKOFF_S_MAX)
+
+    def _offset_after(self, count: int) -> int:
+        return self.pending[count].offset if count < len(self.pending) else self.cursor
+
+
+def _excused(position: Position) -> Position:
+    return replace(position, tries=position.tries - 1, running=False)
