@@ -11,6 +11,8 @@ nav: # in the order of docs/README.md
       - docs/store.md
       - docs/coordination.md
       - docs/streams.md
+      - docs/consumer-groups.md
+      - docs/objects.md
       - docs/tasks.md
       - docs/command-line.md
       - docs/faults.md

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` would take longer than this module
 if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type checkers
+    from zcluster import objects
     from zcluster.admin.local import LocalCluster
     from zcluster.api import Client, connect
     from zcluster.client.kv.blocking import bounded
@@ -26,6 +27,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
         Corrupt,
         DamagedBackup,
         Degraded,
+        Diverged,
         Error,
         FormatTooNew,
         InitializerFailed,
@@ -72,6 +74,7 @@ __all__ = [
     "Corrupt",
     "DamagedBackup",
     "Degraded",
+    "Diverged",
     "Error",
     "Executor",
     "FormatTooNew",
@@ -109,6 +112,7 @@ __all__ = [
     "connect",
     "current_job",
     "job",
+    "objects",
     "progress",
     "worker_number",
 ]
@@ -141,6 +145,8 @@ if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any 
             raise AttributeError(f"module 'zcluster' has no attribute {name!r}")
         import importlib
 
+        if name == "objects":
+            return importlib.import_module("zcluster.objects")
         value = getattr(importlib.import_module(_MODULES.get(name, "zcluster.errors")), name)
         globals()[name] = value
         return value

@@ -208,6 +208,12 @@ class JobCancelled(JobFailed):
     """A job was cancelled, so it has no result."""
 
 
+class Diverged(Error):
+    """The copies of a replicated object differ, or would: one of its methods is not deterministic."""
+
+    exit_code = 6
+
+
 class StorageError(Error):
     """A disk operation failed: the disk is full, unreadable, or did not sync.
 

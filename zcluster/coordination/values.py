@@ -1,9 +1,9 @@
-"""Pickling the values of a `Dict`.
+"""Pickling stored values: those of a `Dict`, and the arguments and state of a replicated object.
 
 cloudpickle stores a class of the main script along with its instance, so that any program can load the value. Loaded as
 it is, that class would be a copy, and its instances unequal to the script's own. So `load` uses the class of the same
-name in the running script, if there is one, as `pickle` would. The names of cloudpickle's functions below are part of
-the stored format.
+name in the running script, if there is one, as `pickle` would. The names of cloudpickle's functions below, and
+`given_class`, are part of the stored format.
 """
 
 from __future__ import annotations
@@ -28,26 +28,53 @@ _MAKE_ENUM: Final = "_make_skeleton_enum"
 _FILL_CLASS: Final = "_class_setstate"
 
 
-def dump(value: object) -> bytes:
-    """Raises: Unpicklable."""
-    file = io.BytesIO()
+def dump(value: object, what: str = "", *, without: type | None = None) -> bytes:
+    """Pickle a value. Raises: Unpicklable, which calls the value `what`.
+
+    Args:
+        without: A class that is neither stored nor named. `load` is given the class to use in its place.
+    """
     try:
-        _Pickler(file).dump(value)
+        return _dump(_Pickler, value, without)
     except Exception as error:
         with suppress(Exception):  # a class that cannot be copied can still be named
-            return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
-        raise Unpicklable(f"a value of a Dict (a {type(value).__name__}) cannot be pickled: {error}") from error
+            return _dump(_NamingPickler, value, without)
+        what = what or f"a value of a Dict (a {type(value).__name__})"
+        raise Unpicklable(f"{what} cannot be pickled: {error}") from error
+
+
+def _dump(kind: type[_Pickler | _NamingPickler], value: object, without: type | None) -> bytes:
+    file = io.BytesIO()
+    pickler = kind(file, pickle.HIGHEST_PROTOCOL)
+    pickler.without = without
+    pickler.dump(value)
     return file.getvalue()
 
 
-def load(data: bytes) -> Any:
-    return _Unpickler(data).load()
+def load(data: bytes, given: type | None = None) -> Any:
+    return _Unpickler(data, given).load()
+
+
+def given_class() -> type:
+    """Stands in a pickle for the class that `dump` left out; `load` replaces it."""
+    raise pickle.UnpicklingError("this is the state of a replicated object; read it with zcluster.objects.Replicated")
+
+
+class _NamingPickler(pickle.Pickler):
+    without: type | None = None
+
+    def reducer_override(self, value: object) -> Any:
+        return (given_class, ()) if value is self.without else NotImplemented
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no type hints
     """Adds the qualified name to a stored class: it tells nested and local classes from others of the same name."""
 
+    without: type | None = None
+
     def reducer_override(self, value: object) -> Any:
+        if value is self.without:
+            return given_class, ()
         reduced = super().reducer_override(value)
         if isinstance(value, type) and isinstance(reduced, tuple) and reduced[0].__name__ == _MAKE_CLASS:
             _, _, _, namespace, *_ = reduced[1]
@@ -56,12 +83,15 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no
 
 
 class _Unpickler(pickle.Unpickler):
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, given: type | None) -> None:
         super().__init__(io.BytesIO(data))
+        self._given = given
         self._own_classes: list[type] = []
 
     def find_class(self, module: str, name: str) -> Any:
         target = super().find_class("__main__" if module in _SCRIPT_MODULES else module, name)
+        if target is given_class and (given := self._given) is not None:
+            return lambda: given
         if module.partition(".")[0] == "cloudpickle" and name in _REPLACEMENTS:
             return partial(_REPLACEMENTS[name], self._own_classes, target)
         return target

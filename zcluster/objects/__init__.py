@@ -1,0 +1,20 @@
+"""Replicated objects: a plain Python class whose calls are linearizable for all programs. See docs/objects.md.
+
+An object is a fold over a stream. A call is appended as a record, and each program applies the records in order to a
+copy of its own. Replicas therefore run no user code. A snapshot in the store lets a new copy skip the old records.
+
+    definition   what a class declares: `@reads`, `version`, `migrate`, `previous_class`
+    digest       a checksum of a state that is the same in every process
+    formats      the records and the head of a snapshot, as they are stored
+    fold         one copy: applying records, and noticing that copies differ              no I/O
+    storage      the object's stream and keys: snapshots, trimming and deletion
+    versions     loading a copy, and moving the object to a newer class
+    caller       the calls of one program's threads
+    handle       `Replicated`, the proxy with the class's methods
+"""
+
+from zcluster.errors import Diverged
+from zcluster.objects.definition import reads
+from zcluster.objects.handle import Replicated, delete, snapshot
+
+__all__ = ["Diverged", "Replicated", "delete", "reads", "snapshot"]

@@ -1,0 +1,115 @@
+"""A checksum of a value that is equal in all processes that hold an equal value.
+
+A pickle will not do: its bytes depend on the order of sets, and on which equal strings happen to be one object. This
+walk follows the pickle protocol too, so it covers what a snapshot stores. Digests are stored, and so is their weight's
+effect on where copies compare them: a change here makes existing objects raise Diverged.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import marshal
+from collections.abc import Iterable
+from hashlib import blake2b
+from types import BuiltinFunctionType, FunctionType
+from typing import Any, Final, NamedTuple
+
+ATOMS: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
+_MARSHAL_VERSION: Final = 2
+"""The last version that writes equal values alike, without back references."""
+_NODE_WEIGHT: Final = 16
+_WEIGHT_MAX: Final = 1 << 20
+_DEPTH_MAX: Final = 100
+"""Deeper parts are left out, so that the result never depends on how much stack the caller has left."""
+
+
+class Digest(NamedTuple):
+    """A checksum. `weight` estimates the work of computing it, in units of one short string or number."""
+
+    checksum: bytes
+    weight: int
+
+
+_CUT: Final = Digest(b"", 0)
+
+
+class Walk:
+    """One pass over a value.
+
+    Attributes:
+        has_sentinel: The value holds a bare `object()`, which no copy can equal.
+    """
+
+    def __init__(self, unnamed: type | None = None) -> None:
+        """The name of the class `unnamed` does not count, so that it can be renamed."""
+        self._unnamed = unnamed
+        self._seen: dict[int, tuple[Digest, object]] = {}  # holds each value, so that its id is not used again
+        self._depth = 0
+        self.has_sentinel = False
+
+    def digest(self, value: Any) -> Digest:
+        if (seen := self._seen.get(id(value))) is not None:
+            return seen[0]
+        if self._depth >= _DEPTH_MAX:
+            return _CUT
+        self._seen[id(value)] = _CUT, value  # ends a cycle
+        self._depth += 1
+        digest = self._digest_new(value)
+        self._depth -= 1
+        self._seen[id(value)] = digest, value
+        return digest
+
+    def _digest_new(self, value: Any) -> Digest:
+        kind = type(value)
+        if kind is dict:
+            return self._combine("dict", [*value, *value.values()])
+        if kind is list or kind is tuple:
+            return self._combine(kind.__name__, value)
+        if isinstance(value, set | frozenset):
+            return self._combine(kind.__name__ if kind is not self._unnamed else "", value, ordered=False)
+        if kind in ATOMS:
+            return self._combine("atom", [value])
+        if isinstance(value, type | FunctionType | BuiltinFunctionType):
+            return self._combine("name", ["" if value is self._unnamed else value.__name__])
+        self.has_sentinel |= kind is object
+        return self._combine("object", _parts(value))
+
+    def _combine(self, tag: str, values: Iterable[Any], *, ordered: bool = True) -> Digest:
+        items, weight = list(values), _NODE_WEIGHT
+        if not ATOMS.issuperset(map(type, items)):
+            for index, item in enumerate(items):
+                if type(item) not in ATOMS:
+                    digest = self.digest(item)
+                    items[index] = (digest.checksum,)
+                    weight += digest.weight
+        if not ordered:
+            items = sorted(marshal.dumps(item, _MARSHAL_VERSION) for item in items)
+        data = marshal.dumps((tag, items), _MARSHAL_VERSION)
+        return Digest(blake2b(data, digest_size=8).digest(), min(weight + len(data) // 16, _WEIGHT_MAX))
+
+
+def _parts(value: object) -> list[Any]:
+    """The values from which pickle would rebuild an object, or only its class if it cannot be pickled."""
+    try:
+        reducer = copyreg.dispatch_table.get(type(value))
+        reduced: Any = value.__reduce_ex__(4) if reducer is None else reducer(value)
+    except Exception:
+        return [type(value)]
+    if isinstance(reduced, str):
+        return [reduced]
+    make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+    parts = [make, *(arguments or ())]
+    if type(state) is dict and all(type(name) is str for name in state):  # the order of attributes means nothing
+        parts += [part for name in sorted(state) for part in (name, state[name])]
+    else:
+        parts.append(state)
+    return [*parts, *(items or ()), *(part for pair in pairs or () for part in pair)]
+
+
+def digest_of(state: object) -> Digest:
+    """The digest of a replicated object's state.
+
+    >>> digest_of({"a", "b"}) == digest_of({"b", "a"}), digest_of([1]) == digest_of([1.0])
+    (True, False)
+    """
+    return Walk(type(state)).digest(state)

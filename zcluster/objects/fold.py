@@ -1,0 +1,239 @@
+"""One copy of a replicated object: the state that results from applying the stream's records in order. No I/O.
+
+All copies compute a checksum of their state at the same offsets: after every call while the state is small, and more
+rarely as it grows, so that the cost per call stays constant. The next call carries the checksum, and every copy
+compares it with its own.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
+from contextlib import suppress
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from zcluster.client.log import LOGGER
+from zcluster.coordination import values
+from zcluster.errors import Conflict, Diverged, Unpicklable
+from zcluster.objects.definition import Definition
+from zcluster.objects.digest import ATOMS, Digest, Walk, digest_of
+from zcluster.objects.formats import Call, Check, Progress, Upgrade, decode_record, dump_state
+
+SMALL_WEIGHT: Final = 256
+"""A state up to this weight is checked after every call."""
+WEIGHT_PER_CALL: Final = 16
+TRIAL_WEIGHT: Final = 10_000
+"""Up to this weight, the first call of each method is examined."""
+CHECKS_KEPT: Final = 1_024
+RECORD_COST: Final = 100
+RULES: Final = (
+    "A method's effect must depend only on the state and its arguments: pass times, random numbers and ids in as "
+    "arguments, and sort a set before you rely on its order"
+)
+
+
+class Outcome(NamedTuple):
+    """The result or the exception of a call. `costs`: the object's `Progress.cost` before and after the call."""
+
+    value: Any = None
+    error: Exception | None = None
+    costs: range = range(0)
+
+    def result(self) -> Any:
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+
+class _OwnCheck(NamedTuple):
+    """A checksum of this copy, with the methods that ran since the one before."""
+
+    checksum: bytes
+    methods: set[str]
+
+
+class Fold:
+    """A state and its place in the stream. Not thread-safe.
+
+    Attributes:
+        version: Only calls of this version count. It is lower than the definition's during an upgrade.
+        superseded_by: The version of the Upgrade record at which this copy has stopped, or 0.
+        is_torn: A method was interrupted, or changed the state in a read. The copy must be loaded again.
+        unpublished: The latest check, until a record has carried it.
+    """
+
+    def __init__(self, name: str, definition: Definition, version: int, state: Any, progress: Progress) -> None:
+        self.name = name
+        self.definition = definition
+        self.version = version
+        self.state = state
+        self.progress = copy.copy(progress)
+        self.superseded_by = 0
+        self.is_torn = False
+        self.unpublished: Check | None = None
+        self._checks: dict[int, _OwnCheck] = {}
+        self._methods: set[str] = set()
+        self._agreed_at = progress.offset
+        self._examined: set[str] = set()
+        self._weight = 0
+        self._check()
+
+    def apply(self, record: bytes, waiting: dict[int, Outcome | None]) -> None:
+        """Apply the record at `progress.offset`. If its id is in `waiting`, put its outcome there.
+
+        Raises: Diverged, Conflict or Unpicklable, and stays at this record.
+        """
+        entry = self._decode(record)
+        cost = self.progress.cost + len(record) + RECORD_COST
+        if isinstance(entry, Upgrade) and entry.version > self.version:
+            self.superseded_by = entry.version
+            return
+        if isinstance(entry, Call) and entry.version == self.version:
+            if entry.check is not None:
+                self._compare(entry.check)
+            method, args, kwargs = self._prepare(entry)
+            self.is_torn = True
+            self._methods.add(entry.method)
+            outcome = _invoke(method, args, kwargs)
+            if entry.id in waiting:
+                value, error, _ = self._detached(outcome, f"{entry.method} was applied, but its result")
+                waiting[entry.id] = Outcome(value, error, range(self.progress.cost, cost))
+        self.is_torn = True
+        self.progress.offset += 1
+        self.progress.cost = cost
+        if self.progress.offset >= self.progress.check_at:
+            self._check()
+        self.is_torn = False
+
+    def _decode(self, record: bytes) -> Call | Upgrade | None:
+        try:
+            entry: Call | Upgrade = decode_record(record)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            LOGGER.warning("object %r: the record at offset %d is not a call", self.name, self.progress.offset)
+            return None
+        return entry
+
+    def _prepare(self, call: Call) -> tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]:
+        if call.method not in self.definition.methods:
+            raise self._unknown_method(call.method)
+        try:
+            args, kwargs = values.load(call.arguments)
+        except Exception as error:
+            raise Unpicklable(
+                f"object {self.name!r}: this program cannot load the arguments of the call of {call.method} at offset "
+                f"{self.progress.offset} ({error!r}); every program needs the classes that the arguments use"
+            ) from error
+        return getattr(self.state, call.method), args, kwargs
+
+    def _unknown_method(self, method: str) -> Conflict:
+        return Conflict(
+            f"another program has called {method} on object {self.name!r}, and this program's {self.definition.name} "
+            "has no such method; run the same class everywhere"
+        )
+
+    # -- checksums ----------------------------------------------------------------------------------------------------
+    def _digest(self) -> Digest:
+        return digest_of(self.state)
+
+    def _check(self) -> None:
+        checksum, self._weight = self._digest()
+        offset = self.progress.offset
+        self._checks[offset] = _OwnCheck(checksum, self._methods)
+        self._methods = set()
+        self.unpublished = Check(offset, checksum)
+        if len(self._checks) > CHECKS_KEPT:
+            del self._checks[next(iter(self._checks))]
+        if offset >= self.progress.check_at:
+            self.progress.check_at = offset + (1 if self._weight <= SMALL_WEIGHT else self._weight // WEIGHT_PER_CALL)
+
+    def _compare(self, check: Check) -> None:
+        if (own := self._checks.get(check.offset)) is None:
+            return
+        if own.checksum != check.checksum:
+            since = (own.methods for offset, own in self._checks.items() if self._agreed_at < offset <= check.offset)
+            raise self._diverged(check.offset, sorted(set().union(*since)))
+        self._agreed_at = max(self._agreed_at, check.offset)
+        if check == self.unpublished:
+            self.unpublished = None
+
+    def _diverged(self, offset: int, methods: list[str]) -> Diverged:
+        cls = self.definition.name
+        suspects = ", ".join(f"{cls}.{method}" for method in methods) or f"a @reads method of {cls}"
+        return Diverged(
+            f"the copies of object {self.name!r} differ after the same {offset} records. Either {suspects} is not "
+            f"deterministic, or programs run different code under version {self.version}. {RULES}. To go on, "
+            "correct the class, raise its `version`, and name the old class as its `previous_class`"
+        )
+
+    # -- calls that do not go through the stream ----------------------------------------------------------------------
+    def rehearse(self, method: str, arguments: bytes) -> None:
+        """Before a method's first call is appended, run it on two spare copies, and refuse it if they differ.
+
+        This keeps the commonest mistakes out of the stream, where they would stay. Raises: Diverged, Unpicklable.
+        """
+        if method in self._examined or self._weight > TRIAL_WEIGHT:
+            return
+        cls, name = self.definition.cls, f"{self.definition.name}.{method}"
+        data = values.dump(self.state, f"the state of object {self.name!r}", without=cls)
+        class_data = Walk().digest(self.definition.class_data())
+        first, second = spares = values.load(data, cls), values.load(data, cls)
+        outcomes = [_invoke(getattr(spare, method), *values.load(arguments)) for spare in spares]
+        if Walk().digest(self.definition.class_data()) != class_data:
+            raise Diverged(
+                f"{name} changes an attribute of the class, which is not replicated, so the call was not made; "
+                "create that attribute in __init__"
+            )
+        if digest_of(first) != digest_of(second):
+            raise Diverged(f"{name} is not deterministic: two trial runs differed, so the call was not made. {RULES}")
+        dump_state(first, f"the call was not made, because the state after {name}")
+        if outcomes[0].error is None:
+            self._examined.add(method)
+
+    def read(self, name: str, look: Callable[[Any], Any]) -> Outcome:
+        """Return `look(state)`, which runs the method or gets the attribute `name`. Raises: Diverged."""
+        examine = self._weight <= (SMALL_WEIGHT if name in self._examined else TRIAL_WEIGHT)
+        before = self._digest() if examine else None
+        outcome = self._detached(_invoke(lambda: _materialized(look(self.state)), (), {}), f"the result of {name}")
+        if examine and self._digest() != before:
+            self.is_torn = True
+            raise Diverged(
+                f"{self.definition.name}.{name} counts as a read but changed the state, so the change was discarded. "
+                "Do that in a method without @reads; a lookup in a defaultdict and a cached_property are changes too"
+            )
+        self._examined.add(name)
+        return outcome
+
+    def _detached(self, outcome: Outcome, what: str) -> Outcome:
+        """Copy an outcome, so that neither the caller nor later calls can change what the other sees."""
+        if (error := outcome.error) is not None:
+            with suppress(Exception):  # many exceptions cannot be copied whole
+                error.args = copy.deepcopy(error.args)
+                vars(error).update(copy.deepcopy(vars(error)))
+            return outcome
+        if type(outcome.value) in ATOMS:
+            return outcome
+        try:
+            return Outcome(copy.deepcopy(_materialized(outcome.value)))
+        except Exception as cause:
+            return Outcome(error=Unpicklable(f"object {self.name!r}: {what} cannot be copied: {cause}"))
+
+
+def _invoke(method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outcome:
+    try:
+        return Outcome(method(*args, **kwargs))
+    except MemoryError:  # other copies would not have it
+        raise
+    except Exception as error:
+        return Outcome(error=error)
+
+
+def _materialized(value: Any) -> Any:
+    """Replace a view of the state by its present contents."""
+    if isinstance(value, Iterator):
+        return iter(list(value))
+    if isinstance(value, KeysView | ValuesView | ItemsView):
+        return list(value)
+    return dict(value) if isinstance(value, MappingProxyType) else value

@@ -1,0 +1,118 @@
+"""`Replicated`: a handle with the methods of the user's class, and the calls that manage an object.
+
+The handle has no public names of its own, so that none can collide with those of the class.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from operator import attrgetter, methodcaller
+from typing import Any, Final, TypeVar, cast
+
+from zcluster.client.lookup import random_number
+from zcluster.client.requests import timeout_ns
+from zcluster.coordination.arguments import check_client
+from zcluster.errors import WrongType
+from zcluster.objects.caller import Caller
+from zcluster.objects.definition import Definition
+from zcluster.objects.storage import Storage
+from zcluster.streams.handle import StreamClient
+
+T = TypeVar("T")
+UNPICKLED_MAX: Final = 16
+_unpickled: dict[tuple[int, type], _Handle] = {}
+"""The latest handles that this process has unpickled, so that tasks share a copy rather than each loading one."""
+
+
+def Replicated(client: StreamClient, name: str, cls: type[T], *, timeout: float = 10) -> T:  # noqa: N802
+    """Return a handle of the object `name`, an instance of `cls` that all programs share. The first use creates it.
+
+    >>> tickets = Replicated(client, "tickets", Tickets)       # doctest: +SKIP
+    >>> tickets.take("ada")                                    # doctest: +SKIP
+
+    The handle has the public methods and attributes of `cls`. Calls are linearizable, and arguments and results are
+    copies. A handle is thread-safe, and can be passed to tasks. See docs/objects.md.
+
+    Args:
+        cls: A class that takes no arguments, and whose methods are deterministic. Mark those that change nothing with
+            `@reads`.
+        timeout: The seconds that each request to the cluster may take.
+    Raises: Conflict, if the object has a higher version or another class. A call raises the method's own exception,
+        Diverged, Unpicklable, or the errors of `kv.put`.
+    """
+    check_client(client, "Replicated")
+    timeout_ns(timeout)
+    handle = _new_handle(random_number(), client, name, cls, timeout)
+    handle._caller.open()
+    return cast("T", handle)
+
+
+def snapshot(handle: object) -> None:
+    """Store a snapshot of a replicated object at once. Callers also do this by themselves as the stream grows."""
+    if not isinstance(handle, _Handle):
+        raise WrongType(f"snapshot needs a handle from Replicated(), not {type(handle).__name__}")
+    handle._caller.snapshot()
+
+
+def delete(client: StreamClient, name: str, *, timeout: float = 10) -> bool:
+    """Delete a replicated object, and return whether it existed. Its handles raise Conflict from then on."""
+    check_client(client, "objects.delete")
+    timeout_ns(timeout)
+    return Storage(client, name, timeout).delete()
+
+
+class _Handle:
+    """The base of each class's handle type. `_token` is common to a handle and its pickled copies."""
+
+    _caller: Caller
+    _token: int
+
+    def __init__(self, caller: Caller, token: int) -> None:
+        vars(self).update(_caller=caller, _token=token)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(f"{name!r} is private to the copies of a replicated object")
+        return self._caller.read(name, attrgetter(name))
+
+    def __setattr__(self, name: str, value: object) -> None:
+        raise AttributeError(f"a replicated object changes only by its methods; add one that sets {name!r}")
+
+    def __delattr__(self, name: str) -> None:
+        raise AttributeError(f"a replicated object changes only by its methods; add one that deletes {name!r}")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        storage = self._caller.storage
+        return _unpickle, (self._token, storage.client, storage.name, self._caller.definition.cls, storage.timeout)
+
+    def __repr__(self) -> str:
+        return f"<Replicated {self._caller.definition.name} {self._caller.storage.name!r}>"
+
+
+def _new_handle(token: int, client: StreamClient, name: str, cls: type, timeout: float) -> _Handle:
+    definition = Definition(cls)
+    methods = {method: _forwarder(cls, method, only_reads) for method, only_reads in definition.methods.items()}
+    handle_type = type(f"Replicated{cls.__name__}", (_Handle,), {**methods, "__doc__": cls.__doc__})
+    handle: _Handle = handle_type(Caller(Storage(client, name, timeout), definition), token)
+    return handle
+
+
+def _forwarder(cls: type, method: str, only_reads: bool) -> Callable[..., Any]:
+    def read(handle: _Handle, /, *args: Any, **kwargs: Any) -> Any:
+        return handle._caller.read(method, methodcaller(method, *args, **kwargs))
+
+    def write(handle: _Handle, /, *args: Any, **kwargs: Any) -> Any:
+        return handle._caller.write(method, args, kwargs)
+
+    return functools.update_wrapper(read if only_reads else write, getattr(cls, method), ("__name__", "__doc__"), ())
+
+
+def _unpickle(token: int, client: StreamClient, name: str, cls: type, timeout: float) -> _Handle:
+    handle = _unpickled.pop((token, cls), None)
+    if handle is None or getattr(handle._caller.storage.client, "closed", False):
+        handle = _new_handle(token, client, name, cls, timeout)
+    _unpickled[token, cls] = handle
+    for key in list(_unpickled)[:-UNPICKLED_MAX]:
+        _unpickled.pop(key, None)
+    return handle

@@ -1,0 +1,173 @@
+"""An object's stream and keys.
+
+    stream   zcluster/objects/NAME                                 the calls
+    keys     zcluster/objects/NAME/head                            describes the current snapshot
+             zcluster/objects/NAME/chunk/GENERATION/WRITER/INDEX   the pickled state, in pieces
+
+A snapshot's chunks are written first, and count once a compare-and-set has replaced the head. Each chunk is written on
+the same condition, so a writer that has lost adds nothing more. The compare-and-set also deletes the previous
+generation, with whatever crashed writers left there. A reader that misses a chunk starts again from the new head.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+
+from zcluster.client.lookup import random_number
+from zcluster.coordination.queue import path
+from zcluster.coordination.steps import Steps, run
+from zcluster.errors import Conflict, InvalidInput, LimitReached, TooLarge
+from zcluster.objects.definition import Definition, attributes
+from zcluster.objects.formats import Head, Progress, dump_state
+from zcluster.streams.arguments import checked_name
+from zcluster.streams.handle import StreamClient
+from zcluster.streams.records import NewRecords, Page
+
+T = TypeVar("T")
+CHUNK_BYTES: Final = 256 << 10
+KEEP_S = 60.0
+"""Records stay this long after a snapshot covers them, so that their callers can still learn their results."""
+UNTRIMMED_MAX: Final = 12
+
+
+class Snapshot(NamedTuple):
+    head: Head
+    state: bytes
+
+
+class Storage:
+    """Thread-safe. Every request may take `timeout` seconds."""
+
+    def __init__(self, client: StreamClient, name: str, timeout: float) -> None:
+        self.client = client
+        self.name = name
+        self.timeout = timeout
+        self._prefix = path("objects", checked_name(name, "the name of an object"))
+        self._stream = checked_name(f"zcluster/objects/{name}", "the name of an object's stream")
+        self._head_key = self._prefix + "head"
+
+    def _run(self, steps: Steps[T]) -> T:
+        return run(None, steps)
+
+    # -- records ------------------------------------------------------------------------------------------------------
+    def append(self, record: bytes, stream_id: int) -> int:
+        backend = self.client.stream_backend
+        if len(record) > backend.record_bytes_max:
+            raise TooLarge(
+                f"this call of object {self.name!r} takes {len(record)} bytes, and a record has at most "
+                f"{backend.record_bytes_max} (record_bytes_max); split it into several calls"
+            )
+        try:
+            return self._run(backend.append(self._stream, NewRecords(None, [record]), None, self.timeout, stream_id))[0]
+        except Conflict:
+            raise self.deleted() from None
+
+    def fetch(self, offset: int, stream_id: int, *, is_there: bool = False) -> Page:
+        """Read records. `is_there`: the caller knows that this offset exists, and needs no confirmed end."""
+        wait = self.timeout if is_there else 0
+        return self._run(self.client.stream_backend.fetch(self._stream, offset, stream_id, wait, self.timeout))
+
+    def deleted(self) -> Conflict:
+        return Conflict(
+            f"object {self.name!r} or its stream was deleted, or records were trimmed that no snapshot covers. To "
+            f"start again, call zcluster.objects.delete(client, {self.name!r}) and make a new handle"
+        )
+
+    # -- snapshots ----------------------------------------------------------------------------------------------------
+    def head(self) -> Head | None:
+        if (stored := self.client.kv.get(self._head_key, timeout=self.timeout)) is None:
+            return None
+        try:
+            return msgspec.json.decode(stored, type=Head)
+        except msgspec.DecodeError as error:
+            raise InvalidInput(f"the key {self._head_key!r} does not describe a replicated object: {error}") from None
+
+    def create(self, definition: Definition) -> None:
+        """Store a new instance as the first snapshot, unless another program is faster.
+
+        Raises: Conflict, if the stream has calls but the snapshot that they build on is gone.
+        """
+        state = self.dump(definition.new())
+        stream = self._run(self.client.stream_backend.configure(self._stream, {}, self.timeout))
+        if stream.end == 0:
+            self.store(None, stream.id, definition, state, Progress())
+        elif self.head() is None:
+            raise self.deleted()
+
+    def dump(self, state: object) -> bytes:
+        return dump_state(state, f"the state of object {self.name!r}")
+
+    def load(self) -> Snapshot | None:
+        """Read the current snapshot, or return None if the object does not exist."""
+        head = self.head()
+        while head is not None:
+            chunks = self.client.kv.list(self._chunk_prefix(head.generation, head.writer), timeout=self.timeout)
+            if len(chunks) == head.chunks:
+                return Snapshot(head, b"".join(chunks.values()))
+            if head == (head := self.head()):
+                raise Conflict(f"keys below {self._prefix!r} were deleted, so object {self.name!r} cannot be loaded")
+        return None
+
+    def store(
+        self, old: Head | None, stream_id: int, definition: Definition, state: bytes, at: Progress
+    ) -> Head | None:
+        """Replace the snapshot `old`, and trim the stream. Return the new head, or None if `old` is not current."""
+        kv, now = self.client.kv, time.time()
+        size = min(CHUNK_BYTES, kv.backend.settings.value_bytes_max)
+        starts = range(0, len(state), size)
+        untrimmed = [*(old.untrimmed if old else ()), (now, at.offset)]
+        head = Head(
+            stream_id=stream_id,
+            version=definition.version,
+            class_name=definition.name,
+            attributes=old.attributes if old and old.version == definition.version else new_attributes(definition),
+            progress=at,
+            generation=old.generation + 1 if old else 0,
+            writer=random_number(),
+            chunks=len(starts),
+            size_bytes=len(state),
+            untrimmed=_thinned([entry for entry in untrimmed if now - entry[0] < KEEP_S]),
+        )
+        prefix = self._chunk_prefix(head.generation, head.writer)
+        try:
+            stored = all(self._put(old, f"{prefix}{start:012d}", state[start : start + size]) for start in starts)
+            stored = stored and self._put(old, self._head_key, msgspec.json.encode(head), deletes_old=True)
+        except LimitReached:
+            kv.delete_prefix(prefix, timeout=self.timeout)
+            raise
+        if not stored:
+            kv.delete_prefix(prefix, timeout=self.timeout)
+            return None
+        if covered := [offset for stored_at, offset in untrimmed if now - stored_at >= KEEP_S]:
+            self._run(self.client.stream_backend.trim(self._stream, max(covered), stream_id, self.timeout))
+        return head
+
+    def _put(self, old: Head | None, key: str, value: bytes, *, deletes_old: bool = False) -> bool:
+        """Put a key if `old` is still the head."""
+        transaction = self.client.kv.transaction()
+        transaction.compare(self._head_key, None if old is None else msgspec.json.encode(old))
+        transaction.put(key, value)
+        if deletes_old and old is not None:
+            transaction.delete_prefix(f"{self._prefix}chunk/{old.generation}/")
+        return bool(transaction.commit(self.timeout))
+
+    def _chunk_prefix(self, generation: int, writer: int) -> str:
+        return f"{self._prefix}chunk/{generation}/{writer}/"
+
+    def delete(self) -> bool:
+        """Delete the stream first, so that no call is accepted for a state that is gone."""
+        had_stream = self._run(self.client.stream_backend.delete(self._stream, self.timeout))
+        return bool(self.client.kv.delete_prefix(self._prefix, timeout=self.timeout)) or had_stream
+
+
+def new_attributes(definition: Definition) -> list[str]:
+    return sorted(attributes(definition.new()))
+
+
+def _thinned(untrimmed: list[tuple[float, int]]) -> list[tuple[float, int]]:
+    """Keep the last entry of every few seconds. Dropping an entry only delays a trim."""
+    parts = {stored_at * UNTRIMMED_MAX // KEEP_S: (stored_at, offset) for stored_at, offset in untrimmed}
+    return list(parts.values())[-UNTRIMMED_MAX - 1 :]

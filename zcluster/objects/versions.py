@@ -1,0 +1,179 @@
+"""Loading a copy from the snapshot, and moving an object to a class with a higher `version`.
+
+    replay the old version's calls  -->  try the migration  -->  append Upgrade  -->  replay up to it
+    -->  migrate  -->  store a snapshot
+
+Older code stops at the Upgrade record, and its calls behind that record are void. Any program with the newer class can
+finish an interrupted upgrade. The compare-and-set of the head decides whose result counts, and all load that one.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from zcluster.coordination import values
+from zcluster.errors import Compacted, Conflict, Diverged, Unpicklable
+from zcluster.objects.definition import Definition, attributes
+from zcluster.objects.digest import Digest
+from zcluster.objects.fold import Fold
+from zcluster.objects.formats import Check, Head, Upgrade, encode_record
+from zcluster.objects.storage import Snapshot, Storage, new_attributes
+
+
+def load(storage: Storage, definition: Definition, stream_id: int | None) -> tuple[Head, Fold]:
+    """Load a copy, creating or upgrading the object if needed.
+
+    Args:
+        stream_id: The id of the object's stream, if this program has used the object before.
+    Raises: Conflict, if the object was deleted, or has a newer version or another class.
+    """
+    while True:
+        snapshot = storage.load()
+        if stream_id is not None and (snapshot is None or snapshot.head.stream_id != stream_id):
+            raise storage.deleted()
+        if snapshot is None:
+            storage.create(definition)
+        elif snapshot.head.version > definition.version:
+            raise outdated(storage.name, definition, snapshot.head.version)
+        elif snapshot.head.version < definition.version:
+            _upgrade(storage, definition, snapshot)
+        else:
+            head = snapshot.head
+            _check_same_class(storage.name, definition, head)
+            state = _state(storage.name, definition, snapshot)
+            return head, Fold(storage.name, definition, head.version, state, head.progress)
+
+
+def outdated(name: str, definition: Definition, version: int) -> Conflict:
+    return Conflict(
+        f"object {name!r} has moved on to version {version}, and this program's {definition.name} has version "
+        f"{definition.version}; run the newer code"
+    )
+
+
+def _check_same_class(name: str, definition: Definition, head: Head) -> None:
+    if (own := new_attributes(definition)) != head.attributes:
+        raise Conflict(
+            f"object {name!r} was made by {head.class_name} with the attributes {head.attributes}, but "
+            f"{definition.name} has {own}. If the class has changed, give it `version = {head.version + 1}`"
+        )
+
+
+def _state(name: str, definition: Definition, snapshot: Snapshot) -> Any:
+    try:
+        return values.load(snapshot.state, definition.cls)
+    except Exception as error:
+        raise Unpicklable(
+            f"this program cannot load the state of object {name!r} ({error!r}); it needs the state's classes"
+        ) from error
+
+
+class _TrustedReplay(Fold):
+    """The old calls, replayed by the class that the user has named. Its result counts even if copies had diverged."""
+
+    def _compare(self, check: Check) -> None:
+        pass
+
+
+class _ReplayWithNewClass(Fold):
+    """The old calls, replayed by the new class because the old one is gone. The old checksums must still hold.
+
+    The methods find the attributes that the new version adds, but these are no part of the old state.
+    """
+
+    def __init__(self, name: str, definition: Definition, state: Any, head: Head) -> None:
+        self.added = attributes(definition.new()).keys() - attributes(state).keys()
+        _add_new_attributes(state, definition)
+        super().__init__(name, definition, head.version, state, head.progress)
+
+    def _digest(self) -> Digest:
+        added = _take_attributes(self.state, self.added)
+        digest = super()._digest()
+        _set_attributes(self.state, added)
+        return digest
+
+    def _diverged(self, offset: int, methods: list[str]) -> Diverged:
+        return Diverged(self._advice(f"its {', '.join(methods) or 'state'} gives another result"))
+
+    def _unknown_method(self, method: str) -> Conflict:
+        return Conflict(self._advice(f"it has no method {method}"))
+
+    def _advice(self, problem: str) -> str:
+        return (
+            f"version {self.definition.version} of {self.definition.name} cannot repeat the calls that version "
+            f"{self.version} made on object {self.name!r}: {problem}. Keep the old class under another name, and set "
+            f"`previous_class` in {self.definition.name} to it"
+        )
+
+
+def _old_copy(name: str, definition: Definition, snapshot: Snapshot) -> Fold:
+    head = snapshot.head
+    if (old := definition.declared_previous(head.version)) is not None:
+        return _TrustedReplay(name, old, head.version, _state(name, old, snapshot), head.progress)
+    if (old := definition.base(head.class_name, head.version)) is not None:
+        return Fold(name, old, head.version, _state(name, old, snapshot), head.progress)
+    return _ReplayWithNewClass(name, definition, _state(name, definition, snapshot), head)
+
+
+def _upgrade(storage: Storage, definition: Definition, snapshot: Snapshot) -> None:
+    """Try to replace this snapshot by one of the definition's version."""
+    head, old = snapshot.head, _old_copy(storage.name, definition, snapshot)
+    try:
+        _replay(storage, old, head.stream_id)
+        if not old.superseded_by:
+            storage.dump(_migrated(old, definition))  # a migration that fails must leave the old version working
+            storage.append(encode_record(Upgrade(definition.version)), head.stream_id)
+            _replay(storage, old, head.stream_id)
+    except Compacted:
+        if storage.head() == head:
+            raise storage.deleted() from None
+        return
+    if old.superseded_by > definition.version:
+        raise outdated(storage.name, definition, old.superseded_by)
+    behind_upgrade = replace(old.progress, offset=old.progress.offset + 1, check_at=0)
+    storage.store(head, head.stream_id, definition, storage.dump(_migrated(old, definition)), behind_upgrade)
+
+
+def _replay(storage: Storage, fold: Fold, stream_id: int) -> None:
+    """Apply the records that the stream has at the time of this call, or those up to an Upgrade."""
+    end = None
+    while end is None or fold.progress.offset < end:
+        page = storage.fetch(fold.progress.offset, stream_id)
+        end = page.end if end is None else end
+        for record in page.records:
+            fold.apply(record.value, {})
+            if fold.superseded_by:
+                return
+
+
+def _migrated(old: Fold, definition: Definition) -> Any:
+    """Make an instance of the new class from the old state."""
+    state = values.load(
+        values.dump(old.state, f"the state of {old.name!r}", without=old.definition.cls), definition.cls
+    )
+    if isinstance(old, _ReplayWithNewClass):
+        _take_attributes(state, old.added)
+    _add_new_attributes(state, definition)
+    if hasattr(state, "migrate"):
+        state.migrate(old.version)
+    return state
+
+
+def _add_new_attributes(state: object, definition: Definition) -> None:
+    """Give a state the initial values of the attributes that it lacks."""
+    _set_attributes(state, attributes(definition.new()) | attributes(state))
+
+
+def _set_attributes(state: object, named: dict[str, Any]) -> None:
+    for name, value in named.items():
+        object.__setattr__(state, name, value)
+
+
+def _take_attributes(state: object, names: set[str]) -> dict[str, Any]:
+    """Remove these attributes from a state, and return them."""
+    taken = {name: value for name, value in attributes(state).items() if name in names}
+    for name in taken:
+        object.__delattr__(state, name)
+    return taken
