@@ -125,6 +125,19 @@ def test_offset_that_is_gone_or_beyond_the_end_names_those_that_exist(start: int
     assert [record.offset for record in stream.read()] == [3, 4]
 
 
+@pytest.mark.parametrize("segment_bytes", [128, 1 << 20])
+def test_time_of_a_removed_append_is_not_taken_for_the_oldest_record(segment_bytes: int) -> None:
+    leader = Leader(stream_segment_bytes=segment_bytes)
+    stream = leader.stream()
+    for _ in range(2):
+        stream.append(bytes(200))
+        leader.sleep(1)
+    stream.trim(1)
+    with pytest.raises(Compacted, match="all records since"):
+        values(stream, START)
+    assert values(stream, START + timedelta(milliseconds=1)) == [bytes(200)]
+
+
 def test_trim_beyond_the_end_removes_nothing() -> None:
     stream = Leader().stream()
     stream.append(b"a")
