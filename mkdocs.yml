@@ -33,6 +33,7 @@ nav: # in the order of docs/README.md
       - Python API: # written by bin/docs
           - reference/clusters-and-clients.md
           - reference/store.md
+          - reference/streams.md
           - reference/coordination.md
           - reference/testing.md
           - reference/errors.md

@@ -40,6 +40,7 @@ TYPED = {
     **programs("README.md"),
     **programs("docs/store.md"),
     **programs("docs/coordination.md"),
+    **programs("docs/streams.md"),
 }
 PROGRAMS = {
     **TYPED,

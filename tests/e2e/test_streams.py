@@ -16,7 +16,8 @@ from threading import Event
 import pytest
 
 import zcluster
-from tests.depth import deep
+from tests.depth import PACE_S, deep
+from tests.polling import until
 from zcluster.errors import Closed, Compacted, NoQuorum, Timeout, Unknown
 
 pytestmark = pytest.mark.slow
@@ -53,8 +54,7 @@ def test_record_goes_at_its_age(client: zcluster.Client) -> None:
     stream = client.stream("ageing")
     stream.configure(max_age=0.1)
     stream.append(b"")
-    while stream.info().first == 0:
-        stream.fetch(1, wait=0.1)
+    until(lambda: stream.info().first == 1)
 
 
 def test_stream_works_after_pickling_and_in_a_forked_child(client: zcluster.Client) -> None:
@@ -115,7 +115,7 @@ def test_commits_that_are_delayed_or_sent_again_are_whole_and_happen_once(
 
     def write(writer: int) -> None:
         for number in count():
-            if stop.is_set():
+            if stop.wait(PACE_S / 3):
                 return
             aborts = number % 3 == 2
             value = b"%s %d %d" % (b"aborted" if aborts else b"whole", writer, number) + bytes(200)
