@@ -18,7 +18,7 @@ from typing import ParamSpec
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.coordination.steps import Step, Steps
 from zcluster.errors import NotSupported
-from zcluster.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
+from zcluster.streams.records import NO_STREAM, NewRecords, Page, Record, RetentionChange, StreamInfo
 
 P = ParamSpec("P")
 
@@ -87,6 +87,15 @@ class StreamBackend(ABC):
     @abstractmethod
     def delete(self, name: str, timeout: float) -> Steps[bool]:
         """Delete a stream, and return whether it existed."""
+
+    def append_after(
+        self, name: str, value: bytes, stream_id: int, known: int, timeout: float
+    ) -> Steps[tuple[int, list[Record]]]:
+        """Append one value, for a caller that has read the records below `known` and needs those up to its own.
+
+        Returns: Its offset, and the records from `known` on if the backend can supply them without another request.
+        """
+        return (yield from self.append(name, NewRecords(None, [value]), None, timeout, stream_id)).start, []
 
     # -- parts of a transaction: these only queue an operation --------------------------------------------------------
     def append_in(

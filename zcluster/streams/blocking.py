@@ -202,7 +202,8 @@ class Reader(BaseReader):
         """Return the next record.
 
         Raises:
-            Timeout: None has arrived within `timeout` seconds. The reader can be used further.
+            Timeout: None has arrived within `timeout` seconds. The reader can be used further. A cluster that does
+                not answer gets one second more.
             StopIteration: The reader is closed, or has reached the end and does not follow.
         """
         record = run(None, self._advance(timeout))

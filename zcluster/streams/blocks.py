@@ -19,7 +19,7 @@ import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from itertools import accumulate, pairwise, repeat
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -35,7 +35,7 @@ BLOCKS_PER_SLICE_MAX: Final = 4_096
 _decode_payload = msgspec.msgpack.Decoder(tuple[list[str | None] | None, list[bytes]]).decode
 
 
-class Entry(NamedTuple):
+class Entry(msgspec.Struct, frozen=True, gc=False):
     """The description of a block."""
 
     offset: int
@@ -60,7 +60,7 @@ class Index:
         return len(self.data) // ENTRY.size
 
     def __getitem__(self, number: int) -> Entry:
-        return Entry._make(ENTRY.unpack_from(self.data, number * ENTRY.size))
+        return Entry(*ENTRY.unpack_from(self.data, number * ENTRY.size))
 
     def holding(self, offset: int) -> int:
         """Return the number of the first block that has this offset or a later one, or the number of blocks."""

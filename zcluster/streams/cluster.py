@@ -24,6 +24,7 @@ from zcluster.streams.records import (
     NO_STREAM,
     NewRecords,
     Page,
+    Record,
     RetentionChange,
     StreamInfo,
     compacted,
@@ -45,6 +46,14 @@ class ClusterStreams(StreamBackend):
         op = operations.APPEND.code, name, payload, count, expect, stream_id
         first: int = yield call(self.store.write, op, len(name) + len(payload) + 2 * OP_BYTES, timeout)
         return range(first, first + count)
+
+    def append_after(
+        self, name: str, value: bytes, stream_id: int, known: int, timeout: float
+    ) -> Steps[tuple[int, list[Record]]]:
+        payload = _payload(NewRecords(None, [value]))
+        op = operations.APPEND_AFTER.code, name, payload, stream_id, known
+        index, payloads, offset = yield call(self.store.write, op, len(name) + len(payload) + 2 * OP_BYTES, timeout)
+        return offset, decode_records(index, payloads, known)
 
     def fetch(
         self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float

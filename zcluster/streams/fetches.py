@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -35,7 +35,7 @@ EXPIRY_STEP: Final[Nanoseconds] = 20 * MS
 _decode_fetch = msgspec.msgpack.Decoder(Fetch).decode
 
 
-class Waiting(NamedTuple):
+class Waiting(msgspec.Struct, frozen=True):
     """A parked request."""
 
     waiter: Waiter
@@ -43,7 +43,7 @@ class Waiting(NamedTuple):
     until: Nanoseconds
 
 
-class Readers(NamedTuple):
+class Readers(msgspec.Struct, frozen=True):
     """The parked requests of one stream, and the stream's id and end when the first of them arrived."""
 
     position: tuple[int, int]
@@ -133,7 +133,7 @@ class Fetches(LeaderDuty[Streams]):
 
     def _answer(self, replica: ReplicaView, request: Waiting) -> Reply | None:
         """Return the reply, or None if the request is parked or a file is being read for it."""
-        waiter, fetch, until = request
+        waiter, fetch, until = request.waiter, request.fetch, request.until
         stream = self._stream(fetch.name)
         head = stream.head
         if _is_gone(head, fetch):

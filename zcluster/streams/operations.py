@@ -1,18 +1,20 @@
 """The streams' rows in the table of operations, their arguments, and the request that reads records.
 
-    APPEND      [name, payload, count, expect | nil, stream id]   -> the first offset; `blocks` describes the payload
-    APPEND_ALL  the same                                          -> [first offset, end]
-    CONFIGURE   [name, max_age_ms, max_bytes, until_consumed]     -> a description; nil keeps a value, 0 removes a limit
-    TRIM        [name, before, stream id]                         -> the first offset
-    DELETE      [name]                                            -> bool: existed
-    INFO        [name]                                            -> a description, with the fields of `StreamInfo`
-    LIST        []                                                -> [description, ...]
-    HOLD        [name, stream id, group, partition, offset]       -> nil. The partition has consumed up to there
-    RELEASE     [name, group]                                     -> nil. The group's holds end
-    EXPIRE      []                                                -> nil. Applies `max_age` at the entry's log time
-    LIMITS      the fields of `Limits`                            -> nil
+    APPEND        [name, payload, count, expect | nil, stream id]   -> the first offset; `blocks` describes the payload
+    APPEND_ALL    the same                                          -> [first offset, end]
+    APPEND_AFTER  [name, payload of one record, stream id, known]   -> [index, payloads, offset]: with the blocks from
+                                                                       the offset `known` on, if they are few
+    CONFIGURE     [name, max_age_ms, max_bytes, until_consumed]     -> a description; nil keeps a value, 0 is no limit
+    TRIM          [name, before, stream id]                         -> the first offset
+    DELETE        [name]                                            -> bool: existed
+    INFO          [name]                                            -> a description, with the fields of `StreamInfo`
+    LIST          []                                                -> [description, ...]
+    HOLD          [name, stream id, group, partition, offset]       -> nil. The partition has consumed up to there
+    RELEASE       [name, group]                                     -> nil. The group's holds end
+    EXPIRE        []                                                -> nil. Applies `max_age` at the entry's log time
+    LIMITS        the fields of `Limits`                            -> nil
 
-APPEND and TRIM fail unless the stream has the given id; 0 stands for any.
+Appends and TRIM fail unless the stream has the given id; 0 stands for any.
 
 Records are read with a request of the kind `wire.FETCH`, because the answer may have to wait for an append or a file.
 Clients import this module too, so it imports nothing of the service.
@@ -58,9 +60,12 @@ HOLD: Final = Operation(127, "stream_hold", VERSION, in_metrics=False)
 RELEASE: Final = Operation(128, "stream_release", VERSION, in_metrics=False)
 EXPIRE: Final = Operation(129, "stream_expire", VERSION, by_leader=True, in_metrics=False)
 LIMITS: Final = Operation(130, "stream_limits", VERSION, by_leader=True, in_metrics=False)
+APPEND_AFTER: Final = Operation(131, "stream_append", VERSION)
 
 OPERATIONS: Final = declare(
-    "streams", range(120, 140), [APPEND, APPEND_ALL, CONFIGURE, TRIM, DELETE, INFO, LIST, HOLD, RELEASE, EXPIRE, LIMITS]
+    "streams",
+    range(120, 140),
+    [APPEND, APPEND_ALL, CONFIGURE, TRIM, DELETE, INFO, LIST, HOLD, RELEASE, EXPIRE, LIMITS, APPEND_AFTER],
 )
 
 
@@ -74,6 +79,15 @@ class Append(Fields, frozen=True):
     count: Annotated[int, msgspec.Meta(ge=0, le=PAYLOAD_BYTES_MAX)]
     expect: Number | None
     stream_id: Number = 0
+
+
+class AppendAfter(Fields, frozen=True):
+    """The append of one record by a caller that has read the records below `known`."""
+
+    name: Name
+    payload: Annotated[bytes, msgspec.Meta(max_length=PAYLOAD_BYTES_MAX)]
+    stream_id: Number
+    known: Number
 
 
 class Configure(Fields, frozen=True):

@@ -17,7 +17,7 @@ import msgspec
 from zcluster.machines.service import Capture, Handler, Handlers, Section, Service
 from zcluster.streams import operations
 from zcluster.streams.blocks import stored_size
-from zcluster.streams.operations import Append, Configure, Fields, Hold, Limits, Named, Release, Trim
+from zcluster.streams.operations import Append, AppendAfter, Configure, Fields, Hold, Limits, Named, Release, Trim
 from zcluster.streams.records import NO_STREAM
 from zcluster.streams.sections import Totals, checked, read_sections, write_sections
 from zcluster.streams.state import Head, StreamState
@@ -28,6 +28,9 @@ TAILS_PER_SEGMENT: Final = 4
 GROUPS_MAX: Final = 1_000
 PARTITIONS_MAX: Final = 4_096
 """The bounds on the holds of one stream."""
+MISSED_BLOCKS_MAX: Final = 32
+MISSED_BYTES_MAX: Final = 2_048
+"""The bounds on the blocks in the answer to APPEND_AFTER, which its session has to remember."""
 
 Arguments = TypeVar("Arguments", bound=Fields)
 
@@ -81,6 +84,7 @@ class Streams(Service):
     def handlers(self) -> Handlers:
         """See Service.handlers."""
         return self.transaction_handlers() | {
+            operations.APPEND_AFTER.code: _handler(AppendAfter, self._append_after),
             operations.CONFIGURE.code: _handler(Configure, self._configure),
             operations.TRIM.code: _handler(Trim, self._trim),
             operations.DELETE.code: _handler(Named, self._delete),
@@ -158,6 +162,14 @@ class Streams(Service):
         self.journal.on_commit(partial(self._retain, stream))
 
     # -- other operations ---------------------------------------------------------------------------------------------
+    def _append_after(self, append: AppendAfter) -> Any:
+        """Append a record, and return the blocks that the caller has missed if they are few and in the tail."""
+        stream = self.streams.get(append.name)
+        missed = stream.last_blocks(append.known, MISSED_BLOCKS_MAX, MISSED_BYTES_MAX) if stream else None
+        index, payloads = missed or (b"", [])
+        result = self._append(Append(append.name, append.payload, 1, None, append.stream_id))
+        return [index, payloads, result] if type(result) is int else result
+
     def _configure(self, configure: Configure) -> Any:
         stream = self.streams.get(configure.name)
         if stream is None and (refusal := self._too_many_streams()):

@@ -117,6 +117,16 @@ class StreamState:
         number = bisect_left(self.segments, time_ms, key=attrgetter("time_ms"))
         return self.segments[number] if number < len(self.segments) else None
 
+    def last_blocks(self, offset: int, count_max: int, bytes_max: int) -> tuple[bytes, list[bytes]] | None:
+        """Return the blocks from `offset` on, if they are in the tail, within the bounds, and of one record each."""
+        tail, count = self.tail, self.head.end - offset
+        if offset < self.head.first or not 0 < count <= min(count_max, len(tail)):
+            return None
+        start = len(tail) - count
+        if tail.index[start].offset != offset or sum(map(len, tail.payloads[start:])) > bytes_max:
+            return None
+        return tail.index.slice(start, len(tail)), tail.payloads[start:]
+
     # -- changes ------------------------------------------------------------------------------------------------------
     def add_segment(self, segment: Segment) -> None:
         self.segments.append(segment)

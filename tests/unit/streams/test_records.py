@@ -304,7 +304,7 @@ def test_bad_argument_is_refused_before_anything_is_sent(call, error: type[Excep
 SCALARS = st.none() | st.booleans() | st.integers(-1, 3) | st.just(2**64 - 1) | st.sampled_from(["", "s", b"", b"x"])
 
 
-@given(st.lists(st.tuples(st.integers(120, 131), st.lists(SCALARS, max_size=6)), max_size=20))
+@given(st.lists(st.tuples(st.integers(120, 132), st.lists(SCALARS, max_size=6)), max_size=20))
 @settings(max_examples=deep(40))
 def test_no_operation_stops_a_replica(operations: list[tuple[int, list]]) -> None:
     leader = Leader()
@@ -374,3 +374,22 @@ def test_checkpoint_shows_no_change_that_follows_its_capture() -> None:
     stream.trim(2)
     stream.append(bytes(200))
     assert list(capture.chunks()) == expected
+
+
+def test_append_after_returns_the_missed_records_only_if_they_are_few_and_in_the_tail() -> None:
+    stream = Leader().stream()
+    stream_id = stream.configure().id
+
+    def append(known: int, value: bytes = b"") -> tuple[int, list[int]]:
+        offset, missed = run(None, stream.backend.append_after(stream.name, value, stream_id, known, 10))
+        return offset, [record.offset for record in missed]
+
+    assert [append(0), append(0), append(1), append(3), append(9)] == [(0, []), (1, [0]), (2, [1]), (3, []), (4, [])]
+    stream.trim(before=2)
+    assert [append(1), append(2, bytes(3_000)), append(6)] == [(5, []), (6, [2, 3, 4, 5]), (7, [])]
+    stream.append_all([b"", b""])
+    assert append(9) == (10, [])
+    assert [append(11)[1] for _ in range(40)][-8:] == [list(range(11, 43))] + [[]] * 7
+    stream.delete()
+    with pytest.raises(Conflict):
+        append(0)
