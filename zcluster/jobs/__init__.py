@@ -15,8 +15,9 @@ Read in this order:
     scheduler     the decisions of a job runner: what to write, start and stop. Pure
     loop, runner  the I/O around one scheduler; `JobRunner`, with one loop for each queue
     execute, run  the task that runs a job; `Run`, with the steps of a workflow
+    journal       a run's reads and fenced writes
     calls         the client's calls, written once for `client` (blocking) and `aio`
 
-The others serve these: `definition` (the decorator), `schedule` (cron), `values` (arguments and results), `options`
-and `request` (a new job), `presence` (proof of death), `rate`, and `info` and `overview` (reports).
+The others serve these: `definition` (the decorator), `schedule` (cron), `values` and `exceptions` (their stored
+forms), `options` and `request` (a new job), `presence` (proof of death), `rate`, and `info` and `overview` (reports).
 """

@@ -22,7 +22,6 @@ from zcluster.jobs.info import JobInfo, failure, job_info
 from zcluster.jobs.overview import listing, live_runners, queue_names, read, waiting_for
 from zcluster.jobs.records import STATES, JobRecord, QueueKeys
 from zcluster.jobs.request import CLOCK, NewJob, Options, Template, check_size
-from zcluster.jobs.run import STEP_HEADER_BYTES
 from zcluster.jobs.transitions import Write, add_write
 from zcluster.jobs.values import PLAIN, UNTYPED, Signature, decode_plain, signature_of
 
@@ -350,7 +349,7 @@ def send(job: Handle, name: str, value: object, value_bytes_max: int) -> Steps[b
     """Leave a value for `Run.receive`. The job's record stays as it is, because it is the fence of a run."""
     options.checked_name("the name of a signal", name)
     message = PLAIN.encode(value, f"the value of the signal {name!r}")
-    check_size(message, f"the value of the signal {name!r} has", value_bytes_max - STEP_HEADER_BYTES)
+    check_size(message, f"the value of the signal {name!r} has", value_bytes_max, records.STEP_HEADER_BYTES)
     stored = yield from _load(job)
     if stored.record.state in ("done", "cancelled"):
         return False

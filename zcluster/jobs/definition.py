@@ -52,9 +52,9 @@ class JobSpec(NamedTuple):
     timeout: int = 0
     concurrency: int = 0
     rate: tuple[int, int] | None = None
-    schedule: Schedule | None = None
     rerun: bool = True
     keep: int = KEEP_S * SECOND
+    schedule: Schedule | None = None
 
 
 @overload
@@ -123,9 +123,9 @@ def job(
         0 if timeout is None else options.checked_duration("timeout", timeout),
         0 if concurrency is None else options.checked_integer("concurrency", concurrency, 1),
         None if rate is None else options.checked_rate(rate),
-        _checked_schedule(cron, every, timezone),
         options.checked_flag("rerun", rerun),
         options.checked_duration("keep", keep),
+        _checked_schedule(cron, every, timezone),
     )
 
     def mark(function: F) -> F:
@@ -137,7 +137,9 @@ def job(
 
 def mark_job(function: F, spec: JobSpec) -> F:
     """Make a function a job function with this spec, and return it."""
-    setattr(function, _SPEC_ATTRIBUTE, spec)
+    # Plain tuples, because tasks pickle a script's function again at each submit if it holds any other object.
+    schedule = None if spec.schedule is None else tuple(spec.schedule)
+    setattr(function, _SPEC_ATTRIBUTE, (schedule, *spec[:-1]))
     defined[spec.name] = function
     return function
 
@@ -188,13 +190,15 @@ def module_name(name: str) -> str:
 
 def spec_of(function: object) -> JobSpec | None:
     """Return the options of a job function, or None for any other object."""
-    spec = None
+    stored = None
     if type(function) is FunctionType:
-        spec = vars(function).get(_SPEC_ATTRIBUTE)
+        stored = vars(function).get(_SPEC_ATTRIBUTE)
     elif type(function) is not MethodType and callable(function):
         # A wrapper such as `lru_cache` copies the attribute. A static lookup does not wake lazy objects and proxies.
-        spec = inspect.getattr_static(function, _SPEC_ATTRIBUTE, None)
-    return spec if isinstance(spec, JobSpec) else None
+        stored = inspect.getattr_static(function, _SPEC_ATTRIBUTE, None)
+    if not isinstance(stored, tuple):
+        return None
+    return JobSpec._make((*stored[1:], stored[0] and Schedule(*stored[0])))
 
 
 def load_module(name: str) -> ModuleType:

@@ -8,31 +8,30 @@ was ended.
 from __future__ import annotations
 
 import importlib
-import inspect
 import os
 import pickle
 import time
-import traceback
 from collections.abc import Callable
 from functools import cache, lru_cache, partial
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster.errors import TooLarge, WrongType
+from zcluster.errors import StorageError, TooLarge, WrongType
 from zcluster.jobs import rate, records
 from zcluster.jobs.definition import Function, hooked_jobs, required_spec
-from zcluster.jobs.presence import Presence, run_mark
-from zcluster.jobs.records import INLINE_BYTES_MAX, SECOND, JobRecord, QueueKeys
-from zcluster.jobs.run import Replaced, Run, current, patiently
-from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Returned, Suspended
+from zcluster.jobs.exceptions import describe
+from zcluster.jobs.journal import Journal, Replaced, Suspend, patiently
+from zcluster.jobs.presence import Presence, run_mark, runner_mark
+from zcluster.jobs.records import INLINE_BYTES_MAX, SECOND, QueueKeys
+from zcluster.jobs.run import Run, current
+from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Returned, Suspended
 from zcluster.jobs.values import NONE, signature_of
 
 if TYPE_CHECKING:
     from zcluster.api import Client
 
-ERROR_LENGTH_MAX: Final = 300
-TRACEBACK_LENGTH_MAX: Final = 16_000
 FRESH_CLAIM: Final = SECOND
 """A run whose claim is older than this checks the store before it starts."""
 MARK_POLL_S: Final = 0.005
@@ -88,6 +87,7 @@ class Executor:
         self._signature = signature_of(function)
         self._keys = QueueKeys(target.queue)
         self._runner = target.runner
+        self._runner_mark = runner_mark(target.runner)
         self._connect = partial(_connect, target.store)
         self._presence = _presence(target.directory) if target.directory else None
 
@@ -102,94 +102,70 @@ class Executor:
                 presence.clear(mark)
                 time.sleep(MARK_POLL_S * (1 + os.getpid() % 7))
                 presence.set(mark)
-            return self._run(job_id, claim) if presence.is_set(self._runner) else (NotStarted(), None)
+            return self._run(job_id, claim) if presence.is_set(self._runner_mark) else (NotStarted(), None)
         finally:
             presence.clear(mark)
 
     def _run(self, job_id: str, claim: bytes) -> tuple[Outcome, int | None]:
-        record = records.JOB.read(job_id, claim)
-        run = Run(self._keys, job_id, claim, record, self._connect)
+        journal = Journal(self._keys, job_id, claim, self._connect)
         try:
-            arguments = self._prepare(run, record)
-        except Replaced:
+            arguments = self._prepare(journal)
+        except (Replaced, Suspend):
             return NotStarted(), None
-        except BaseException:
-            if run.ending is None:
-                raise
-            return Suspended(None), None
         if not isinstance(arguments, bytes):
             return arguments, None
-        began, token = time.monotonic_ns(), current.set(run)
+        began, token = time.monotonic_ns(), current.set(Run(journal))
         try:
-            outcome = self._call(run, arguments)
+            outcome = self._call(journal, arguments)
         finally:
             current.reset(token)
-        if run.ending is not None:
-            outcome = Lost("replaced", False) if isinstance(run.ending, Replaced) else Suspended(run.wait)
+        if isinstance(journal.ending, Suspend):
+            outcome = Suspended(journal.ending.wait)
+        elif journal.ending is not None:
+            outcome = Lost("it was replaced", charged=False)
         return outcome, time.monotonic_ns() - began
 
-    def _prepare(self, run: Run, record: JobRecord) -> bytes | Outcome:
+    def _prepare(self, journal: Journal) -> bytes | Outcome:
         """Return the job's arguments if the function may be called now, or else the outcome of the run."""
         spec = self._spec
-        if time.time_ns() - record.started > FRESH_CLAIM:
-            run.check_claim()
-        arguments = record.arguments or patiently(lambda: run.client.kv.get(run.data.arguments))
+        if time.time_ns() - journal.record.started > FRESH_CLAIM:
+            journal.check_claim()
+        arguments = journal.record.arguments or journal.get(journal.data.arguments)
         if arguments is None:
-            run.check_claim()
-            return Raised("StorageError: its arguments were deleted", "zcluster.errors.StorageError", final=True)
+            return describe(StorageError("the job's arguments were deleted from the store"), final=True)
         if spec.rate is not None:
-            later = patiently(partial(rate.wait_for_start, run.client.kv, spec.name, spec.rate))
+            later = patiently(partial(rate.wait_for_start, self._connect().kv, spec.name, spec.rate))
             if later:
                 return NotStarted(later)
-        if not spec.rerun and not run.begin_once():
+        # Dask and Ray repeat the task of a lost worker unasked. A new claim counts the attempt and fences the old run.
+        if self._presence is None and not journal.start_claim():
+            return Lost("its worker was lost", charged=True)
+        if not spec.rerun and not journal.begin_once():
             return Lost("an earlier run was interrupted", charged=True)
         return arguments
 
-    def _call(self, run: Run, arguments: bytes) -> Outcome:
+    def _call(self, journal: Journal, arguments: bytes) -> Outcome:
         try:
             args, kwargs = self._signature.decode_arguments(arguments)
             result = self._function(*args, **kwargs)
-            if result is not None and inspect.iscoroutine(result):
+            if type(result) is CoroutineType:
                 import asyncio
 
                 result = asyncio.run(result)
-        except BaseException as error:
-            if run.ending is not None:
+        except BaseException as error:  # after a timeout or a cancellation, the task runner discards this outcome
+            if journal.ending is not None:
                 return Suspended(None)
-            if type(error).__module__ == "zcluster.tasks.interrupt":  # a timeout or a cancellation
-                raise
-            return describe(error)
-        if run.ending is not None:
-            return Suspended(None)
+            return describe(error, skipped_frames=1, final=error is journal.final_error)
+        if result is None:
+            return Returned(NONE, journal.has_data)
         try:
             what = f"the result of {self._spec.name}"
-            data = NONE if result is None else self._signature.result.encode(result, what)
-            return Returned(data if len(data) <= INLINE_BYTES_MAX else run.encode(data, f"{what} has"), run.has_written)
+            data = self._signature.result.encode(result, what)
+            if len(data) > INLINE_BYTES_MAX:
+                journal.check_size(data, f"{what} has")
         except (WrongType, TooLarge) as error:
-            return describe(error, with_traceback=False, final=True)
-
-
-def describe(error: BaseException, *, with_traceback: bool = True, final: bool = False) -> Raised:
-    """Turn an exception into text that can be stored, whatever the exception holds."""
-    kind = type(error)
-    try:
-        message = str(error)
-    except Exception:
-        message = "<str() of the exception failed>"
-    text = ""
-    if with_traceback:
-        frames = error.__traceback__
-        text = "".join(traceback.format_exception(kind, error, frames.tb_next or frames if frames else None))
-    if len(text) > TRACEBACK_LENGTH_MAX:
-        text = f"{text[: TRACEBACK_LENGTH_MAX // 2]}\n[...]\n{text[-TRACEBACK_LENGTH_MAX // 2 :]}"
-    summary = f"{kind.__name__}: {message}" if message else kind.__name__
-    if len(summary) > ERROR_LENGTH_MAX:
-        text, summary = text or summary, summary[: ERROR_LENGTH_MAX - 3] + "..."
-    return Raised(_storable(summary), f"{kind.__module__}.{kind.__qualname__}", _storable(text), final)
-
-
-def _storable(text: str) -> str:
-    return text.encode(errors="backslashreplace").decode()
+            return describe(error, final=True)
+        return Returned(data, journal.has_data)
 
 
 @lru_cache(maxsize=1024)

@@ -37,10 +37,11 @@ from zcluster.errors import (
 )
 from zcluster.jobs import records
 from zcluster.jobs.backlog import Entry
-from zcluster.jobs.execute import decode_report, describe
-from zcluster.jobs.presence import Presence, run_mark
+from zcluster.jobs.exceptions import describe
+from zcluster.jobs.execute import decode_report
+from zcluster.jobs.journal import LOGGER
+from zcluster.jobs.presence import Presence, run_mark, runner_mark
 from zcluster.jobs.records import SECOND, Parent, QueueKeys
-from zcluster.jobs.run import LOGGER
 from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.scheduler import Batch, Scheduler
 from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Write, add_write
@@ -268,7 +269,7 @@ class QueueLoop:
         try:
             transaction = self._kv.transaction()
             transaction.compare(scheduler.key, scheduler.registration)
-            for write in batch.writes if batch.turn is None else (*batch.writes, batch.turn):
+            for write in batch.all_writes():
                 add_write(transaction, write)
             succeeded = transaction.commit().succeeded
         except (LimitReached, TooLarge) as error:
@@ -295,7 +296,7 @@ class QueueLoop:
         if isinstance(error, TooLarge) and write.delete_prefix:
             self._kv.delete_prefix(write.delete_prefix)
         elif isinstance(error, TooLarge) and job_id in scheduler.runs:
-            scheduler.finished(job_id, describe(error, with_traceback=False, final=True))
+            scheduler.finished(job_id, describe(error, final=True))
         elif write.key != scheduler.keys.summary:
             self._warn(f"cannot write {write.key!r}, and keeps trying: {error}")
 
@@ -319,7 +320,7 @@ class QueueLoop:
             # The run of a job runner that is alive but silent could go on for ever. Its writes are fenced.
             if (
                 presence is None
-                or presence.is_set(runner_id)
+                or presence.is_set(runner_mark(runner_id))
                 or not presence.is_set(run_mark(runner_id, scheduler.keys.jobs + entry.id))
             ):
                 scheduler.orphan_ended(entry)
@@ -328,7 +329,7 @@ class QueueLoop:
     def _dead_runners(self) -> list[str]:
         presence, scheduler = self._presence, self._scheduler
         others = (name for name, record in scheduler.runners.items() if record.present and name != scheduler.id)
-        return [name for name in others if presence is not None and not presence.is_set(name)]
+        return [name for name in others if presence is not None and not presence.is_set(runner_mark(name))]
 
     def _exists(self, parent: Parent) -> bool:
         value = self._kv.get(QueueKeys(parent.queue).jobs + parent.id)
@@ -340,6 +341,9 @@ class QueueLoop:
         start, stop, recall = self._scheduler.take_actions(time.time_ns())
         for entry in start:
             self._start(entry)
+        for entry in start:  # adding a callback sends the waiting tasks, so let them share one message
+            if (future := self._futures.get(entry.id)) is not None:
+                future.add_done_callback(partial(self._post_task_end, entry))
         if start and self._interrupting:  # `interrupt` may have missed them
             stop = list(self._futures)
         for job_ids, running in ((stop, True), (recall, False)):
@@ -350,14 +354,14 @@ class QueueLoop:
     def _start(self, entry: Entry) -> None:
         pool, task = self._launchers[entry.record.function]
         try:
-            future = pool.submit_call(task, (entry.id, entry.value), {}, REPORT_DEATH)
+            self._futures[entry.id] = pool.submit_call(task, (entry.id, entry.value), {}, REPORT_DEATH)
         except Closed:
             raise
         except Exception as error:
             self._scheduler.finished(entry.id, self._unstartable(entry, error))
-            return
-        self._futures[entry.id] = future
-        future.add_done_callback(lambda _: self._inbox.put((self._on_task_end, (entry,))))
+
+    def _post_task_end(self, entry: Entry, future: object) -> None:
+        self._inbox.put((self._on_task_end, (entry,)))
 
     def _on_task_end(self, entry: Entry) -> None:
         future, duration = self._futures.pop(entry.id), None
@@ -376,7 +380,7 @@ class QueueLoop:
         """Return the outcome of a run whose task has no result."""
         run = self._scheduler.runs[entry.id]
         if isinstance(error, TaskTimeout | OverMemory):
-            return describe(error, with_traceback=False)
+            return describe(error)
         if isinstance(error, WorkerDied):
             return Lost(str(error), charged=not str(error).endswith(STOPPED_ON_PURPOSE))
         if not isinstance(error, CancelledError):
@@ -388,7 +392,7 @@ class QueueLoop:
         return Raised("CancelledError: its task was cancelled", "concurrent.futures.CancelledError", final=True)
 
     def _unstartable(self, entry: Entry, error: BaseException) -> NotStarted:
-        reason = f"it could not be started: {describe(error, with_traceback=False).error}"
+        reason = f"it could not be started: {describe(error).error}"
         self._warn(f"puts the jobs of {entry.record.function} back, because {reason}")
         return NotStarted(time.time_ns() + UNSTARTABLE_PAUSE, reason)
 

@@ -15,7 +15,7 @@ from zcluster.formatting import plural
 from zcluster.jobs import records
 from zcluster.jobs.backlog import Backlog
 from zcluster.jobs.info import QueueInfo, RunnerInfo, ScheduleInfo, seconds
-from zcluster.jobs.presence import Presence
+from zcluster.jobs.presence import Presence, runner_mark
 from zcluster.jobs.records import ENDED, FORMAT, ROOT, SECOND, STATES, JobRecord, QueueKeys, RunnerRecord, SummaryRecord
 from zcluster.jobs.schedule import NEVER
 
@@ -54,7 +54,7 @@ def live_runners(keys: QueueKeys, directory: str) -> Steps[dict[str, RunnerRecor
     runners = []
     for key, value in stored.items():
         runner_id, record = key[len(keys.runners) :], records.RUNNER.try_read(value)
-        if record is not None and (presence is None or not record.present or presence.is_set(runner_id)):
+        if record is not None and (presence is None or not record.present or presence.is_set(runner_mark(runner_id))):
             runners.append((record.started, runner_id, record))
     return {runner_id: record for _, runner_id, record in sorted(runners)}
 

@@ -1,6 +1,6 @@
 """Marks that exist exactly as long as their process: the kernel's proof that a job runner or a run is gone.
 
-A mark is a shared lock on one byte of the cluster's directory, chosen by a hash of the mark's name. The kernel drops it
+A mark is a shared lock on one byte of the cluster's directory, at a position that is a hash. The kernel drops it
 when the process dies or the machine restarts, and a copy of the directory has none. No file is involved.
 
 A run sets its mark and then looks for its job runner's. A successor sees that the job runner's mark is gone, and then
@@ -19,9 +19,12 @@ from typing import Final
 _FLOCK: Final = Struct("hhqqi4x")  # type, whence, start, length, pid
 
 
-def run_mark(runner: str, job_key: str) -> str:
-    """Return the name of the mark of a run. A job runner's mark is named by its id."""
-    return f"{runner} {job_key}"
+def runner_mark(runner: str) -> int:
+    return int.from_bytes(blake2b(runner.encode(), digest_size=8).digest()) >> 2
+
+
+def run_mark(runner: str, job_key: str) -> int:
+    return runner_mark(f"{runner} {job_key}")
 
 
 class Presence:
@@ -39,22 +42,21 @@ class Presence:
         except OSError:
             return None
         try:
-            presence.set("")
-            presence.clear("")
+            presence.set(0)
+            presence.clear(0)
         except OSError:
             return None
         return presence
 
-    def set(self, name: str) -> None:
-        self._control(fcntl.F_OFD_SETLK, fcntl.F_RDLCK, name)
+    def set(self, mark: int) -> None:
+        self._control(fcntl.F_OFD_SETLK, fcntl.F_RDLCK, mark)
 
-    def clear(self, name: str) -> None:
-        self._control(fcntl.F_OFD_SETLK, fcntl.F_UNLCK, name)
+    def clear(self, mark: int) -> None:
+        self._control(fcntl.F_OFD_SETLK, fcntl.F_UNLCK, mark)
 
-    def is_set(self, name: str) -> bool:
+    def is_set(self, mark: int) -> bool:
         """Return whether another holder has this mark."""
-        return bool(_FLOCK.unpack(self._control(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, name))[0] != fcntl.F_UNLCK)
+        return bool(_FLOCK.unpack(self._control(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, mark))[0] != fcntl.F_UNLCK)
 
-    def _control(self, command: int, kind: int, name: str) -> bytes:
-        position = int.from_bytes(blake2b(name.encode(), digest_size=8).digest()) >> 2
-        return fcntl.fcntl(self._descriptor, command, _FLOCK.pack(kind, os.SEEK_SET, position, 1, 0))
+    def _control(self, command: int, kind: int, mark: int) -> bytes:
+        return fcntl.fcntl(self._descriptor, command, _FLOCK.pack(kind, os.SEEK_SET, mark, 1, 0))

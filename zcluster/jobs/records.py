@@ -31,6 +31,8 @@ INLINE_BYTES_MAX: Final = 1024
 """Larger arguments and results get a key of their own, so that records stay cheap to watch and to compare."""
 RESERVE: Final = bytes(64)
 """The padding of a new job: enough for its claim and a small result."""
+STEP_HEADER_BYTES: Final = 32
+"""The most that a StepRecord adds to its value."""
 SECOND: Final = 1_000_000_000
 
 State = Literal["waiting", "running", "done", "failed", "cancelled"]
@@ -45,6 +47,7 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
         step: the name of the step that waits.
         signal: the signal that ends the wait; empty for a sleep.
         until: the end of a sleep or of a timeout.
+        call: tells apart several waits for one child.
         pending: the job has not been resumed yet.
         expired: the job was resumed because `until` had come.
     """
@@ -52,6 +55,7 @@ class Wait(msgspec.Struct, frozen=True, array_like=True, gc=False):
     step: str
     signal: str = ""
     until: int = 0
+    call: int = 0
     pending: bool = True
     expired: bool = False
 
@@ -159,7 +163,7 @@ class SummaryRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StepRecord(msgspec.Struct, frozen=True, array_like=True):
-    """A finished step of a workflow. `kind` is the method of `Run` that has stored it."""
+    """A finished step of a workflow, or an outcome. A step's `kind` is the method of `Run` that has stored it."""
 
     format: int
     kind: str
@@ -258,8 +262,9 @@ class DataKeys:
         arguments, result: if they are too large for the record.
         traceback: of the latest failure, as UTF-8.
         begun: exists from the start of a run with `rerun=False` until its outcome is stored.
+        started: on Dask and Ray, the serial of the latest claim whose task has started, and a unique suffix.
         steps: a StepRecord each.
-        outcomes: a StepRecord for each child whose outcome the job has seen.
+        outcomes: a StepRecord for each failure of a step that the job has seen, and each outcome of a child.
         messages: the values of `Job.send`.
     """
 
@@ -271,6 +276,7 @@ class DataKeys:
         self.traceback = prefix + "traceback"
         self.progress = prefix + "progress"
         self.begun = prefix + "begun"
+        self.started = prefix + "started"
         self.steps = prefix + "step/"
         self.outcomes = prefix + "outcome/"
         self.messages = prefix + "message/"

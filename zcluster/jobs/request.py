@@ -168,10 +168,10 @@ class Template:
         return NewJob(self._keys.queue, job_id, write)
 
 
-def check_size(data: bytes, subject: str, value_bytes_max: int) -> None:
+def check_size(data: bytes, subject: str, value_bytes_max: int, header_bytes: int = 0) -> None:
     """Raise TooLarge if the store would not take a value. `subject` begins the message, and ends with its verb."""
-    if len(data) > value_bytes_max:
+    if len(data) + header_bytes > value_bytes_max:
         raise TooLarge(
-            f"{subject} {len(data):,} bytes, and value_bytes_max is {value_bytes_max:,}; "
+            f"{subject} {len(data) + header_bytes:,} bytes, and value_bytes_max is {value_bytes_max:,}; "
             "put the data in a file or a database, and pass its name instead"
         )

@@ -13,15 +13,15 @@ from contextlib import suppress
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
-from zcluster.config import ClusterSpec, load_spec
+from zcluster.config import ClusterSpec, Settings, load_spec
 from zcluster.errors import Closed, Error, InvalidInput, NotSupported, WrongType
 from zcluster.jobs import definition, options, rate
 from zcluster.jobs.definition import Function, JobSpec, required_spec
 from zcluster.jobs.execute import Target, make_task
+from zcluster.jobs.journal import LOGGER
 from zcluster.jobs.loop import Launcher, QueueLoop
-from zcluster.jobs.presence import Presence
+from zcluster.jobs.presence import Presence, runner_mark
 from zcluster.jobs.records import FORMAT, SECOND, RunnerRecord
-from zcluster.jobs.run import LOGGER
 from zcluster.jobs.scheduler import Deployed, Scheduler
 from zcluster.jobs.transitions import Policy
 
@@ -101,7 +101,7 @@ class JobRunner:
         self._presence = None if self._spec is None else Presence.open(self._spec.directory)
         self._loops = [self._new_loop(name, code, skip_delays) for name in self.queues]
         if self._presence is not None:
-            self._presence.set(self.id)
+            self._presence.set(runner_mark(self.id))
         _started.add(self)
         threading.Thread(target=self._supervise, name="zcluster-jobs", daemon=True).start()
 
@@ -123,7 +123,7 @@ class JobRunner:
             {spec.name: _deployed(spec, name) for spec in specs.values()},
             workers=1,
             operations_max=ADAPTER_OPERATIONS_MAX if self._spec is None else self._spec.settings.transaction_ops_max,
-            attempts_max=1 if self._spec is None else self._spec.settings.attempts_max,  # Dask and Ray rerun tasks
+            attempts_max=(Settings() if self._spec is None else self._spec.settings).attempts_max,
             skip_delays=skip_delays,
         )
         store = pickle.dumps(getattr(client, "_store", None) or client)
@@ -171,7 +171,7 @@ class JobRunner:
         for loop in self._loops:
             loop.abandon()
         if self._presence is not None:
-            self._presence.clear(self.id)
+            self._presence.clear(runner_mark(self.id))
         _started.discard(self)
         self._ended.set()
 

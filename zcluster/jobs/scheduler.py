@@ -82,6 +82,9 @@ class Batch:
             return False
         return self._operations_left < 5 or self._bytes > BATCH_BYTES or len(self.writes) >= self._writes_max
 
+    def all_writes(self) -> list[Write]:
+        return self.writes if self.turn is None else [*self.writes, self.turn]
+
     def add(self, write: Write) -> None:
         self.writes.append(write)
         self._operations_left -= 2 + len(write.others) + bool(write.delete_prefix)
@@ -476,7 +479,7 @@ class Scheduler:
     # -- the fate of a transaction ------------------------------------------------------------------------------------
     def committed(self, batch: Batch) -> None:
         """Note that the transaction was applied."""
-        for write in batch.writes if batch.turn is None else (*batch.writes, batch.turn):
+        for write in batch.all_writes():
             self._echoes[write.key] += 1
             self._apply(write.key, write.value, write.record)
         self._writes_max = min(2 * self._writes_max, self._operations_max)

@@ -1,0 +1,165 @@
+"""Several schedulers under seeded faults, judged by the model in `world`. In the end every job must have ended."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from tests.depth import SEED, deep
+from tests.unit.jobs.world import KEYS, Process, Runner, Transaction, World, function
+from zcluster.jobs.records import SECOND, Parent, Wait
+from zcluster.jobs.schedule import Schedule
+from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Returned, Suspended
+
+MS = SECOND // 1000
+FUNCTIONS = {
+    "plain": function(keep=50 * MS),
+    "retried": function(retries=2, backoff=5 * MS),
+    "limited": function(concurrency=2, keep=0),
+    "single": function(concurrency=1),
+    "paced": function(start_interval=3 * MS),
+    "periodic": function(Schedule(every=100 * MS)),
+}
+
+
+class Storm:
+    def __init__(self, seed: int) -> None:
+        self.random = random.Random(seed)
+        self.world = World(FUNCTIONS)
+        self.delayed: list[Transaction] = []  # sent, given up by their job runner, and still under way
+        self.enqueued: list[str] = []
+
+    def live(self) -> list[Runner]:
+        return [runner for runner in self.world.runners.values() if runner.alive]
+
+    def step(self) -> None:
+        actions = {self.turn: 40, self.end_run: 20, self.enqueue: 12, self.user: 6, self.fault: 4, self.pass_time: 6}
+        self.random.choices(list(actions), list(actions.values()))[0]()
+
+    def pass_time(self) -> None:
+        self.world.now += self.random.choice((1, 10, 300)) * MS
+
+    def enqueue(self) -> None:
+        world, chance = self.world, self.random.random
+        job_id = f"j{len(self.enqueued)}"
+        fields = {"priority": self.random.randrange(3), "due": world.now + 20 * MS if chance() < 0.2 else 0}
+        if chance() < 0.4:
+            fields |= {"key": self.random.choice("ab"), "replace": chance() < 0.15}
+        elif chance() < 0.2 and world.processes and world.processes[0].id in world.jobs:
+            parent = world.processes[0]
+            fields["parent"] = Parent("q", parent.id, parent.record.created, job_id)
+        world.enqueue(job_id, self.random.choice(list(FUNCTIONS)[:-1]), **fields)
+        self.enqueued.append(job_id)
+
+    def user(self) -> None:
+        if self.world.jobs:
+            job_id = self.random.choice(list(self.world.jobs)[-12:])
+            state = self.world.state(job_id)
+            if state in ("failed", "cancelled") and self.random.random() < 0.7:
+                self.world.retry(job_id)
+            elif state in ("waiting", "running", "failed") and self.random.random() < 0.5:
+                self.world.cancel(job_id)
+            else:
+                self.world.signal(job_id, "go")
+
+    def turn(self) -> None:
+        if not self.live():
+            self.add_runner()
+        runner = self.random.choice(self.live())
+        runner.read_watch(self.random.choice((0, 1, 3, None, None, None)))
+        prepared = runner.prepare()
+        if prepared is None:
+            if runner.scheduler.draining and runner.scheduler.in_sync and not runner.scheduler.runs:
+                runner.alive = False
+            return
+        if self.random.random() < 0.1:  # something else comes between the plan and its commit
+            self.random.choice((self.user, self.enqueue, lambda: self.world.expire_lease(runner)))()
+        if self.random.random() < 0.08:
+            runner.scheduler.rejected(prepared[0])
+            self.delayed.append(prepared[1])
+        else:
+            runner.commit(*prepared)
+        if self.delayed and self.random.random() < 0.5:
+            self.world.apply(self.delayed.pop(self.random.randrange(len(self.delayed))))
+
+    def end_run(self) -> None:
+        if self.world.processes:
+            process = self.random.choice(self.world.processes)
+            self.world.end(process, self.outcome(process), self.random.choice((None, 10_000, 10_000, 50 * MS)))
+
+    def outcome(self, process: Process) -> Outcome:
+        later = self.world.now + 30 * MS
+        if process.stopping:
+            return Lost("stopped", charged=False)
+        outcomes = {
+            Returned(b"%d" % self.random.getrandbits(40)): 12,
+            Raised("ValueError", "builtins.ValueError", "Traceback"): 3,
+            Suspended(Wait("nap", until=later)): 1,
+            Suspended(Wait("ask", "go", self.random.choice((0, later)))): 1,
+            Lost("killed", charged=True): 2,
+            NotStarted(self.random.choice((0, later))): 1,
+        }
+        return self.random.choices(list(outcomes), list(outcomes.values()))[0]
+
+    def add_runner(self) -> None:
+        names = list(FUNCTIONS) if self.random.random() < 0.6 else self.random.sample(list(FUNCTIONS), 3)
+        functions = {name: FUNCTIONS[name] for name in names}
+        self.world.add_runner(3, functions, operations_max=self.random.choice((12, 124)))
+
+    def fault(self) -> None:
+        if len(self.live()) < 3 and (not self.live() or self.random.random() < 0.5):
+            self.add_runner()
+            return
+        world, runner = self.world, self.random.choice(self.live())
+        match self.random.choice(("kill", "drain", "expire", "compact", "fill")):
+            case "kill":
+                runner.alive = False  # its runs go on for a while
+            case "drain":
+                runner.scheduler.drain()
+            case "expire":
+                world.expire_lease(runner)
+            case "compact":
+                runner.seen = len(world.history)
+                self.user()  # the listing is newer than the start of the watch
+                runner.scheduler.load(world.listing())
+            case "fill":
+                world.is_full = not world.is_full
+
+    def calm(self) -> None:
+        """End the faults, and let every run return."""
+        world = self.world
+        world.is_full = False
+        for runner in self.live():
+            runner.scheduler.drain()
+        world.add_runner(8, FUNCTIONS | {"periodic": function()})
+        for _ in range(300):
+            for job_id, record in list(world.jobs.items()):
+                if record.state == "waiting" and record.wait is not None and not record.due:
+                    world.signal(job_id, "go")
+            for process in list(world.processes):
+                world.end(process, Returned(b"1"))
+            world.settle(1)
+            if all(record.ended and not record.runner for record in world.jobs.values()):
+                return
+        raise AssertionError(f"jobs are stuck: {[job for job, record in world.jobs.items() if not record.ended]}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("group", range(4))
+def test_promises_hold_under_faults(group: int) -> None:
+    for seed in range(SEED * 100_000 + group, SEED * 100_000 + deep(32), 4):
+        print("seed", seed)
+        storm = Storm(seed)
+        for _ in range(900):
+            storm.step()
+        storm.calm()
+        world = storm.world
+        assert world.endings.keys() >= set(storm.enqueued)
+
+        for job_id in [job_id for job_id, record in world.jobs.items() if record.state == "failed"]:
+            world.cancel(job_id)
+        for _ in range(20):
+            world.settle(2 * 86_400)
+        left = [key for key in world.store if not key.startswith((KEYS.runners, KEYS.summary, KEYS.turn))]
+        assert left == [], "expired jobs leave nothing behind"

@@ -1,0 +1,295 @@
+"""Schedulers around a dictionary that stands for the store, and a model that judges every write and every start.
+
+The model knows the promises of docs/jobs.md, and nothing of how the scheduler keeps them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from zcluster.jobs import records, transitions
+from zcluster.jobs.calls import StoredJob
+from zcluster.jobs.records import FORMAT, SECOND, JobRecord, QueueKeys, RunnerRecord
+from zcluster.jobs.scheduler import Batch, Deployed, Scheduler
+from zcluster.jobs.transitions import Outcome, Policy, Returned, Write, add_write
+from zcluster.jobs.values import NO_ARGUMENTS, NONE
+
+KEYS = QueueKeys("q")
+DAY = 86_400 * SECOND
+START = 1_800_000_000 * SECOND
+ATTEMPTS_MAX = 3
+
+
+def function(schedule=None, **policy: Any) -> Deployed:
+    return Deployed(Policy(**{"keep": DAY} | policy), schedule)
+
+
+class Transaction:
+    def __init__(self) -> None:
+        self.comparisons: list[tuple[str, bytes | None]] = []
+        self.changes: list[tuple[str, bytes | None]] = []
+        self.prefixes: list[str] = []
+
+    def compare(self, key: str, value: bytes | None) -> None:
+        self.comparisons.append((key, value))
+
+    def put(self, key: str, value: bytes) -> None:
+        self.changes.append((key, value))
+
+    def delete(self, key: str) -> None:
+        self.changes.append((key, None))
+
+    def delete_prefix(self, prefix: str) -> None:
+        self.prefixes.append(prefix)
+
+
+class Process:
+    """One run of a job. `fenced`: its job runner was replaced while alive, so it may overlap with the next run."""
+
+    def __init__(self, runner: Runner, job_id: str, claim: bytes) -> None:
+        self.runner = runner
+        self.id = job_id
+        self.claim = claim
+        self.record = records.JOB.read(job_id, claim)
+        self.stopping = self.recalled = self.fenced = False
+
+
+class Runner:
+    """A scheduler with the part of its loop that does not concern threads."""
+
+    def __init__(self, world: World, name: str, functions: Mapping[str, Deployed], workers: int, **options: Any):
+        identity = RunnerRecord(FORMAT, world.tick(), 0, "", (), dict.fromkeys(functions, ("q", 0)), present=True)
+        options = {"operations_max": 1000, "attempts_max": ATTEMPTS_MAX} | options
+        self.scheduler = Scheduler("q", name, identity, functions, workers=workers, **options)
+        self.world = world
+        self.id = name
+        self.alive = True
+        self.seen = len(world.history)
+        self.scheduler.load(world.listing())
+
+    def read_watch(self, count: int | None = None) -> None:
+        changes = self.world.history[self.seen :][:count]
+        self.seen += len(changes)
+        for key, value in changes:
+            self.scheduler.change(key, value)
+
+    def observe(self) -> None:
+        scheduler, world = self.scheduler, self.world
+        for name in list(scheduler.runners):
+            if not world.runners[name].alive:
+                scheduler.runner_died(name)
+        for entry in scheduler.orphans():
+            owner = world.runners[entry.record.runner]
+            if owner.alive or not any(run.runner is owner and run.id == entry.id for run in world.processes):
+                scheduler.orphan_ended(entry)
+        for parent in scheduler.parents_to_check(world.now):
+            if KEYS.jobs + parent.id not in world.store:
+                scheduler.parent_gone(parent)
+
+    def prepare(self) -> tuple[Batch, Transaction] | None:
+        scheduler = self.scheduler
+        if scheduler.registration is None:
+            self.world.change(scheduler.key, scheduler.register())
+        if not scheduler.in_sync:
+            return None
+        self.act()
+        self.observe()
+        batch = scheduler.plan(self.world.tick())
+        if batch is None:
+            return None
+        transaction = Transaction()
+        transaction.compare(scheduler.key, scheduler.registration)
+        for write in batch.all_writes():
+            add_write(transaction, write)
+        return batch, transaction
+
+    def turn(self) -> bool:
+        """Take one turn without faults, and return whether there is more to do."""
+        self.read_watch()
+        prepared = self.prepare()
+        if prepared is None:
+            return not self.scheduler.in_sync or self.scheduler.next_deadline(self.world.now) <= self.world.now
+        self.commit(*prepared)
+        return True
+
+    def commit(self, batch: Batch, transaction: Transaction) -> None:
+        if self.world.is_too_large(transaction):
+            self.scheduler.refused(batch, self.world.now)
+        elif self.world.apply(transaction):
+            self.scheduler.committed(batch)
+        else:
+            self.scheduler.rejected(batch)
+        self.act()
+
+    def act(self) -> None:
+        start, stop, recall = self.scheduler.take_actions(self.world.now)
+        for entry in start:
+            self.world.start(Process(self, entry.id, entry.value))
+        for run in self.world.processes:
+            if run.runner is self:
+                run.stopping = run.stopping or run.id in stop
+                run.recalled = run.recalled or run.id in recall
+
+
+class World:
+    def __init__(self, functions: Mapping[str, Deployed]) -> None:
+        self.functions = functions
+        self.now = START
+        self.store: dict[str, bytes] = {}
+        self.history: list[tuple[str, bytes | None]] = []
+        self.runners: dict[str, Runner] = {}
+        self.processes: list[Process] = []
+        self.started: list[str] = []
+        self.is_full = False
+        self.jobs: dict[str, JobRecord] = {}
+        self.endings: dict[str, JobRecord] = {}
+        self.results: dict[bytes, bytes] = {}  # claim -> the result that its run has returned
+        self._claims_started: set[tuple[str, bytes]] = set()
+        self._created: Counter[str] = Counter()
+
+    def tick(self) -> int:
+        self.now += 1000
+        return self.now
+
+    # -- the store ----------------------------------------------------------------------------------------------------
+    def listing(self) -> dict[str, bytes]:
+        return {key: value for key, value in sorted(self.store.items()) if key.startswith(KEYS.prefix)}
+
+    def change(self, key: str, value: bytes | None) -> None:
+        before = self.store.pop(key, None)
+        if value is not None:
+            self.store[key] = value
+        if key.startswith(KEYS.prefix) and (value is not None or before is not None):
+            self.history.append((key, value))
+        if key.startswith(KEYS.jobs):
+            self._judge_change(key.removeprefix(KEYS.jobs), before, value)
+
+    def is_too_large(self, transaction: Transaction) -> bool:
+        def size(key: str, value: bytes | None) -> int:
+            return 0 if value is None else len(key) + len(value) + 160
+
+        return self.is_full and sum(size(k, v) - size(k, self.store.get(k)) for k, v in transaction.changes) > 0
+
+    def apply(self, transaction: Transaction) -> bool:
+        assert len(dict(transaction.changes)) == len(transaction.changes), "etcd refuses a key that comes twice"
+        if any(self.store.get(key) != value for key, value in transaction.comparisons):
+            return False
+        for prefix in transaction.prefixes:
+            for key in [key for key in self.store if key.startswith(prefix)]:
+                self.change(key, None)
+        for key, value in transaction.changes:
+            self.change(key, value)
+        return True
+
+    def write(self, write: Write) -> None:
+        transaction = Transaction()
+        add_write(transaction, write)
+        assert self.apply(transaction)
+
+    # -- the model ----------------------------------------------------------------------------------------------------
+    def _judge_change(self, job_id: str, before: bytes | None, value: bytes | None) -> None:
+        old = self.jobs.pop(job_id, None)
+        if value is None:
+            assert old is not None and old.state in ("done", "cancelled") and not old.runner, f"{job_id} was lost"
+            assert old.parent is None or old.parent.id not in self.jobs, "a child is kept as long as its parent"
+            return
+        new = self.jobs[job_id] = records.JOB.read(job_id, value)
+        if new.ended:
+            self.endings[job_id] = new
+        if old is None:
+            self._created[job_id] += 1
+            assert self._created[job_id] == 1, f"{job_id} was made twice"
+            return
+        assert old.state != "done", "a job has one outcome"
+        if new.state == "running":
+            self._judge_claim(job_id, old, new)
+        elif new.state == "done":
+            assert before is not None and self.results[before] == new.result, "the result is that of the last claim"
+        elif new.state == "failed" and old.state != "failed":
+            is_poison = new.deaths >= ATTEMPTS_MAX or new.interruptions > ATTEMPTS_MAX
+            assert is_poison or new.failures == self.functions[new.function].policy.retries + 1
+
+    def _judge_claim(self, job_id: str, old: JobRecord, new: JobRecord) -> None:
+        assert old.state == "waiting" and not old.runner, "only a waiting job is claimed"
+        assert KEYS.runners + new.runner in self.store, "a job runner without its lease claims nothing"
+        signal = old.wait.signal if old.wait is not None and old.wait.pending else ""
+        is_signalled = signal and KEYS.signal(records.reference(job_id, old.created), signal) in self.store
+        assert is_signalled or (old.due <= self.now if old.due else not signal), "a job does not start early"
+        others = [record for name, record in self.jobs.items() if name != job_id]
+        limit = self.functions[new.function].policy.concurrency
+        assert not limit or sum(bool(one.runner) and one.function == new.function for one in others) < limit
+        for other in (one for one in others if new.key and one.key == new.key):
+            assert not other.runner, "jobs with one key run one at a time"
+            assert other.state != "waiting" or other.queued > new.queued, "jobs with one key run in order"
+
+    def start(self, process: Process) -> None:
+        assert (process.id, process.claim) not in self._claims_started, "a claim is started once"
+        self._claims_started.add((process.id, process.claim))
+        process.fenced = self.store.get(KEYS.jobs + process.id) != process.claim
+        assert process.fenced or all(run.fenced for run in self.processes if run.id == process.id), "two runs at once"
+        self.processes.append(process)
+        self.started.append(process.id)
+
+    # -- actions ------------------------------------------------------------------------------------------------------
+    def add_runner(self, workers: int = 2, functions: Mapping[str, Deployed] | None = None, **options: Any) -> Runner:
+        name = f"r{len(self.runners):02}"
+        self.runners[name] = Runner(self, name, self.functions if functions is None else functions, workers, **options)
+        return self.runners[name]
+
+    def enqueue(self, job_id: str, name: str = "f", **fields: Any) -> None:
+        now, keep = self.tick(), self.functions[name].policy.keep if name in self.functions else DAY
+        record = JobRecord(FORMAT, name, now, now, NO_ARGUMENTS, keep, reserve=records.RESERVE, **fields)
+        self.change(KEYS.jobs + job_id, records.encode(record))
+
+    def stored(self, job_id: str) -> StoredJob:
+        return StoredJob("q", job_id, self.store[KEYS.jobs + job_id], self.jobs[job_id])
+
+    def cancel(self, job_id: str) -> None:
+        self.write(transitions.cancel(KEYS, self.stored(job_id), self.tick()))
+
+    def retry(self, job_id: str) -> None:
+        self.write(transitions.retry(KEYS, self.stored(job_id), self.tick()))
+
+    def signal(self, job_id: str, name: str) -> None:
+        self.change(KEYS.signal(records.reference(job_id, self.jobs[job_id].created), name), b"")
+
+    def expire_lease(self, runner: Runner) -> None:
+        self.change(runner.scheduler.key, None)
+        for process in self.processes:
+            process.fenced = process.fenced or (process.runner is runner and runner.alive)
+
+    def end(self, process: Process, outcome: Outcome, duration: int | None = None) -> None:
+        self.processes.remove(process)
+        if isinstance(outcome, Returned):
+            self.results[process.claim] = outcome.result
+        if process.runner.alive:
+            process.runner.scheduler.finished(process.id, outcome, duration)
+
+    def finish(self, job_id: str, outcome: Outcome | None = None, duration: int | None = None) -> None:
+        """End the run of a job, and let the job runners react."""
+        (process,) = (run for run in self.processes if run.id == job_id)
+        self.end(process, outcome or Returned(NONE), duration)
+        self.settle()
+
+    def kill(self, runner: Runner) -> None:
+        """Kill a job runner together with its runs."""
+        runner.alive = False
+        self.processes = [process for process in self.processes if process.runner is not runner]
+
+    def settle(self, seconds: float = 0) -> None:
+        """Let time pass, and then let the job runners work until they have nothing to do."""
+        self.now += round(seconds * SECOND)
+        for _ in range(1000):
+            live = [runner for runner in self.runners.values() if runner.alive]
+            if not sum(runner.turn() for runner in live) and all(one.seen == len(self.history) for one in live):
+                return
+        raise AssertionError("the job runners do not come to rest")
+
+    @property
+    def running(self) -> list[str]:
+        return [process.id for process in self.processes]
+
+    def state(self, job_id: str) -> str:
+        return self.jobs[job_id].state

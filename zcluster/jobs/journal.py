@@ -1,0 +1,164 @@
+"""A run's access to the store: reading the job's steps, and writing under the fence of its claim.
+
+Every write compares the job's record with the claim that started this run. So a run that was cancelled or replaced
+stores nothing: it gets `Replaced` instead. While the store is unavailable or full, a call waits for it.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from functools import cached_property
+from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
+
+from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
+from zcluster.jobs import records
+from zcluster.jobs.records import FORMAT, DataKeys, JobRecord, QueueKeys, StepRecord, Wait
+from zcluster.jobs.request import CLOCK, check_size
+from zcluster.jobs.transitions import Write, add_write
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+    from zcluster.client.kv.transaction import Transaction
+
+T = TypeVar("T")
+
+LOGGER: Final = logging.getLogger("zcluster.jobs")
+RETRY_S: Final = 0.2
+UNAVAILABLE: Final = (Timeout, NoQuorum, Unknown, Busy)
+
+
+class Suspend(BaseException):
+    """Ends a run that has to wait. It is not an `Exception`, so that `except Exception` lets it pass."""
+
+    def __init__(self, wait: Wait | None = None) -> None:
+        super().__init__("the job waits, and will run again from its beginning")
+        self.wait = wait
+
+
+class Replaced(BaseException):
+    """Ends a run whose job was cancelled, or given to another job runner."""
+
+
+def patiently(call: Callable[[], T]) -> T:
+    """Repeat a call of the store, which must be safe to repeat, until the store carries it out."""
+    warned = False
+    while True:
+        try:
+            return call()
+        except UNAVAILABLE as error:
+            if not warned:
+                warned = True
+                LOGGER.warning("a job is waiting for the store: %s", error)
+        time.sleep(RETRY_S)
+
+
+def step_write(key: str, kind: str, value: bytes) -> Write:
+    """Return the write that stores a StepRecord once."""
+    return Write(key, None, records.encode(StepRecord(FORMAT, kind, CLOCK.read(), value)))
+
+
+class Journal:
+    """The stored state of one job, as one run sees it. It connects to the store only if the run needs that.
+
+    Attributes:
+        record: the claim, decoded.
+        has_data: the job may have data keys.
+        ending: the exception that ends this run. It counts even if the job's function swallows it.
+        final_error: an exception that a retry would only repeat.
+    """
+
+    has_data = False
+    ending: Suspend | Replaced | None = None
+    final_error: Exception | None = None
+
+    def __init__(self, keys: QueueKeys, job_id: str, claim: bytes, connect: Callable[[], Client]) -> None:
+        self.keys = keys
+        self.id = job_id
+        self.record: JobRecord = records.JOB.read(job_id, claim)
+        self.connect = connect
+        self._claim = claim
+
+    @cached_property
+    def data(self) -> DataKeys:
+        return self.keys.data(self.id, self.record)
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+    def get(self, key: str) -> bytes | None:
+        return patiently(lambda: self.connect().kv.get(key))
+
+    @cached_property
+    def steps(self) -> dict[str, StepRecord]:
+        """The steps of earlier runs, by name."""
+        return self._list(self.data.steps)
+
+    @cached_property
+    def outcomes(self) -> dict[str, StepRecord]:
+        return self._list(self.data.outcomes)
+
+    def _list(self, prefix: str) -> dict[str, StepRecord]:
+        listing = patiently(lambda: self.connect().kv.list(prefix))
+        return {key[len(prefix) :]: records.STEP.read(key, value) for key, value in listing.items()}
+
+    def check_claim(self) -> None:
+        """Raise Replaced unless the job's record is still the claim of this run."""
+        if self.get(self.keys.jobs + self.id) != self._claim:
+            self.end(Replaced())
+
+    # -- writing ------------------------------------------------------------------------------------------------------
+    @property
+    def value_bytes_max(self) -> int:
+        return self.connect().kv.backend.settings.value_bytes_max
+
+    def check_size(self, value: bytes, subject: str) -> bytes:
+        """Return the value if it fits into a step. Raises: TooLarge."""
+        check_size(value, subject, self.value_bytes_max, records.STEP_HEADER_BYTES)
+        return value
+
+    def transaction(self) -> Transaction:
+        """Return a transaction that fails unless this run still has the job."""
+        self.has_data = True
+        transaction = self.connect().kv.transaction()
+        transaction.compare(self.keys.jobs + self.id, self._claim)
+        return transaction
+
+    def commit(self, first: Write, *others: Write) -> bool:
+        """Write a value that no other run writes, and the `others`. Return False if their comparison fails."""
+
+        def attempt() -> bool:
+            transaction = self.transaction()
+            for write in (first, *others):
+                add_write(transaction, write)
+            return transaction.commit().succeeded
+
+        if patiently(attempt):
+            return True
+        self.check_claim()
+        stored = self.get(first.key)  # an earlier try may have been applied
+        if stored not in (None, first.value):  # the task ran twice, and the other copy was first; its value counts
+            self.end(Suspend())
+        return stored is not None
+
+    def begin_once(self) -> bool:
+        """Note that the job's function is about to be called. Return False if it has been called before."""
+        return self.get(self.data.begun) is None and self.commit(step_write(self.data.begun, "begun", b""))
+
+    def start_claim(self) -> bool:
+        """Note that the task of this claim has started. Return False if it has started before."""
+        serial, earlier = b"%d " % self.record.serial, self.get(self.data.started)
+        if earlier is not None and earlier.startswith(serial):
+            return False
+        return self.commit(
+            Write(self.data.started, earlier, b"%s%d %s" % (serial, CLOCK.read(), CLOCK.process.encode()))
+        )
+
+    # -- ending -------------------------------------------------------------------------------------------------------
+    def end(self, ending: Suspend | Replaced) -> NoReturn:
+        self.ending = ending
+        raise ending
+
+    def check_going(self) -> None:
+        """Raise the ending again, if the job's function has caught it and gone on."""
+        if self.ending is not None:
+            raise self.ending
