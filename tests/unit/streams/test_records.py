@@ -304,6 +304,7 @@ def test_bad_argument_is_refused_before_anything_is_sent(call, error: type[Excep
 SCALARS = st.none() | st.booleans() | st.integers(-1, 3) | st.just(2**64 - 1) | st.sampled_from(["", "s", b"", b"x"])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(120, 132), st.lists(SCALARS, max_size=6)), max_size=20))
 @settings(max_examples=deep(40))
 def test_no_operation_stops_a_replica(operations: list[tuple[int, list]]) -> None:
@@ -333,6 +334,7 @@ ACTIONS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(ACTIONS, min_size=25, max_size=60))
 @settings(max_examples=deep(25))
 def test_every_start_reads_the_same_from_tails_segments_and_checkpoints(actions) -> None:
