@@ -5,15 +5,17 @@
            ├─ n1        replica ┐           each child leads a session and a process group of its own;
            ├─ n1.w1     worker  ┘ node n1   a node is its replica and its workers: killed, paused and stopped together
            ├─ n2, n2.w1         node n2
-           └─ router    tasks               restarted whatever kills it
+           ├─ router    tasks               restarted whatever kills it
+           └─ jobs.1    a job runner        likewise; one for each deployment
 
 The supervisor finds its children again when it was killed, and leaves nothing behind when a private cluster's owner is
-gone. Not here: what the processes do (`node`, `tasks`). They are started by `python -m` and never imported, so that a
-child owes nothing to its parent.
+gone. Not here: what the processes do (`node`, `tasks`, `jobs`). They are started by `python -m` and never imported, so
+that a child owes nothing to its parent.
 
     main         one loop over pidfds, the control socket and timers; what each request does; the logs
     requests     the supervisor's end of the control socket
     reconcile    makes as many nodes as there are to be, step by step, and tells those who asked
+    deploy       replaces a job runner once its successor has imported the new code
     children     the processes: started, adopted, stopped, collected; what the user wants of them
     plan         pure: the next steps from the nodes that there are to those that there are to be
     restart      pure: what a child's death means and when it starts again

@@ -23,6 +23,7 @@ from zcluster.errors import InvalidInput
 from zcluster.supervisor.oom import MemorySamples
 from zcluster.supervisor.restart import (
     FULL_AGAIN_MS,
+    IMPORT_AGAIN_MS,
     QUICK_DEATH_MS,
     ROOM_MS,
     asks_again,
@@ -33,16 +34,17 @@ from zcluster.supervisor.restart import (
     memory_failure,
     unwritten_reason,
 )
+from zcluster.system import deployments, run_files
 from zcluster.system import process as system
-from zcluster.system import run_files
 from zcluster.system.control import CLEANUP, Commands
+from zcluster.system.deployments import JOBS, Deployment, Report
 from zcluster.system.process import Process
 from zcluster.system.run_files import has_room
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE
 from zcluster.types import MS
 
 ROUTER: Final = "router"
-STARTED_FIRST: Final = ("replica", ROUTER, "worker")
+STARTED_FIRST: Final = ("replica", ROUTER, "worker", JOBS)
 SUPERVISOR_YOUNG_S: Final = 10
 GONE: Final = "removed"
 """Why a node is meant to be down while it is dropped."""
@@ -68,6 +70,7 @@ class Child:
 
     __slots__ = (
         "asked_to_die",
+        "deployment",
         "disk_full",
         "drained_at",
         "exit_code",
@@ -82,15 +85,18 @@ class Child:
         "paused_at",
         "process",
         "quick_deaths",
+        "report",
         "restart_at",
         "restarts",
         "started",
     )
 
-    def __init__(self, name: str, kind: str, node: str | None) -> None:
+    def __init__(self, name: str, kind: str, node: str | None, deployment: Deployment | None = None) -> None:
         self.name = name
         self.kind = kind
         self.node = node
+        self.deployment = deployment  # of a job runner; not known of one that was adopted while it retires
+        self.report: Report | None = None  # of a job runner's last run that has ended
         self.process: Process | None = None
         self.started = 0  # monotonic ns
         self.log_bytes = 0  # the size of its log when it was started
@@ -142,9 +148,16 @@ class Fleet:
         self._add(Child(ROUTER, ROUTER, None))
         for node in spec.nodes:
             self.add_node(node.name)
+        self.deployments: tuple[Deployment, ...] = ()
+        self.deployments_ignored: str | None = None  # why the cluster's file of deployments does not count
+        try:
+            self.use_deployments(deployments.read(spec.path))
+        except InvalidInput as error:
+            self.deployments_ignored = str(error)
         self.desired = self._read_desired()
         self.save_desired()  # that of nodes that are gone must not be found again by who has their names next
         self.closing = False
+        self._stop_others_by: int | None = None  # see `stop_all`
         self.memory = MemorySamples()
         self.displaced = False  # our directory is gone: what has its name now, if anything, is another cluster's
         marks = {"ZCLUSTER_DIRECTORY": spec.directory, "ZCLUSTER_NAME": spec.name}
@@ -169,10 +182,37 @@ class Fleet:
             assert child.process is None
             del self.children[child.name]
 
+    def start_candidate(self, deployment: Deployment, now: int) -> Child:
+        """Start a job runner that is not deployed yet, and so is not restarted. Raises: Error, OSError."""
+        child = Child(deployment.name, JOBS, None, deployment)
+        self.start(child, now)
+        self._add(child)
+        return child
+
+    def use_deployments(self, current: tuple[Deployment, ...]) -> None:
+        """Keep a job runner alive for each of these deployments, and retire all other job runners."""
+        self.deployments, self.deployments_ignored = current, None
+        for deployment in current:
+            self.children.setdefault(deployment.name, Child(deployment.name, JOBS, None)).deployment = deployment
+        self._retire_undeployed()
+
+    def _retire_undeployed(self) -> None:
+        for child in self.job_runners():
+            if child.deployment in self.deployments:
+                continue
+            if child.process is None:
+                del self.children[child.name]
+            else:
+                child.process.signal_leader(deployments.RETIRE)
+                child.process.signal(signal.SIGCONT)
+
     # -- looking ------------------------------------------------------------------------------------------------------
     def of_node(self, node: str) -> list[Child]:
         """A node's replica first, then its workers."""
         return [c for c in self.children.values() if c.node == node]
+
+    def job_runners(self) -> list[Child]:
+        return [c for c in self.children.values() if c.kind == JOBS]
 
     def resolve(self, targets: Iterable[str]) -> list[Child]:
         """The children that names stand for: a node's name for all of the node. Raises: InvalidInput."""
@@ -192,6 +232,8 @@ class Fleet:
     def _is_desired(self, child: Child) -> bool:
         if self.closing:
             return False
+        if child.kind == JOBS:
+            return child.deployment in self.deployments
         return child.node is None or (child.node not in self.desired.down and child.node not in self.desired.paused)
 
     def living(self) -> list[Child]:
@@ -237,7 +279,7 @@ class Fleet:
 
     # -- acting -------------------------------------------------------------------------------------------------------
     def log_path(self, child: Child) -> Path:
-        return self.spec.path / "logs" / f"{child.name}.log"
+        return system.log_path(self.spec.path, child.name)
 
     def start(self, child: Child, now: int) -> None:
         """Fill an empty slot. Raises: OSError (no processes or memory left)."""
@@ -252,8 +294,13 @@ class Fleet:
             self.error_path(child.name).unlink(missing_ok=True)
             if not self.spec.created or self.spec.node(child.name).phase == FRESH:
                 arguments.append("--create")
+        python = ""
+        if child.deployment is not None:
+            deployments.report_path(self.spec.path, child.name).unlink(missing_ok=True)
+            arguments.append(msgspec.json.encode(child.deployment).decode())
+            python = child.deployment.python
         environment = {**self._environment, "ZCLUSTER_PROCESS": child.name}
-        child.process = system.spawn(child.name, child.kind, arguments, environment=environment, log=log)
+        child.process = system.spawn(child.name, child.kind, arguments, environment=environment, log=log, python=python)
         child.started = now
         if child.kind == "replica":
             self.memory.add(child.process.pid, now)
@@ -269,6 +316,8 @@ class Fleet:
         self.end_strays({identity.run_id for identity in known.values()})
         for name, identity in known.items():
             found = Process.adopt(identity)
+            if found is not None and identity.kind == JOBS:  # even if it is not deployed, it may be finishing jobs
+                self.children.setdefault(name, Child(name, JOBS, None))
             child = self.children.get(name)
             if found is None:
                 run_files.remove_run_file(self.spec.path, name)
@@ -282,6 +331,7 @@ class Fleet:
                     self.memory.add(found.pid, now)
                 stat = found.stat()
                 child.started = now - int(stat.age_seconds * 1000 if stat else 0) * MS
+        self._retire_undeployed()
         return self.living()
 
     def end_strays(self, run_ids: set[str]) -> None:
@@ -315,8 +365,12 @@ class Fleet:
         child.exit_code = code
         child.exit_text = known_exit(child.kind, code) or system.describe_exit(code)
         child.exit_ms = time.time_ns() // MS
+        if child.kind == JOBS:
+            self._collect_job_runner(child)
         if child.asked_to_die or asks_again(child.kind, code):
             delay = 0
+        elif child.report is not None and child.report.error:
+            delay = IMPORT_AGAIN_MS
         elif child.kind == "replica" and (failure := memory_failure(code, self._last_words(child), evidence)):
             child.failure, child.restart_at = failure, None
             child.exit_text = f"out of memory ({child.exit_text})"
@@ -336,6 +390,15 @@ class Fleet:
         child.restart_at = now + delay * MS
         return child.exit_text
 
+    def _collect_job_runner(self, child: Child) -> None:
+        if not self.displaced:
+            child.report = deployments.read_report(self.spec.path, child.name)
+            with suppress(OSError):
+                deployments.report_path(self.spec.path, child.name).unlink()
+        if child.deployment not in self.deployments:
+            del self.children[child.name]
+        self._stop_others()
+
     def _last_words(self, child: Child) -> str:
         """Return the end of its log, unless an earlier run has written that."""
         log = self.log_path(child)
@@ -348,8 +411,15 @@ class Fleet:
         for child in self.children.values():
             if child.process is None and self.wanted(child) and (child.restart_at or 0) <= now:
                 child.restarts += child.exit_ms is not None
-                self.start(child, now)
-                started.append(child)
+                try:
+                    self.start(child, now)
+                except FileNotFoundError:
+                    if child.deployment is None or not child.deployment.python:
+                        raise
+                    child.report = Report(error=f"its Python no longer exists: {child.deployment.python}")
+                    child.restart_at = now + IMPORT_AGAIN_MS * MS
+                else:
+                    started.append(child)
         return started
 
     def _look_for_room(self, now: int) -> None:
@@ -384,14 +454,27 @@ class Fleet:
             child.asked_to_die = True
 
     def stop_all(self, timeout_s: float) -> None:
-        """Ask every child to stop, for good; 0 seconds: SIGKILL."""
+        """Ask every child to stop, for good; 0 seconds: SIGKILL.
+
+        Job runners go first and get half of the time: they need the replicas to store the outcomes of their jobs.
+        """
         self.closing = True
-        kill_at = time.monotonic_ns() + int(timeout_s * 1000) * MS
-        for child in self.living():
-            if timeout_s <= 0:
+        if timeout_s <= 0:
+            for child in self.living():
                 self.kill(child, signal.SIGKILL)
-            else:
-                self.ask_to_stop(child, kill_at)
+            return
+        now, timeout_ns = time.monotonic_ns(), int(timeout_s * 1000) * MS
+        for child in self.job_runners():
+            self.ask_to_stop(child, now + timeout_ns // 2)
+        self._stop_others_by = now + timeout_ns
+        self._stop_others()
+
+    def _stop_others(self) -> None:
+        """Continue `stop_all` once the last job runner has exited."""
+        if self._stop_others_by is not None and not any(child.kind == JOBS for child in self.living()):
+            for child in self.living():
+                self.ask_to_stop(child, self._stop_others_by)
+            self._stop_others_by = None
 
     def next_deadline(self) -> int | None:
         """Monotonic ns of the next start or SIGKILL that is due."""
@@ -423,6 +506,26 @@ class Fleet:
             return self.error_path(node).read_text(errors="replace").strip()
         except OSError:
             return None
+
+    def describe_job_runner(self, child: Child) -> dict[str, Any]:
+        """Describe a job runner for the `status` verb. One that is not deployed is retiring, or is a candidate."""
+        process, deployment = self.describe(child), child.deployment
+        current = deployments.read_report(self.spec.path, child.name)
+        report = current or child.report
+        if child.process is not None and current is not None and not current.error:
+            state = "running" if deployment in self.deployments else "retiring"
+        else:
+            state = "failed" if report is not None and report.error else "starting"
+        return {
+            **{field: process[field] for field in ("name", "pid", "paused", "restarts", "quick_deaths", "exit")},
+            "state": state,
+            "deployed": deployment in self.deployments,
+            "error": report.error if report is not None and state == "failed" else None,
+            "module": deployment and deployment.module,
+            "directory": deployment and deployment.directory,
+            "env_file": deployment and deployment.env_file,
+            "deployed_ms": deployment and deployment.deployed_ms,
+        }
 
     def describe(self, child: Child) -> dict[str, Any]:
         """One process, for the `status` verb."""

@@ -6,6 +6,7 @@ idle cluster wakes it twice a minute, to bound the logs and to see that its dire
     ping · status · pause · resume            answered at once
     kill · stop · start · restart · down      answered when it is so; other requests are served meanwhile
     scale · wipe                              likewise, by `reconcile`
+    deploy · undeploy                         likewise, by `deploy`
 
 What requests look like: see `requests`. SIGTERM: stop everything cleanly. SIGKILL: the children go on; the next
 supervisor adopts them. The owner's death: SIGKILL to everything, and every file of an ephemeral cluster is removed.
@@ -42,11 +43,13 @@ from zcluster.supervisor.children import GONE, Child, Fleet, Note
 from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.system.control import DEFAULT_COMMANDS, Commands, report_ready, spawn_supervisor
+from zcluster.system.deployments import JOBS, Deployment
 from zcluster.system.process import Process
 from zcluster.transport.limits import raise_open_files
 from zcluster.types import MS, SECOND
 
 if TYPE_CHECKING:
+    from zcluster.supervisor.deploy import Deployer
     from zcluster.supervisor.reconcile import Reconciler
     from zcluster.supervisor.requests import Requests
 
@@ -229,6 +232,8 @@ class Supervisor:
                 self.handlers.kill_on_purpose([child], signal.SIGKILL)
         if not self.fleet.displaced:
             self.reconciler.turn(now)
+        if self.handlers.deployer is not None:
+            self.handlers.deployer.turn()
         self.start_due()
         self.handlers.requests.answer_due()
         self.check_creation(now)
@@ -245,6 +250,8 @@ class Supervisor:
         assert self.handlers is not None and self.reconciler is not None
         moments = [self.logs.next_look, self.reconciler.next_deadline(), *self.handlers.requests.deadlines()]
         moments.append(self.fleet.memory.due)
+        if self.handlers.deployer is not None:
+            moments.append(self.handlers.deployer.next_deadline())
         due = self.fleet.next_deadline()
         if due is not None:
             moments.append(due)
@@ -336,6 +343,7 @@ class RequestHandlers:
         self.reconciler = reconciler
         self.note = note
         self.start_due = start_due
+        self.deployer: Deployer | None = None  # imported at the first deploy
 
     def carry_out(self, client: bytes, verb: str, arguments: dict[str, Any]) -> None:
         """Do what is asked and answer, now or later; whatever is wrong with the request is the answer."""
@@ -348,7 +356,7 @@ class RequestHandlers:
             if self.fleet.closing and verb not in WHILE_CLOSING:
                 raise Conflict(f"cluster {self.fleet.spec.name!r} is shutting down; try again when it has stopped")
             handler(self, client, **arguments)
-        except (Error, TypeError) as error:
+        except (Error, TypeError, msgspec.ValidationError) as error:
             self.requests.refuse(client, error)
         except OSError as error:
             self.requests.refuse(client, StorageError(f"{verb}: {error}; see: {config.program()} doctor"))
@@ -364,7 +372,9 @@ class RequestHandlers:
         body = {
             "pid": os.getpid(),
             "version": __version__,
-            "processes": [fleet.describe(child) for child in fleet.children.values()],
+            "processes": [fleet.describe(child) for child in fleet.children.values() if child.kind != JOBS],
+            "job_runners": [fleet.describe_job_runner(child) for child in fleet.job_runners()],
+            "deployments_ignored": fleet.deployments_ignored,
             "change": self.reconciler.describe(),
         }
         self.requests.reply(client, body)
@@ -511,6 +521,18 @@ class RequestHandlers:
     def wipe(self, client: bytes, node: str, timeout_s: float = 60) -> None:
         self.reconciler.wipe(client, node, timeout_s)
 
+    def deploy(self, client: bytes, deployment: dict[str, Any], timeout_s: float = 60) -> None:
+        self._deployer().deploy(client, msgspec.convert(deployment, Deployment), timeout_s)
+
+    def undeploy(self, client: bytes, modules: list[str]) -> None:
+        self._deployer().undeploy(client, modules)
+
+    def _deployer(self) -> Deployer:
+        from zcluster.supervisor.deploy import Deployer
+
+        self.deployer = self.deployer or Deployer(self.fleet, self.requests, note=self.note)
+        return self.deployer
+
     def down(self, client: bytes, timeout_s: float = 10) -> None:
         self.note("down", None)
         self.fleet.stop_all(timeout_s)
@@ -530,6 +552,8 @@ class RequestHandlers:
         "restart": restart,
         "scale": scale,
         "wipe": wipe,
+        "deploy": deploy,
+        "undeploy": undeploy,
         "down": down,
     }
 
@@ -569,7 +593,8 @@ class Logs:
     def note(self, event: str, process: str | None = None, pid: int | None = None, **facts: Any) -> None:
         """One line. A full disk must not stop the supervisor."""
         about = {} if process is None else {"process": process, "pid": pid}
-        node = process.partition(".")[0] if process not in (None, "router") else None
+        owner = (process or "").partition(".")[0]
+        node = owner if owner not in ("", "router", JOBS) else None
         with suppress(OSError):
             os.write(self._events, encode(new_event(event, node, about | facts)))
 

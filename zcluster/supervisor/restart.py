@@ -6,6 +6,7 @@ exit 73                        a full disk: it starts again when there is room (
                                keeps it from writing to the run directory; where there is room, that is any other death
 exit 74 / 78 of a replica      its disk failed / its data are refused: it stays down; `start` tries again
 a replica without memory       exit 71, a crash of a library, or the OOM killer: it stays down; `start` tries again
+a job runner's failed import   it tries again every few seconds: a database that it needs may still be starting
 anything else                  the first one at once; deaths soon after a start wait longer and longer, up to a cap
 """
 
@@ -35,7 +36,9 @@ FULL_AGAIN_MS: Final = 5_000
 QUICK_DEATH_MS: Final = 5_000
 """Dying sooner than this after the start counts towards the back-off; living longer clears it."""
 DELAY_MS_FIRST: Final = 50
-DELAY_MS_MAX: Final = {"replica": 3_000, "worker": 1_000, "router": 1_000}
+DELAY_MS_MAX: Final = {"replica": 3_000, "worker": 1_000, "router": 1_000, "jobs": 1_000}
+IMPORT_AGAIN_MS: Final = 5_000
+"""The pause before a job runner that could not import its modules, or could not be started, is tried again."""
 
 
 class Evidence(NamedTuple):

@@ -27,6 +27,7 @@ DEFAULT_COMMANDS: Final[Commands] = {
     "replica": ("-m", "zcluster.node"),
     "worker": ("-m", "zcluster.tasks.worker"),
     "router": ("-m", "zcluster.tasks.router"),
+    "jobs": ("-m", "zcluster.admin.job_runner"),
 }
 """How each kind of child is started: what stands between the interpreter and the child's own arguments."""
 CLEANUP: Final = "zcluster.system.cleanup"

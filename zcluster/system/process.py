@@ -33,6 +33,8 @@ from zcluster.transport.liveness import DEAD_STATES, NO_PROCESS, read_stat_field
 
 _CLOCK_TICKS: Final = os.sysconf("SC_CLK_TCK") if hasattr(os, "sysconf") else 100
 _SO_ACCEPTCON: Final = 1 << 16  # in /proc/net/unix: it listens
+_RUN_USER_CODE: Final = ("worker", "jobs")
+"""The kinds of processes that may change their working directory and overwrite their environment block."""
 SETTLE_S: Final = 3.0
 """The time limit for normally instant process operations, on a machine whose CPU or disk is saturated."""
 
@@ -142,21 +144,26 @@ def living(identity: Identity) -> Stat | None:
     if stat is None or stat.dead or stat.start_ticks != identity.start_ticks:
         return None
     run_id = read_environment(identity.pid).get("ZCLUSTER_RUN_ID", "")
-    # Code in a worker may overwrite its environment block (to set a process title): there absence proves nothing.
-    unmarked = identity.kind == "worker" and not run_id
+    # A user's code may overwrite the environment block (to set a process title): there absence proves nothing.
+    unmarked = identity.kind in _RUN_USER_CODE and not run_id
     return stat if unmarked or run_id == identity.run_id else None
 
 
 def runs_elsewhere(identity: Identity, directory: Path) -> bool:
     """Whether the process behind a run file lives, but for another cluster: the file was copied with its directory.
 
-    Every process of a cluster works in the cluster's directory, whatever that is called by now; only the code of tasks
-    may take a worker to another one. Its log is there all the same.
+    Every process of a cluster works in the cluster's directory, whatever that is called by now, except for those that
+    run a user's code. Their logs are there all the same.
     """
     if identity.pid == os.getpid() or works_in(identity.pid, directory) is not False:
         return False
-    log = directory / "logs" / f"{identity.name}.log"
-    return identity.kind != "worker" or not any(_is_open(identity.pid, number, log) for number in (1, 2))
+    log = log_path(directory, identity.name)
+    return identity.kind not in _RUN_USER_CODE or not any(_is_open(identity.pid, number, log) for number in (1, 2))
+
+
+def log_path(directory: Path, name: str) -> Path:
+    """Return the log of a process of the cluster in `directory`. All job runners share one."""
+    return directory / "logs" / ("jobs.log" if name.startswith("jobs.") else f"{name}.log")
 
 
 def _is_open(pid: int, descriptor: int, path: Path) -> bool:
@@ -167,14 +174,14 @@ def _is_open(pid: int, descriptor: int, path: Path) -> bool:
         return False
 
 
-def read_environment(pid: int) -> dict[str, str]:
-    """The ZCLUSTER_* variables that a process was started with; empty when they cannot be read."""
+def read_environment(pid: int, prefix: bytes = b"ZCLUSTER_") -> dict[str, str]:
+    """Return the variables with a prefix that a process was started with; none if they cannot be read."""
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
             raw = file.read()
     except OSError:
         return {}
-    pairs = (os.fsdecode(part).partition("=") for part in raw.split(b"\0") if part.startswith(b"ZCLUSTER_"))
+    pairs = (os.fsdecode(part).partition("=") for part in raw.split(b"\0") if part and part.startswith(prefix))
     return {name: value for name, _, value in pairs}
 
 
@@ -301,6 +308,12 @@ class Process:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, number)
 
+    def signal_leader(self, number: int) -> None:
+        """Like `signal`, but spare the rest of the group."""
+        if not self.exited():
+            with suppress(ProcessLookupError, PermissionError):
+                syscalls.pidfd_send_signal(self.pidfd, number)
+
     def reap(self) -> int | None:
         """After `exited`: kill what is left of its group and collect it.
 
@@ -338,8 +351,9 @@ def spawn(
     environment: Mapping[str, str],
     log: Path,
     pass_descriptor: int | None = None,
+    python: str = "",
 ) -> Process:
-    """Start `python arguments...` in a session of its own.
+    """Start `python arguments...` in a session of its own. The default interpreter is that of this process.
 
     Standard input is /dev/null, both outputs are appended to `log`; `pass_descriptor` becomes descriptor 3; every other
     descriptor is closed, also those that our own parent left open. Signal mask and dispositions are the defaults,
@@ -363,12 +377,16 @@ def spawn(
     actions += [(os.POSIX_SPAWN_CLOSE, descriptor) for descriptor in inherited]
     try:
         pid = syscalls.spawn_session(
-            [sys.executable, "-P", *arguments],  # -P: never import from the directory that happens to be current
+            [
+                python or sys.executable,
+                "-P",
+                *arguments,
+            ],  # -P: never import from the directory that happens to be current
             {**environment, "ZCLUSTER_RUN_ID": run_id},
             actions,
         )
     except FileNotFoundError:
-        if os.path.exists(sys.executable):
+        if python or os.path.exists(sys.executable):
             raise
         raise Error(
             f"{sys.executable} no longer exists: the virtual environment that started this cluster was moved or "

@@ -1,0 +1,75 @@
+"""The file of deployments, and environment files."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from zcluster.errors import InvalidInput
+from zcluster.system import deployments
+from zcluster.system.deployments import Deployment
+from zcluster.system.inputs import read_env_file
+
+SHOP = Deployment(module="shop.jobs", directory="/srv/shop", number=1, deployed_ms=1)
+
+
+def test_deployments_follow_a_renamed_directory_but_not_a_copy(tmp_path: Path) -> None:
+    (tmp_path / "original").mkdir()
+    deployments.save(tmp_path / "original", [SHOP])
+    shutil.copytree(tmp_path / "original", tmp_path / "copy")
+    (tmp_path / "original").rename(tmp_path / "renamed")
+
+    assert deployments.read(tmp_path / "renamed") == (SHOP,)
+    with pytest.raises(InvalidInput, match=r"copy of the one to which shop\.jobs was deployed"):
+        deployments.read(tmp_path / "copy")
+
+
+@pytest.mark.parametrize("content", [b"", b"[]", b'{"inode": "\xff"}'])
+def test_a_damaged_file_is_named(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / deployments.FILE).write_bytes(content)
+    with pytest.raises(InvalidInput, match=r"deployments\.json cannot be read"):
+        deployments.read(tmp_path)
+
+
+def test_select_refuses_a_module_that_is_not_deployed() -> None:
+    assert deployments.select([SHOP], []) == deployments.select([SHOP], ["shop.jobs"]) == [SHOP]
+    with pytest.raises(InvalidInput, match=r"deployed modules: shop\.jobs"):
+        deployments.select([SHOP], ["shop.jobs", "shop"])
+
+
+@pytest.mark.parametrize(
+    ("line", "value"),
+    [
+        ("A=plain words  ", "plain words"),
+        ("export A = 1 # a comment", "1"),
+        ("A=pass#word=$HOME", "pass#word=$HOME"),
+        ("A=#fff", "#fff"),
+        ("A= # nothing", ""),
+        ('A=""', ""),
+        ("A='a \"b\" # \\n'", 'a "b" # \\n'),
+        (r'A="say \"hi\"\n\\n C:\dir"#comment', 'say "hi"\n\\n C:\\dir'),
+        ('A="two\nlines"', "two\nlines"),
+        ("\ufeffA=from Windows\r\n\r\n# end\r\n", "from Windows"),
+        ("A=grüß\u00a0dich", "grüß\u00a0dich"),
+    ],
+)
+def test_env_file_values(tmp_path: Path, line: str, value: str) -> None:
+    (tmp_path / "env").write_bytes(line.encode())
+    assert read_env_file(tmp_path / "env") == {"A": value}
+
+
+@pytest.mark.parametrize("line", ["secret", "A='secret", 'A="x"secret', "1A=secret", "A=secret\0"])
+def test_env_file_errors_name_the_line_and_hide_its_text(tmp_path: Path, line: str) -> None:
+    (tmp_path / "env").write_text(f"# first\nB=1\n{line}\n")
+    with pytest.raises(InvalidInput, match="line 3") as raised:
+        read_env_file(tmp_path / "env")
+    assert "secret" not in str(raised.value).partition("line 3")[2]
+
+
+def test_an_env_file_that_cannot_be_read_again_is_refused(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    with pytest.raises(InvalidInput, match="not a regular file"):
+        read_env_file(tmp_path / "pipe")

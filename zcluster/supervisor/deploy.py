@@ -1,0 +1,137 @@
+"""Deploying job modules: a new job runner replaces the old one only after it has imported its module.
+
+    deploy    start a candidate -> it reports its jobs   -> `deployments.json` is replaced -> the old runner retires
+                                -> it reports an error, exits or takes too long: it is killed, and nothing has changed
+
+The file is the commit point. A candidate takes no job before it finds itself there, and a job runner that is not there
+is told to retire: it finishes its running jobs and exits. The next supervisor applies the same rule to the processes
+that it adopts, so a deploy that a crash interrupts has either happened or not.
+
+Restarting a job runner that has died is the job of `children`. One thread.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from zcluster import config
+from zcluster.errors import Conflict, Error, InvalidInput, Timeout
+from zcluster.supervisor.children import Child, Fleet, Note
+from zcluster.supervisor.requests import Requests
+from zcluster.system import deployments, run_files
+from zcluster.system.deployments import Deployment, Report
+from zcluster.types import MS, NEVER, SECOND
+
+POLL_NS: Final = 20 * MS
+"""The interval at which a candidate's report is looked for."""
+
+
+@dataclass(slots=True)
+class Candidate:
+    """A job runner that is importing its module, and the client that waits for it."""
+
+    client: bytes
+    child: Child
+    deployment: Deployment
+    timeout_s: float
+
+
+class Deployer:
+    """Carries out `deploy` and `undeploy`, one at a time."""
+
+    def __init__(self, fleet: Fleet, requests: Requests, *, note: Note) -> None:
+        self._fleet = fleet
+        self._requests = requests
+        self._note = note
+        self._candidate: Candidate | None = None
+
+    def deploy(self, client: bytes, deployment: Deployment, timeout_s: float) -> None:
+        """Start a candidate; `turn` sends the reply. Raises: Conflict, Error, OSError."""
+        self._require_idle()
+        # Naming no Python lets the job runner follow the cluster to another installation.
+        same_python = os.path.dirname(deployment.python) == os.path.dirname(sys.executable)
+        numbers = [int(child.name.rpartition(".")[2]) for child in self._fleet.job_runners()]
+        deployment = msgspec.structs.replace(
+            deployment, python="" if same_python else deployment.python, number=max(numbers, default=0) + 1
+        )
+        child = self._fleet.start_candidate(deployment, time.monotonic_ns())
+        self._note("started", child)
+        self._candidate = Candidate(client, child, deployment, timeout_s)
+
+    def undeploy(self, client: bytes, modules: list[str]) -> None:
+        """Raises: InvalidInput, Conflict, OSError."""
+        self._require_idle()
+        removed = deployments.select(self._fleet.deployments, modules)
+        retiring = self._replace(removed, [])
+        for deployment in removed:
+            self._note("undeployed", module=deployment.module)
+        self._requests.reply(client, {"modules": [deployment.module for deployment in removed], "retiring": retiring})
+
+    def next_deadline(self) -> int:
+        """Return the monotonic time of the next `turn` that is due."""
+        return NEVER if self._candidate is None else time.monotonic_ns() + POLL_NS
+
+    def turn(self) -> None:
+        """Finish the deploy in progress, if its outcome is known."""
+        candidate = self._candidate
+        if candidate is None:
+            return
+        try:
+            report = self._check(candidate)
+            if report is None:
+                return
+            self._requests.reply(candidate.client, self._commit(candidate, report))
+        except (Error, OSError) as problem:
+            error = problem if isinstance(problem, Error) else run_files.unwritable(self._fleet.spec.path, problem)
+            self._fleet.kill(candidate.child, signal.SIGKILL)
+            reason = str(error).partition("\n")[0]
+            self._note("deploy_failed", module=candidate.deployment.module, reason=reason)
+            self._requests.refuse(candidate.client, error)
+        self._candidate = None
+
+    def _require_idle(self) -> None:
+        self.turn()
+        if self._candidate is not None:
+            module = self._candidate.deployment.module
+            raise Conflict(f"{module} is being deployed right now; try again when that has finished")
+
+    def _check(self, candidate: Candidate) -> Report | None:
+        """Return the candidate's report, or None while it is importing. Raises: Error, if the deploy has failed."""
+        child, module = candidate.child, candidate.deployment.module
+        report = child.report if child.process is None else deployments.read_report(self._fleet.spec.path, child.name)
+        see = f"Nothing was changed; see: {config.command(self._fleet.spec.path)} logs jobs"
+        if self._fleet.closing:
+            raise Conflict(f"cluster {self._fleet.spec.name!r} is shutting down, so {module} was not deployed")
+        if report is not None and report.error:
+            raise InvalidInput(f"{report.error}. Nothing was changed\n{report.traceback}".rstrip())
+        if child.process is None:
+            raise InvalidInput(f"the job runner ended while importing {module} ({child.exit_text}). {see}")
+        if not self._requests.progress(candidate.client, []):
+            raise Conflict("the command was interrupted")
+        if report is None and time.monotonic_ns() - child.started > candidate.timeout_s * SECOND:
+            raise Timeout(f"importing {module} took more than {candidate.timeout_s:g} s. {see}")
+        return report
+
+    def _commit(self, candidate: Candidate, report: Report) -> dict[str, Any]:
+        """Make the candidate the deployed job runner, and return the reply. Raises: OSError."""
+        new = msgspec.structs.replace(candidate.deployment, deployed_ms=time.time_ns() // MS)
+        replaced = [deployment for deployment in self._fleet.deployments if deployment.module == new.module]
+        retiring = self._replace(replaced, [new])
+        self._note("deployed", candidate.child, module=new.module)
+        return self._fleet.describe_job_runner(candidate.child) | {"functions": report.functions, "retiring": retiring}
+
+    def _replace(self, old: list[Deployment], new: Iterable[Deployment]) -> list[int]:
+        """Save the changed deployments and apply them. Returns: the pids of the job runners that retire."""
+        kept = (*(deployment for deployment in self._fleet.deployments if deployment not in old), *new)
+        processes = [self._fleet.children[deployment.name].process for deployment in old]
+        deployments.save(self._fleet.spec.path, kept)
+        self._fleet.use_deployments(kept)
+        return [process.pid for process in processes if process is not None]

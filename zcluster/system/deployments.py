@@ -1,0 +1,115 @@
+"""Deployments: the job modules for which the supervisor keeps a job runner alive, and the files that describe them.
+
+    <cluster>/deployments.json      the deployments; replaced atomically, and kept by `down`
+    <cluster>/run/jobs.N.report     written by job runner N once it has imported its module, or has failed to
+
+Deployments are not in the store, so a cluster that is restored from a backup has none. The file names the inode of its
+directory, so a copy of the directory has none either: a copy must not send the original's mail a second time.
+No environment variables are stored, because they hold secrets.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Collection, Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zcluster import config
+from zcluster.errors import InvalidInput
+from zcluster.system import run_files
+
+JOBS: Final = "jobs"
+"""The kind of a job runner's process, the selector for all of them, and the name of the log that they share."""
+FILE: Final = "deployments.json"
+RETIRE: Final = signal.SIGUSR1
+"""Tells a job runner to take no more jobs, and to exit when its running jobs have ended."""
+
+
+class Deployment(msgspec.Struct, frozen=True, kw_only=True):
+    """A module of jobs, and the place to import it from."""
+
+    module: str
+    directory: str  # the working directory, which also comes first on the import path
+    paths: tuple[str, ...] = ()  # further entries of the import path
+    python: str = ""  # empty: the supervisor's
+    env_file: str | None = None  # read at each start
+    # The supervisor fills in the rest.
+    number: int = 0
+    deployed_ms: int = 0  # wall clock; 0: a candidate, which is not deployed yet
+
+    @property
+    def name(self) -> str:
+        """The name of its process."""
+        return f"{JOBS}.{self.number}"
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of a job runner's import: the names of its jobs, or an error."""
+
+    functions: tuple[str, ...] = ()
+    error: str = ""
+    traceback: str = ""
+
+
+class _File(msgspec.Struct, frozen=True):
+    inode: int
+    deployments: tuple[Deployment, ...]
+
+
+def read(directory: Path) -> tuple[Deployment, ...]:
+    """Return a cluster's deployments. Raises: InvalidInput, if the file is damaged or belongs to another directory."""
+    path = directory / FILE
+    try:
+        saved = msgspec.json.decode(path.read_bytes(), type=_File)
+        is_copy = saved.inode != directory.stat().st_ino
+    except FileNotFoundError:
+        return ()
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise InvalidInput(f"{path} cannot be read ({error})") from None
+    if is_copy and saved.deployments:
+        modules = ", ".join(deployment.module for deployment in saved.deployments)
+        raise InvalidInput(f"this cluster is a copy of the one to which {modules} was deployed")
+    return saved.deployments
+
+
+def read_valid(directory: Path) -> tuple[Deployment, ...]:
+    """Like `read`, but a file that does not count has no deployments."""
+    try:
+        return read(directory)
+    except InvalidInput:
+        return ()
+
+
+def save(directory: Path, deployments: Iterable[Deployment]) -> None:
+    """Replace a cluster's deployments durably. Raises: OSError."""
+    content = msgspec.json.encode(_File(directory.stat().st_ino, tuple(deployments)))
+    config.write_durably(directory / FILE, msgspec.json.format(content, indent=2))
+
+
+def select(deployments: Sequence[Deployment], modules: Collection[str]) -> list[Deployment]:
+    """Return the deployments of these modules, or all if none is named. Raises: InvalidInput."""
+    deployed = [deployment.module for deployment in deployments]
+    for module in modules:
+        if module not in deployed:
+            raise InvalidInput(f"{module} is not deployed; deployed modules: {', '.join(deployed) or 'none'}")
+    return [deployment for deployment in deployments if not modules or deployment.module in modules]
+
+
+def report_path(directory: Path, name: str) -> Path:
+    return directory / "run" / f"{name}.report"
+
+
+def write_report(directory: Path, name: str, report: Report) -> None:
+    """Raises: OSError."""
+    run_files.write_file(report_path(directory, name), msgspec.json.encode(report))
+
+
+def read_report(directory: Path, name: str) -> Report | None:
+    """Return the report of a job runner, or None while it is still importing."""
+    try:
+        return msgspec.json.decode(report_path(directory, name).read_bytes(), type=Report)
+    except (OSError, msgspec.MsgspecError):
+        return None
