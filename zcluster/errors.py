@@ -187,7 +187,7 @@ class Closed(Error):
 class UnknownJob(Error, LookupError):
     """No job has this id: it was never enqueued, or it ended and is no longer kept."""
 
-    exit_code = 2
+    exit_code = 9
 
 
 class JobFailed(Error):

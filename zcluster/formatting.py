@@ -44,8 +44,27 @@ def size_text(size_bytes: float | None) -> str:
     return f"{size_bytes:.1f}{unit}" if size_bytes < 10 else f"{size_bytes:.0f}{unit}"
 
 
+def duration_text(seconds: float) -> str:
+    """Format a duration exactly, in the largest unit that divides it.
+
+    >>> duration_text(604_800), duration_text(5400), duration_text(0.5)
+    ('7d', '90m', '0.5s')
+    """
+    unit, length = next(((u, s) for u, s in (("d", 86_400), ("h", 3600), ("m", 60)) if seconds % s == 0), ("s", 1))
+    return f"{seconds / length:.12g}{unit}"
+
+
 def count_text(count: int | None) -> str:
     return "-" if count is None else f"{count:,}"
+
+
+def shorten(text: str, characters_max: int) -> str:
+    """Cut a text that is too long, and mark the cut.
+
+    >>> shorten("abcdef", 4), shorten("abcd", 4)
+    ('abc…', 'abcd')
+    """
+    return text if len(text) <= characters_max else text[: characters_max - 1] + "…"
 
 
 def plural(count: int, noun: str) -> str:

@@ -114,10 +114,20 @@ PROBLEMS: Final = {
     "majority_repairing": "most nodes are damaged and have no intact peers to repair from: restore their data",
     "quota_near": "the store holds {percent}% of its quota of {quota_bytes:,} bytes; beyond it, adding data fails",
     "quota_reached": "the store is full, at {percent}% of its quota of {quota_bytes:,} bytes: adding data fails",
+    "segments_lost": "no node has an intact copy of some stream segments ({count:,}), so their records cannot be read",
+    "segments_damaged": "{nodes} has damaged stream segments, and is fetching them from its peers",
+    "segments_unwritten": "{nodes} cannot write its stream segments",
+    "disk_low": "the disk of {nodes} is nearly full, so appends to streams are refused",
     "router_paused": "the router is paused",
     "router_unreachable": "the router is unreachable",
     "worker_paused": "{nodes} is paused",
     "workers_missing": "{missing} of {expected} workers missing",
+    "jobs_without_runner": "queue {queue} has no job runner; waiting jobs: {waiting:,}",
+    "jobs_not_deployed": "no job runner of queue {queue} has the function {function}; waiting jobs: {waiting:,}",
+    "job_runner_failed": "the job runner of {module} cannot start",
+    "job_runner_crashing": "the job runner of {module} keeps crashing",
+    "job_runner_paused": "the job runner {nodes} is paused",
+    "job_deployments_ignored": "no job runner was started",
 }
 """If a problem has the fact `reason`, it is appended after a colon."""
 
@@ -135,6 +145,7 @@ CHANGE_STEPS: Final = {
     "silent": "{nodes} does not answer yet",
     "behind": "{nodes} is {entries:,} entries behind",
     "restoring": "{nodes} is receiving a checkpoint",
+    "fetching": "{nodes} is fetching stream segments, {megabytes:,} MB to go",
     "repairing": "{nodes} must be repaired first",
     "too_few_answer": "too few of the resulting voters respond; start {nodes} first",
     "handing_over": "leadership is being handed to {nodes}",
@@ -155,6 +166,7 @@ CHANGE_STEPS: Final = {
 
 FIRST: Final = {
     "make_room": "free some space on the disk of {directory}; {nodes} will then start automatically",
+    "free_space": "free some space on the disk of {directory}, or trim or delete streams; list them: ",
     "free_memory": "free memory on this machine, or raise its limit (cgroup, ulimit), then: ",
     "delete_keys": "delete keys; or, if there is memory for a larger quota: {command} down, then: ",
     "upgrade": "upgrade zcluster, then: ",

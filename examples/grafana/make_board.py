@@ -83,7 +83,13 @@ PANELS = (
     Panel(
         "Memory, by node", "bytes", (("sum by (node, kind) (zcluster_process_memory_bytes{})", "{{node}} {{kind}}"),)
     ),
-    Panel("Log and checkpoints", "bytes", (("sum by (node, part) (zcluster_disk_bytes{})", "{{node}} {{part}}"),)),
+    Panel("Disk space", "bytes", (("sum by (node, part) (zcluster_disk_bytes{})", "{{node}} {{part}}"),)),
+    Panel("Jobs", "none", (("zcluster_jobs{}", "{{queue}} {{state}}"),)),
+    Panel("Jobs that end", "ops", (("rate(zcluster_jobs_ended_total{}[$__rate_interval])", "{{queue}} {{state}}"),)),
+    Panel("Wait of the oldest due job", "s", (("zcluster_jobs_oldest_due_seconds{}", "{{queue}}"),)),
+    Panel("Appended records", "ops", (("rate(zcluster_stream_next_offset{}[$__rate_interval])", "{{stream}}"),)),
+    Panel("Lag of consumer groups", "none", (("zcluster_group_lag{}", "{{stream}} {{group}}"),)),
+    Panel("Size of streams", "bytes", (("zcluster_stream_bytes{}", "{{stream}}"),)),
 )
 
 

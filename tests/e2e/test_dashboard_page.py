@@ -206,3 +206,46 @@ def test_every_screen_and_no_mouse(page: Page, tmp_path: Path) -> None:
     page.wait(lambda: roles(page) == {"n1": "paused"}, "a paused node")
     page.click("Run")  # what helps: zcluster resume
     page.wait(lambda: roles(page) == {"n1": "leader"}, "its return")
+
+
+@zcluster.job
+def charge(note: str, gate: str) -> None:
+    if not Path(gate).exists():
+        raise ValueError(note)
+
+
+@zcluster.job(cron="30 2 1 1 *", timezone="Europe/Berlin")
+def yearly() -> None:
+    pass
+
+
+@pytest.mark.parametrize("cluster", [(1, 1)], indirect=True)
+def test_jobs_and_streams(page: Page, cluster: zcluster.LocalCluster, tmp_path: Path) -> None:
+    assert page.ask("[$('jobs').hidden, $('streams').hidden]") == [True, True]
+    gate = tmp_path / "gate"
+    with cluster.connect() as client, client.jobs.run(charge, yearly):
+        failed = client.jobs.options(id=MARKUP).enqueue(charge, MARKUP, str(gate))
+        delayed = client.jobs.options(delay=3600).enqueue(charge, "", str(gate))
+        client.stream(MARKUP).append_all([b"a", b"b", b"c"])
+        client.stream(MARKUP).group("billing").seek(1)
+
+        page.wait(lambda: f"ValueError: {MARKUP}" in page.text("#job-list"), "the failed job")
+        page.ask("document.querySelector('#job-list summary').click()")
+        page.wait(lambda: "raise ValueError(note)" in page.text("#job-list pre"), "its traceback")
+        page.wait(lambda: "30 2 1 1 * Europe/Berlin" in page.text("#schedules"), "the schedule")
+        page.wait(lambda: page.text("#stream-table .group td:last-child") == "2", "the group's lag")
+        assert page.text("#stream-table tbody th") == MARKUP
+        assert page.ask("document.querySelectorAll('img').length") == 0
+        page.look(400, 900)
+        assert page.ask("document.documentElement.scrollWidth") <= 400
+        assert all(name for _, name in names(page))
+
+        gate.touch()
+        page.click("Retry")
+        page.wait(lambda: page.text("#queues [data-state=done]") == "1", "the retried job's end")
+        assert failed.info().state == "done"
+        page.ask("document.querySelector('#queues [data-state=waiting]').click()")
+        page.wait(lambda: delayed.id in page.text("#job-list"), "the waiting job")
+        page.click("Cancel")
+        page.wait(lambda: page.text("#job-title") == "Waiting jobs in default: none", "an empty list")
+        assert delayed.info().state == "cancelled"

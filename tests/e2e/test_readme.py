@@ -87,9 +87,9 @@ def test_program_runs(name: str, tmp_path: Path) -> None:
 
 
 def test_programs_and_examples_pass_strict_type_checks(tmp_path: Path) -> None:
-    (first,) = re.findall(r"<<'END'\n(.*?\n)END\n", (ROOT / "README.md").read_text(), re.DOTALL)
+    first, mail = re.findall(r"<<'END'\n(.*?\n)END\n", (ROOT / "README.md").read_text(), re.DOTALL)
     wrong = "import zcluster\n\nzcluster.LocalClutser()\nzcluster.LocalCluster(engine='raf')\n"
-    for name, source in (TYPED | {"first": first, "wrong": wrong}).items():
+    for name, source in (TYPED | {"first": first, "mail": mail, "wrong": wrong}).items():
         (tmp_path / f"{name}.py").write_text(source)
     checked = map(str, [*tmp_path.glob("*.py"), *EXAMPLES])
     command = [sys.executable, "-m", "mypy", "--no-error-summary", "--hide-error-context", *checked]
@@ -115,15 +115,16 @@ def test_tutorial_prints_what_it_shows(clone: Path) -> None:
 
 def test_commands_can_be_pasted_one_after_the_other(clone: Path) -> None:
     """All but the commands that wait for a person or need lost data."""
-    use, manage, _, faults = blocks("docs/command-line.md", "sh")
+    use, streams, manage, _, faults = blocks("docs/command-line.md", "sh")
     backup, wipe, _ = blocks("docs/operations.md", "sh")
     faults = faults.replace("--every 5s --for 1m", "--every 1s --for 1s --rate 100")
 
-    output, failed = paste([*blocks("README.md", "sh"), use, manage, backup, wipe, faults], clone)
+    output, failed = paste([*blocks("README.md", "sh"), use, streams, manage, backup, wipe, faults], clone)
 
     assert failed == ["zcluster status"] * 2, output  # its exit code reports the injected fault
     assert "b'hello'\n1024\n" in output
     assert "2432902008176640000\n" in output
+    assert "\nsent to ada in attempt " in output
 
 
 def test_systemd_unit_starts_reloads_and_stops_the_cluster(clone: Path) -> None:

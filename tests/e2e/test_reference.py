@@ -75,7 +75,23 @@ bench compare a.json a.json
 chaos --dry-run
 chaos --every 1s --for 1s --rate 100 -o h.jsonl
 check h.jsonl
+jobs enqueue script:nothing --id a
+jobs cancel a
+jobs retry a
+jobs deploy script
+jobs
+jobs list
+jobs show a
+jobs undeploy
+streams append a b c
+streams read a --limit 1
 run script.py
+streams
+streams seek a group end
+streams configure a
+streams trim a --before 1
+streams delete a
+bench streams --duration 100ms --warmup 0s --rate 20
 del a
 del --prefix num --dry-run
 del --prefix num
@@ -108,6 +124,15 @@ for line in sys.stdin:
     print("\\0", flush=True)
 """
 """Runs each line as a command in a forked child, so that the eighty commands share one start of Python."""
+SCRIPT = """
+import zcluster
+
+@zcluster.job
+def nothing(): ...
+
+if __name__ == "__main__":
+    zcluster.connect().stream("a").group("group").seek("start")
+"""
 WRONG = """
 {"client": 0, "op": "put", "key": "x", "value": "1", "call": 1, "return": 2, "status": "ok"}
 {"client": 1, "op": "get", "key": "x", "output": "2", "call": 3, "return": 4, "status": "ok"}
@@ -142,7 +167,7 @@ def lacking(command: str, shell: subprocess.Popen[str]) -> set[str]:
 
 
 def test_the_reference_has_every_field_and_no_other(tmp_path: Path) -> None:
-    (tmp_path / "script.py").write_text("import sys; print('hello', file=sys.stderr)")
+    (tmp_path / "script.py").write_text(SCRIPT)
     (tmp_path / "wrong.jsonl").write_text(WRONG.lstrip())
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, "-c", SHELL], stdin=pipe, stdout=pipe, text=True, cwd=tmp_path) as shell:

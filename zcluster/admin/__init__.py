@@ -6,12 +6,15 @@ Each file uses those above it only:
     selectors    pure: the words by which people name processes
     access       one cluster as it can be reached: its processes, its supervisor, its replicas
     faults       faults in the network among the replicas: who is told what
+    job_problems pure: why jobs do not run, and what helps
     report       the status as one dictionary: what is wrong, and what helps
     operations   look at a cluster, choose among its nodes, wait for it, let another node lead
     inspect      a close look at replicas: one node's files, the router's tasks, whether all states are equal
     backup       everything that a running cluster had acknowledged, in one file
     cluster      `Cluster`, the handle that users and the command line hold, and `Node`
     lifecycle    up, down, ls: by name, also where there is no handle to be had
+    deploy       deploy and undeploy modules of jobs
+    job_runner   the process that the supervisor keeps alive for a deployed module
     restore      from a backup to a new cluster, whole or not at all
     recover      a majority is lost: a new cluster from one node's data
     local        `LocalCluster`: a private cluster that belongs to one Python process

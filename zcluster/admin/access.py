@@ -126,6 +126,16 @@ class Control:
         finally:
             supervisor.close()
 
+    def take_over_from_older_release(self) -> None:
+        """Replace a supervisor that cannot keep job runners. An upgrade in place leaves such a one running."""
+        if "job_runners" in self.call("status"):
+            return
+        supervisor = self.ensure()
+        try:
+            self._replace(supervisor)
+        finally:
+            supervisor.close()
+
     def _replace(self, supervisor: Process) -> None:
         """End a supervisor that is of no use any more, and start one that adopts its children, if there are any."""
         supervisor.signal(signal.SIGKILL)

@@ -43,7 +43,7 @@ class Cluster(Access):
     """A handle on the cluster in `directory`, for inspecting it, changing it and injecting faults.
 
     Methods that take a `selector` accept a node ("n1"), "leader", "followers", "random", "all", a worker ("n1.w1"),
-    "router", or a comma-separated list of these.
+    "router", "jobs" (the deployed job runners), or a comma-separated list of these.
 
     Raises: NotRunning (there is no such cluster), FormatTooNew, InvalidInput.
     """
@@ -96,7 +96,7 @@ class Cluster(Access):
         """Return the object that `zcluster status --json` prints. Starts a new supervisor if the old one has died."""
         from zcluster.notebook import StatusReport
 
-        return StatusReport(look(self, measured=True))
+        return StatusReport(look(self, measured=True, jobs=True))
 
     def live(self, every: float = 1.0) -> Live:
         """Show the status in a notebook and refresh it, until the cluster is gone or you call `stop()` on the result.

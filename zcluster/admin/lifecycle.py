@@ -85,11 +85,12 @@ def up(
 
 def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
     """Let everything run again that was killed, stopped, paused or cut off. Returns: the names, by what was done."""
-    processes = cluster.control.call("status")["processes"]
+    supervisor = cluster.control.call("status")
+    processes, job_runners = supervisor["processes"], supervisor.get("job_runners", [])
     down = [p["name"] for p in processes if p["kind"] == "replica" and p["state"] in ("down", "failed")]
-    paused = [p["name"] for p in processes if p["paused"]]
+    paused = [p["name"] for p in (*processes, *job_runners) if p["paused"]]
     of_paused_nodes = {worker for name in paused for worker in cluster.spec.worker_names(name)}
-    cluster.resume("all,router")
+    cluster.resume(",".join(["all", "router", *(p["name"] for p in job_runners if p["paused"])]))
     if any(node.get("faults") for node in cluster.status()["nodes"]):
         cluster.heal()
     cluster.start("all")

@@ -14,13 +14,14 @@ import msgspec
 
 from zcluster import config, events, wire
 from zcluster.admin import report, selectors
-from zcluster.admin.access import Access, listening
+from zcluster.admin.access import Access, find_leader, listening
 from zcluster.admin.report import tell_difference
 from zcluster.config import LEAVING, ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning, Timeout
 from zcluster.status import ClusterStatus, Fix, text
 from zcluster.system import run_files
 from zcluster.system.ask import Connections, ask
+from zcluster.system.deployments import JOBS
 from zcluster.system.run_files import has_room
 
 LOOK_HEALTHY_S: Final = 0.5
@@ -28,6 +29,9 @@ VERSION_S: Final = 5.0
 VERSION_LOOK_S: Final = 0.005
 TRANSFER_ASK_S: Final = 1.0
 TRANSFER_LOOK_S: Final = 0.02
+JOBS_PREFIX: Final = "zcluster/jobs/"
+"""The same as `jobs.records.ROOT`, which a cluster without jobs should not have to import."""
+JOBS_S: Final = 2.0
 GIVE_UP_DEATHS: Final = 6
 """A process that has died this often right after its start will not make the cluster ready: say so early."""
 
@@ -35,8 +39,13 @@ Progress = Callable[[str, dict[str, Any]], None]
 """Called with a step towards readiness, once each: "nodes", "leader", "workers", and what is known then."""
 
 
-def look(access: Access, *, measured: bool) -> dict[str, Any]:
-    """`status`; not `measured`: without the processor time and memory of each process, for who looks often."""
+def look(access: Access, *, measured: bool, jobs: bool = False) -> dict[str, Any]:
+    """Return the cluster's status.
+
+    Args:
+        measured: include the processor time and memory of each process.
+        jobs: include the queues of jobs, which are read from the store.
+    """
     spec = load_spec(access.directory)
     try:
         supervisor = access.control.call("status")
@@ -45,11 +54,36 @@ def look(access: Access, *, measured: bool) -> dict[str, Any]:
     able = [
         p["name"] for p in supervisor["processes"] if p["kind"] != "worker" and p["state"] == "up" and not p["paused"]
     ]
-    found = report.describe(spec, supervisor, access.ask_status(able), measured=measured)
+    answers = access.ask_status(able)
+    job_queues = _job_queues(spec, find_leader(spec, answers)[0]) if jobs else None
+    found = report.describe(spec, supervisor, answers, measured=measured, job_queues=job_queues)
     verified = found["verified"]
     if verified is not None and not verified["equal"]:
         tell_difference(access.directory, verified["index"], verified["odd"])
     return found
+
+
+def _job_queues(spec: ClusterSpec, leader: str | None) -> list[dict[str, Any]] | None:
+    """Describe the queues of jobs, or return None if the store does not answer.
+
+    One request finds out whether there are any, so a cluster without jobs needs no client and none of its imports.
+    """
+    if leader is None:
+        return None
+    first_key = wire.encode([wire.EVENTUAL, 0, [[wire.OP_LIST, JOBS_PREFIX, None, 1]]])
+    kind, body = ask(spec, [leader], wire.READ, first_key, timeout_s=JOBS_S).get(leader, (0, b""))
+    if kind != wire.RESULT:
+        return None
+    if wire.decode(body) == [[[], False]]:
+        return []
+    from zcluster import overview
+    from zcluster.api import Client
+
+    try:
+        with Client(spec) as client:
+            return overview.queues(client, JOBS_S)
+    except Error:
+        return None
 
 
 class Steps:
@@ -178,6 +212,7 @@ def resolve(access: Access, selector: str, *, chooser: random.Random | None = No
         leader=leading,
         answering=access.answering,
         runs=lambda name: access.identity(name) is not None,
+        job_runners=lambda: [name for name, process in access.control.processes().items() if process.kind == JOBS],
         choose=(chooser or random.SystemRandom()).choice,
     )
 

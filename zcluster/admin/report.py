@@ -22,6 +22,7 @@ from zcluster import config, events
 from zcluster import engine_words as words
 from zcluster.admin import faults
 from zcluster.admin.access import find_leader
+from zcluster.admin.job_problems import explain_jobs
 from zcluster.config import JOINING, LEAVING, MEMBER, ClusterSpec, NodeSpec
 from zcluster.consensus.quorum import accept_quorum_size, service_quorum_size
 from zcluster.status import DISK_FULL, OUT_OF_MEMORY, Failure, Fix, Problem, age_text, details, text
@@ -43,11 +44,21 @@ LOOK_BACK: Final = 1_000
 Map = dict[str, Any]
 
 
-def describe(spec: ClusterSpec, supervisor: Map | None, answers: Mapping[str, Map], *, measured: bool = True) -> Map:
-    """Args:
-    supervisor: its answer to `status`; None: nothing runs.
-    answers: what replicas and the router said of themselves, by process name; absent: silent.
-    measured: with the processor time and memory of each process, which cost a moment.
+def describe(
+    spec: ClusterSpec,
+    supervisor: Map | None,
+    answers: Mapping[str, Map],
+    *,
+    measured: bool = True,
+    job_queues: list[Map] | None = None,
+) -> Map:
+    """Build the status of a cluster.
+
+    Args:
+        supervisor: its answer to `status`; None: nothing runs.
+        answers: what replicas and the router said of themselves, by process name; absent: silent.
+        measured: with the processor time and memory of each process, which cost a moment.
+        job_queues: see `overview.queues`; None: not known.
     """
     processes = {p["name"]: p for p in supervisor["processes"]} if supervisor is not None else {}
     leader, term = find_leader(spec, answers)
@@ -91,6 +102,9 @@ def describe(spec: ClusterSpec, supervisor: Map | None, answers: Mapping[str, Ma
         "queued": router.get("queued", 0),
         "tasks_per_s": router.get("tasks_per_s", 0.0),
         "router": router or None,
+        "job_queues": job_queues,
+        "job_runners": (supervisor or {}).get("job_runners", []),
+        "deployments_ignored": (supervisor or {}).get("deployments_ignored"),
         "supervisor": {"pid": supervisor["pid"], "version": supervisor["version"]} if supervisor else None,
         "directory": spec.directory,
         "ephemeral": spec.ephemeral,
@@ -354,6 +368,26 @@ def explain(report: Map) -> tuple[list[Problem], list[Fix]]:
         problems.append(quota)
         larger = 2 * max(quota.facts["store_bytes"], quota.facts["quota_bytes"])
         fixes.append(Fix("up", ("--quota-bytes", str(larger)), "delete_keys"))
+    for more_problems, more_fixes in (_segment_problems(report), explain_jobs(report)):
+        problems += more_problems
+        fixes += more_fixes
+    return problems, fixes
+
+
+def _segment_problems(report: Map) -> tuple[list[Problem], list[Fix]]:
+    """Return the warnings about stream segments, and their fixes. A node repairs a damaged one by itself."""
+    files = {node["name"]: node["files"] for node in report["nodes"] if node.get("files")}
+    problems = [
+        Problem("segments_unwritten", (name,), {"reason": of["failure"]}) for name, of in files.items() if of["failure"]
+    ]
+    if low := tuple(name for name, of in files.items() if of["disk_is_low"]):
+        problems.append(Problem("disk_low", low))
+    fixes = [Fix("streams", (), "free_space", {"directory": report["directory"]})] if problems else []
+    if lost := max((of["lost"] for of in files.values()), default=0):
+        problems.append(Problem("segments_lost", (), {"count": lost}))
+        fixes.append(Fix("verify"))
+    if damaged := tuple(name for name, of in files.items() if of["damaged"] > of["lost"]):
+        problems.append(Problem("segments_damaged", damaged))
     return problems, fixes
 
 

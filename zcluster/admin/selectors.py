@@ -1,7 +1,7 @@
 """Selectors: the words by which people name processes of a cluster. Pure.
 
     n1      leader, proposer        all         n1.w1    a worker
-    n2      followers, acceptors    random      router              several of them with commas between
+    n2      followers, acceptors    random      router      jobs    several of them with commas between
 
 Who leads and who answers is asked only where a word depends on it, and each word by itself: between two of them the
 world may have changed.
@@ -33,6 +33,7 @@ def resolve(
     answering: Callable[[], Sequence[str]],
     runs: Callable[[str], bool],
     choose: Callable[[Sequence[str]], str],
+    job_runners: Callable[[], Sequence[str]] = tuple,
 ) -> list[str]:
     """Return the names that a selector matches, in its order and without duplicates.
 
@@ -41,7 +42,8 @@ def resolve(
         answering: nodes that are neither down nor paused.
         runs: whether a node's replica lives.
         choose: for `random`.
-    Raises: InvalidInput, WrongType, NoQuorum (no leader), NotRunning (`random` or `followers`, none runs).
+        job_runners: the names of the deployed job runners that are alive.
+    Raises: InvalidInput, WrongType, NoQuorum (no leader), NotRunning (no such process runs).
     """
     if not isinstance(selector, str):
         raise WrongType(f'a selector must be a str, such as "n1", "leader" or "n1,n2", not {selector!r}')
@@ -66,6 +68,12 @@ def resolve(
             if not alive:
                 raise NotRunning(f"no node is running; start one: {config.command(spec.path)} start")
             return [choose(alive)]
+        if part == "jobs":
+            if not (runners := job_runners()):
+                raise NotRunning(f"no deployed job runner is running; see: {config.command(spec.path)} jobs")
+            return runners
+        if part.startswith("jobs.") and part in job_runners():
+            return [part]
         there = ", ".join(known(nodes, spec.settings.engine))
         raise InvalidInput(f"no node {part!r} in cluster {spec.name!r}; there are: {there}, and workers such as n1.w1")
 

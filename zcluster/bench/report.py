@@ -74,6 +74,8 @@ def subject(known: Mapping[str, Any], engine: str = "") -> str:
         )
     if "value_size" in known:
         parts.append(f"{known['value_size']} B values · {known['read_ratio']:.0%} reads · {known['key_space']:,} keys")
+    elif "record_size" in known:
+        parts.append(f"{known['record_size']} B records · {known['batch']:,} in each append")
     else:
         workers = known.get("workers", 0) * known.get("nodes", 0)
         parts.append(f"{known.get('task', 'no-op')} tasks" + (f" · {workers} workers" if workers else ""))

@@ -1,16 +1,20 @@
-"""The keys of one measurement: under a prefix of their own, and removed however the measurement ends."""
+"""The keys or the stream of one measurement: under a name of their own, and removed however the measurement ends."""
 
 from __future__ import annotations
 
 import logging
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, Final
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.client.kv.bulk import delete_all
 from zcluster.config import command
-from zcluster.errors import Error
+from zcluster.errors import Error, NotSupported
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+    from zcluster.streams.blocking import Stream
 
 LOGGER: Final = logging.getLogger("zcluster.bench")
 PREFIX: Final = "zcluster-bench/"
@@ -24,12 +28,29 @@ def scratch_prefix(client: Any) -> Iterator[str]:
     try:
         yield prefix
     finally:
-        try:
+        with _warning_if_left(client, "keys", f"del --prefix {prefix}"):
             while delete_all(client.kv, prefix):  # again, for a write whose outcome was unknown
                 pass
-        except (Error, KeyboardInterrupt) as error:
-            remedy = f"{command(client.spec.path)} del --prefix {prefix}"
-            reason = str(error) or "interrupted"
-            LOGGER.warning("some benchmark keys may remain (%s); remove them: %s", reason, remedy)
-            if isinstance(error, KeyboardInterrupt):
-                raise
+
+
+@contextmanager
+def scratch_stream(client: Client) -> Iterator[Stream]:
+    """Yield a stream that no other program or run uses. If it cannot be deleted, a warning says how to."""
+    stream = client.stream(f"{PREFIX}{secrets.token_hex(4)}")
+    try:
+        yield stream
+    finally:
+        with _warning_if_left(client, "records", f"streams delete {stream.name}"), suppress(NotSupported):
+            stream.delete()
+
+
+@contextmanager
+def _warning_if_left(client: Any, kind: str, remedy: str) -> Iterator[None]:
+    """Turn a failure of the clean-up into a warning. `remedy`: the arguments of the command that finishes it."""
+    try:
+        yield
+    except (Error, KeyboardInterrupt) as error:
+        reason, removal = str(error) or "interrupted", f"{command(client.spec.path)} {remedy}"
+        LOGGER.warning("some benchmark %s may remain (%s); remove them: %s", kind, reason, removal)
+        if isinstance(error, KeyboardInterrupt):
+            raise

@@ -111,15 +111,16 @@ def kv_settings(client: Any, load: Load, work: KvWork) -> dict[str, Any]:
     known = getattr(getattr(client, "spec", None), "settings", None)
     if known is not None:
         check_fits(known, work)
-    return _settings(client, load, **msgspec.to_builtins(work))
+    return run_settings(client, load, **msgspec.to_builtins(work))
 
 
 def task_settings(client: Any, load: Load) -> dict[str, Any]:
     """The same for `run_tasks`."""
-    return _settings(client, load, task="no-op")
+    return run_settings(client, load, task="no-op")
 
 
-def _settings(client: Any, load: Load, **work: Any) -> dict[str, Any]:
+def run_settings(client: Any, load: Load, **work: Any) -> dict[str, Any]:
+    """Return the settings of the cluster, the load, the workload and the machine, for a result."""
     cluster = getattr(getattr(client, "spec", None), "settings", None)
     known = msgspec.to_builtins(cluster) if cluster is not None else {}
     names = ("engine", "nodes", "workers", "durability", "balance", "transport")

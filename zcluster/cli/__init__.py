@@ -15,6 +15,8 @@ Logic that a Python program could also use belongs in the layers below.
     watch         watch
     coordination  lock; `tied` manages the process tree of its command
     tasks         submit, run, shell, tasks; `programs` runs their child processes
+    jobs          jobs, and its sub-commands
+    streams       streams, and its sub-commands
     status        status, dashboard
     top           top
     metrics       metrics
@@ -22,9 +24,9 @@ Logic that a Python program could also use belongs in the layers below.
     history       events, logs
     faults        kill, pause, resume; partition, slow, flaky, heal
     proof         sim, check, chaos
-    bench         bench kv, tasks, sweep, compare
+    bench         bench kv, tasks, streams, sweep, compare
     doctor        doctor
-    demo          demo; `words` is its task
+    demo          demo; `words` is its task, `demo_job` its job
 
 Data goes to standard output and everything else to standard error. With --json, exactly one object goes to standard
 output. `--help` imports no command outside `main`. Where possible, a command's module imports only click and the

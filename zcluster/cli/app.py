@@ -11,7 +11,7 @@ import select
 import shlex
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,7 +20,7 @@ import click
 from zcluster.escaping import escape, escape_json, escape_lines
 
 if TYPE_CHECKING:
-    from threading import Timer
+    from threading import Event, Timer
 
     from zcluster.admin.cluster import Cluster
     from zcluster.api import Client
@@ -42,6 +42,7 @@ INTERRUPTED: Final = 130
 
 NOTICE_S: Final = 0.2
 """A wait that takes longer than this is announced on a terminal."""
+HOUR_S: Final = 3600.0
 
 
 class Styled(str):
@@ -137,12 +138,17 @@ class App:
 
     def connect(self, waits_for: str = "", *, workers: bool = False) -> Client:
         """A client of the chosen cluster. Raises: NotRunning; Conflict, if `workers` are needed and it has none."""
+        cluster = self.running_cluster(waits_for)
+        if workers:
+            self.require_workers(cluster, "tasks")
+        return cluster.connect()
+
+    def require_workers(self, cluster: Cluster, work: str) -> None:
+        """Raises: Conflict, if the cluster has no workers to run `work`."""
         from zcluster.errors import Conflict
 
-        cluster = self.running_cluster(waits_for)
-        if workers and cluster.spec.settings.workers == 0:
-            raise Conflict(f"cluster {cluster.name!r} has no workers (--workers 0), so it cannot run tasks")
-        return cluster.connect()
+        if cluster.spec.settings.workers == 0:
+            raise Conflict(f"cluster {cluster.name!r} has no workers (--workers 0), so it cannot run {work}")
 
     # -- speaking -----------------------------------------------------------------------------------------------------
     @property
@@ -288,3 +294,21 @@ def pause(seconds: float) -> None:
 def check_reader() -> None:
     """`pause` for no time at all: for what is busy otherwise."""
     pause(0)
+
+
+def close_when_unread(close: Callable[[], None]) -> Event:
+    """Call `close` from a thread when standard output loses its reader. Returns: an event that is set then."""
+    from threading import Event, Thread
+
+    unread = Event()
+
+    def wait_for_hang_up() -> None:
+        try:
+            while True:
+                pause(HOUR_S)
+        except BrokenPipeError:
+            unread.set()
+            close()
+
+    Thread(target=wait_for_hang_up, name="zcluster-reader", daemon=True).start()
+    return unread

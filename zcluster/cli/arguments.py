@@ -1,4 +1,4 @@
-"""Argument types: durations, sizes, fractions, selectors and result files."""
+"""Argument types: durations, dates, sizes, fractions, selectors and result files."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import os
 import re
 import reprlib
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -16,10 +17,13 @@ import click
 from zcluster.cli.app import VERSION, App
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
+    _MomentType = click.ParamType[datetime]
     _FloatType = click.ParamType[float]
     _IntType = click.ParamType[int]
 else:
-    _FloatType = _IntType = click.ParamType  # not generic before click 8.4
+    _MomentType = _FloatType = _IntType = click.ParamType  # not generic before click 8.4
 
 _UNITS_S: Final = {"w": 604_800.0, "d": 86_400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
 _NUMBER: Final = r"\d{1,16}(?:\.\d{1,9})?"
@@ -69,6 +73,41 @@ class Duration(_FloatType):
 
 
 DURATION: Final = Duration()
+
+
+def parse_moment(text: str) -> datetime:
+    """Parse an ISO 8601 date or time. Without a UTC offset it is local time. Raises: ValueError.
+
+    >>> parse_moment("2030-01-31T09:00+01:00").timestamp()
+    1896076800.0
+    """
+    from datetime import datetime
+
+    try:
+        return datetime.fromisoformat(text.strip()).astimezone()
+    except (ValueError, OverflowError, OSError):
+        examples = "2030-01-31, 2030-01-31T09:00 or 2030-01-31T09:00Z"
+        raise ValueError(f"{reprlib.repr(text)} is not a date; examples: {examples}") from None
+
+
+def time_text(epoch_seconds: float) -> str:
+    """Format a moment in local time, with the name of the time zone."""
+    return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(epoch_seconds))
+
+
+class Moment(_MomentType):
+    """The type of options that take a date or time; gives a `datetime` with a time zone."""
+
+    name = "date"
+
+    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> datetime:
+        try:
+            return parse_moment(str(value))
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+
+MOMENT: Final = Moment()
 
 
 class Size(_IntType):

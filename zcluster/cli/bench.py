@@ -1,4 +1,4 @@
-"""The `bench` commands: kv, tasks, sweep, compare. A thin layer over `zcluster.bench`.
+"""The `bench` commands: kv, tasks, streams, sweep, compare. A thin layer over `zcluster.bench`.
 
 Results are shown however a run ends: completed rounds and steps count, and an interrupted one does not.
 """
@@ -70,7 +70,7 @@ def load_options(function: F) -> F:
 @click.group("bench", cls=VerbGroup)
 @click.pass_context
 def bench(ctx: click.Context) -> None:
-    """Measure throughput and latency: `bench kv`, `bench tasks`, or `bench sweep` for a rising load."""
+    """Measure throughput and latency: `bench kv`, `tasks` or `streams`, or `bench sweep` for a rising load."""
     import logging
 
     from zcluster.bench.scratch import LOGGER
@@ -147,6 +147,45 @@ def tasks(ctx: click.Context, app: App, /, **given: Any) -> None:
     ctx.exit(_measure(app, given, None))
 
 
+@bench.command("streams")
+@load_options
+@click.option("--value-size", type=int, default=256, metavar="BYTES", help="Size of each record (default 256).")
+@click.option("--batch", type=int, metavar="N", help="Records in each append (default 100, or 1 MiB if that is less).")
+@pass_app
+@click.pass_context
+def streams(ctx: click.Context, app: App, /, value_size: int, batch: int | None, **given: Any) -> None:
+    """Measure durable appends to a stream from concurrent callers, and then how fast one reader gets the records.
+
+    Latency, throughput and --rate count appends, not records. The stream is created under zcluster-bench/, keeps at
+    most 256 MiB, and is deleted at the end, also after Ctrl-C.
+    """
+    from zcluster.bench import check_objectives, header, table, to_json
+    from zcluster.bench.streams import StreamWork, rates_table, run_streams, stream_settings
+
+    load, objectives = _understood(given)
+    default_batch = max(1, min(100, (1 << 20) // max(1, value_size)))
+    work = StreamWork(record_size=value_size, batch=default_batch if batch is None else batch)
+    with app.connect() as client:
+        on_progress = _announce(app, header(load.callers, stream_settings(client, load, work)), load)
+        result, rates = run_streams(client, load, work, on_progress)
+    app.show(f"{table(result)}\n{rates_table(rates)}")
+    missed = check_objectives(result, objectives)
+    ctx.exit(_conclude(app, given, to_json(result) | rates, missed, nothing=not result.operations))
+
+
+def _announce(app: App, header: str, load: Load) -> OnProgress:
+    """Show the header of a run that is about to begin. Return the function that shows its progress."""
+    from zcluster.bench.report import progress_line
+
+    def on_progress(progress: Progress) -> None:
+        check_reader()
+        app.say(progress_line(progress))
+
+    app.show(header)
+    app.transient("   warming up …" if load.warmup_s else "   measuring …")
+    return on_progress
+
+
 def _measure(app: App, given: dict[str, Any], work: KvWork | None) -> int:
     """Run, report, judge. Returns: the exit code. Everything that can be wrong with the options is found first.
 
@@ -154,18 +193,12 @@ def _measure(app: App, given: dict[str, Any], work: KvWork | None) -> int:
         work: of `bench kv`; None: `bench tasks`.
     """
     from zcluster.bench import check_objectives, header, run_kv, run_tasks, table, to_json
-    from zcluster.bench.report import progress_line
     from zcluster.bench.workload import kv_settings, task_settings
-
-    def on_progress(progress: Progress) -> None:
-        check_reader()
-        app.say(progress_line(progress))
 
     load, objectives = _understood(given)
     with app.connect(workers=work is None) as client:
         settings = task_settings(client, load) if work is None else kv_settings(client, load, work)
-        app.show(header(load.callers, settings))
-        app.transient("   warming up …" if load.warmup_s else "   measuring …")
+        on_progress = _announce(app, header(load.callers, settings), load)
         result = run_tasks(client, load, on_progress) if work is None else run_kv(client, load, work, on_progress)
     app.show(table(result))
     missed = check_objectives(result, objectives)

@@ -249,6 +249,8 @@ def stop(app: App, nodes: tuple[str, ...], timeout: float) -> None:
     down = [name for name in names if name in cluster.nodes]  # the others are restarted at once
     again = "" if len(down) == len(cluster.nodes) else " ".join(down)
     app.say(f"stopped {' '.join(names)}" + (f"; start again: {app.command} start {again}".rstrip() if down else ""))
+    if any(name.startswith("jobs.") for name in names):
+        app.say(f"the supervisor starts job runners again at once; to keep them stopped: {app.command} jobs undeploy")
     app.emit({"cluster": cluster.name, "stopped": names})
 
 

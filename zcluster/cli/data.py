@@ -144,7 +144,7 @@ def get(app: App, key: str, consistency: str, meta: bool, timeout: float) -> Non
     made_by = {"revision": revision} if meta else {}
     app.emit({"key": key, "found": value is not None, **value_fields(value), **made_by})
     if value is None:
-        _not_found(app, f"no key {key!r}")
+        not_found(app, f"no key {key!r}")
     if not app.json:
         app.show_value(value)
         if sys.stdout.isatty() and not value.endswith(b"\n"):
@@ -241,7 +241,7 @@ def incr(app: App, key: str, by: int, ttl: float | None, timeout: float) -> None
     app.emit({"key": key, "number": number})
 
 
-def _not_found(app: App, text: str) -> NoReturn:
+def not_found(app: App, text: str) -> NoReturn:
     if not app.json:
         app.error(text)
     raise click.exceptions.Exit(NOT_FOUND)
@@ -260,7 +260,7 @@ def show_ttl(app: App, key: str, timeout: float) -> None:
             seconds = client.kv.ttl(key, timeout=timeout)
     app.emit({"key": key, "found": exists, "ttl_seconds": seconds})
     if not exists:
-        _not_found(app, f"no key {key!r}")
+        not_found(app, f"no key {key!r}")
     app.show("never" if seconds is None else f"{seconds:.3f}")
 
 
@@ -277,7 +277,7 @@ def renew(app: App, key: str, ttl: float | None, timeout: float) -> None:
         renewed = client.kv.renew(key, ttl, timeout=timeout)
     app.emit({"key": key, "renewed": renewed})
     if not renewed:
-        _not_found(app, f"no key {key!r}")
+        not_found(app, f"no key {key!r}")
     app.say("renewed")
 
 
@@ -304,7 +304,7 @@ def delete(app: App, key: str | None, prefix: str | None, dry_run: bool, timeout
         existed = client.kv.delete(key, timeout=timeout)
     app.emit({"key": key, "existed": existed})
     if not existed:
-        _not_found(app, f"no key {key!r}")
+        not_found(app, f"no key {key!r}")
     app.say("deleted")
 
 
@@ -326,7 +326,7 @@ def _delete_prefix(app: App, prefix: str, dry_run: bool, timeout: float) -> None
     elif deleted:
         app.say(f"deleted {plural(deleted, 'key')}")
     else:
-        _not_found(app, f"no key begins with {prefix!r}")
+        not_found(app, f"no key begins with {prefix!r}")
 
 
 @verb("cas", context_settings=LITERAL)

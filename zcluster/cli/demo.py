@@ -1,12 +1,13 @@
-"""`demo`: start a private cluster, use it, kill its leader with SIGKILL under a writer, and count what survived.
+"""`demo`: start a private cluster, kill its leader under a writer and a job's process under it, and see what survived.
 
-Everything shown was measured in this run; a lost write makes the demo fail with exit code 8.
+Everything shown was measured in this run; a lost write or job makes the demo fail with exit code 8.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import sysconfig
 import threading
 import time
@@ -55,6 +56,9 @@ class Story:
     read_back: int = 0
     lost: list[str] = field(default_factory=list)
     rejoin_s: float = 0.0
+    job_attempts: int = 0
+    job_rerun_ms: float = 0.0
+    job_survived: bool = False
     seconds: float = 0.0
 
 
@@ -144,8 +148,8 @@ def demo(ctx: click.Context, app: App, nodes: int, workers: int, engine: Engine)
     """Start a temporary cluster on this machine, and watch it survive a leader crash.
 
     The demo counts words with Python tasks, writes keys, and kills the leader with SIGKILL while a client is writing.
-    It
-    then measures the time without service and reads every key back. Exits 8 if a write was lost.
+    It measures the time without service and reads every key back. Then it kills the process of a running job, which
+    runs again. Exits 8 if a write or the job was lost.
     """
     app.say(
         "A temporary cluster on this machine: real processes, real disks, a real crash. It is removed afterwards.\n"
@@ -163,12 +167,14 @@ def demo(ctx: click.Context, app: App, nodes: int, workers: int, engine: Engine)
             written = _write(app, client, counts, story)
             _kill(app, cluster, client, written, story)
             _read_back(app, client, written, story)
-        _rejoin(app, cluster, story)
+            _rejoin(app, cluster, story)
+            _kill_job(app, client, story)
     story.seconds = time.monotonic() - began
     rounded = {k: round(v, 3) if isinstance(v, float) else v for k, v in story.__dict__.items()}
-    app.emit(rounded | {"survived": not story.lost})
+    survived = not story.lost and story.job_survived
+    app.emit(rounded | {"survived": survived})
     _summary(app, story)
-    ctx.exit(CHECK_FAILED if story.lost else 0)
+    ctx.exit(0 if survived else CHECK_FAILED)
 
 
 def _count(app: App, client: Client, story: Story) -> Counter[str]:
@@ -261,11 +267,36 @@ def _rejoin(app: App, cluster: LocalCluster, story: Story) -> None:
     app.step(f"{story.killed} started again", "caught up", story.rejoin_s)
 
 
+def _kill_job(app: App, client: Client, story: Story) -> None:
+    """SIGKILL to the process that runs a job, between two of its steps."""
+    from zcluster.cli import demo_job
+
+    app.transient("   starting a job …")
+    with client.kv.watch(demo_job.PID_KEY) as runs, client.jobs.run(demo_job):
+        job = client.jobs.enqueue(demo_job.ship_order)
+        pid = int(runs.next(RECOVERY_S_MAX).value or b"")
+        killed_ns = time.monotonic_ns()
+        os.kill(pid, signal.SIGKILL)
+        app.step("running job killed", f"pid {pid}, SIGKILL")
+        runs.next(RECOVERY_S_MAX)
+        story.job_rerun_ms = (time.monotonic_ns() - killed_ns) / 1e6
+        info = job.wait(RECOVERY_S_MAX)
+    story.job_attempts = info.attempt
+    story.job_survived = info.state == "done" and client.kv.get(demo_job.CHARGES_KEY) == b"1"
+    if not story.job_survived:
+        app.error(f"the job did not finish with exactly one charge; its state is {info.state}")
+        return
+    app.step("the job ran again", f"done in attempt {info.attempt}")
+    text = styled(f"{story.job_rerun_ms:.0f} ms", bold=True)
+    app.say("     " + text + " after the kill; the step that it had finished was not repeated")
+
+
 def _summary(app: App, story: Story) -> None:
     total = story.keys_written + story.acknowledged
-    if not story.lost:
+    if not story.lost and story.job_survived:
         app.show(
-            f"\nSurvived: all {total:,} acknowledged writes, {story.acknowledged:,} of them made around the crash.\n"
+            f"\nSurvived: all {total:,} acknowledged writes, {story.acknowledged:,} of them made around the crash,"
+            " and the job.\n"
             f"Without service: {story.without_service_ms:.0f} ms.  The whole demo: {story.seconds:.1f}s.\n"
         )
     app.show("Try next:")

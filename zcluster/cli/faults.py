@@ -22,11 +22,10 @@ selector_argument = click.argument(
 )
 @pass_app
 def kill(app: App, selectors: tuple[str, ...], signal_name: str) -> None:
-    """Kill nodes, workers or the router.
+    """Kill nodes, workers, the router or job runners.
 
-    SELECTOR is n1, leader, followers, random, all, a worker (n1.w1) or router; you can give several. With Paxos,
-    proposer and acceptors also work. A killed node stays down until `start`. A killed worker or router is restarted
-    immediately.
+    SELECTOR is n1, leader, followers, random, all, a worker (n1.w1), router or jobs; you can give several. With Paxos,
+    proposer and acceptors also work. A killed node stays down until `start`. The others are restarted immediately.
     """
     cluster = app.running_cluster()
     names = cluster.kill(",".join(selectors), signal_name)

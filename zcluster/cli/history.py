@@ -250,6 +250,9 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "log_trimmed": lambda e: f"{e['file']} was full: its older half was dropped",
     "restart_asked": lambda e: "restart requested",
     "adopted": lambda e: f"adopted by a new supervisor, pid {e['pid']}",
+    "deployed": lambda e: f"deployed {e['module']}",
+    "deploy_failed": lambda e: f"{e['module']} was not deployed: {e['reason']}",
+    "undeployed": lambda e: f"undeployed {e['module']}",
     "replica_started": _replica_started,
     "election": lambda e: f"{'prepares' if e[_ENGINE] == words.PAXOS else 'stands for election in'} {_term(e)}",
     "leader": _leader,
@@ -336,7 +339,7 @@ _PALETTE: Final = ("cyan", "magenta", "blue", "green", "yellow", "bright_cyan", 
 )
 @pass_app
 def logs(app: App, nodes: tuple[str, ...], follow: bool, count: int) -> None:
-    """Show the logs of nodes with their workers, or of single processes (n1.w1, router, supervisor)."""
+    """Show the logs of nodes with their workers, or of single processes (n1.w1, router, supervisor, jobs)."""
     if follow and app.json:
         raise click.UsageError("--json prints one object, so it cannot be used with --follow")
     cluster = app.cluster()
@@ -358,11 +361,11 @@ def log_files(cluster: Cluster, names: Iterable[str]) -> dict[str, Path]:
     directory = cluster.directory / "logs"
     spec = cluster.spec
     of_node = {node.name: [node.name, *spec.worker_names(node.name)] for node in spec.nodes}
-    everything = [*(p for group in of_node.values() for p in group), "router", "supervisor"]
+    everything = [*(p for group in of_node.values() for p in group), "router", "jobs", "supervisor"]
     chosen: dict[str, None] = {}
     for name in names:
-        if name == "supervisor":
-            chosen[name] = None
+        if name == "supervisor" or name.partition(".")[0] == "jobs":  # all job runners share one log
+            chosen[name.partition(".")[0]] = None
             continue
         for found in [name] if name in everything else cluster.resolve(name):
             chosen |= dict.fromkeys(of_node.get(found, [found]))

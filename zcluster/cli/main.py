@@ -1,7 +1,7 @@
 """The command group: imports commands lazily, accepts global options anywhere, and maps errors to exit codes.
 
 0 ok   1 a bug   2 usage   3 not running   4 degraded   5 no quorum   6 conflict   7 timeout
-8 check or objective missed   9 key not found   10 the task raised   130 interrupted
+8 check or objective missed   9 not found   10 the task raised   130 interrupted
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "events": Place("history", "events", "Show or follow events: elections, faults, restarts"),
         "doctor": Place("doctor", "doctor", "Check that this machine can run zcluster"),
     },
-    "Faults (selectors: n1, leader, followers, random, all, n1.w1, router)": {
+    "Faults (selectors: n1, leader, followers, random, all, n1.w1, router, jobs)": {
         "kill": Place("faults", "kill", "Kill processes with SIGKILL or another signal"),
         "pause": Place("faults", "pause", "Freeze processes with SIGSTOP"),
         "resume": Place("faults", "resume", "Resume paused processes"),
@@ -76,17 +76,19 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "cas": Place("data", "cas", "Compare and swap a value"),
         "watch": Place("watch", "watch", "Print changes to keys as they happen"),
         "lock": Place("coordination", "lock", "Run a command while holding a lock"),
+        "streams": Place("streams", "streams", "Show streams and lag; streams append, read, trim, seek, …"),
         "checkpoint": Place("data", "checkpoint", "Write a checkpoint on every node"),
         "backup": Place("data", "backup", "Save all keys to a file, without downtime"),
         "restore": Place("data", "restore", "Create a new cluster from a backup"),
         "recover": Place("data", "recover", "Rebuild a cluster from one node after losing the majority"),
         "submit": Place("tasks", "submit", "Run a function on a worker"),
         "tasks": Place("tasks", "tasks", "Show running and queued tasks"),
+        "jobs": Place("jobs", "jobs", "Show durable jobs; jobs deploy, enqueue, list, show, retry, …"),
         "shell": Place("tasks", "shell", "Open a Python prompt connected to the cluster"),
         "run": Place("tasks", "run", "Run a script against a cluster"),
     },
     "Measure and check": {
-        "bench": Place("bench", "bench", "Measure throughput and latency: bench kv, tasks, sweep, compare"),
+        "bench": Place("bench", "bench", "Measure throughput and latency: bench kv, tasks, streams, sweep"),
         "sim": Place("proof", "sim", "Run the deterministic simulator with seeded faults"),
         "check": Place("proof", "check", "Check that a recorded history is linearizable"),
     },

@@ -21,7 +21,7 @@ _DESTRUCTIVE_OPTIONS: Final = frozenset({"--purge", "--wipe", "--delete", "--for
 READ_ONLY: Final = frozenset(
     {"ls", "wait", "status", "top", "inspect", "metrics", "verify", "logs", "events", "doctor", "get", "keys", "ttl"}
     | {"watch", "tasks", "sim", "check", "config", "completion", "version", "help", "dashboard", "demo"}
-    | {"show", "compare"}
+    | {"jobs", "streams", "show", "list", "read", "compare"}
 )
 """Commands and sub-commands that change no cluster, so that any similar word may lead to them."""
 _SYNONYMS: Final = {
@@ -34,6 +34,8 @@ _SYNONYMS: Final = {
     "del": ("delete", "rm", "remove", "unset"),
     "incr": ("inc", "increment", "decr", "decrement"),
     "renew": ("expire", "touch"),
+    "jobs": ("queue", "queues", "cron"),
+    "streams": ("topic", "topics"),
     "bench": ("benchmark",),
 }
 """Other tools' words for our commands. A command that changes things has only words that ask for that change."""

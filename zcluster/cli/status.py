@@ -143,6 +143,10 @@ _PROBLEMS: Final = {
     "states_differ": "DIVERGED",
     "quota_near": "Quota",
     "quota_reached": "Quota",
+    "segments_lost": "LOST",
+    "segments_damaged": "Repair",
+    "segments_unwritten": "Disk",
+    "disk_low": "Disk",
 }
 """Problems that the table does not show, and their labels."""
 _EXPENDABLE: Final = ("CKPT", "RSS", "CPU", "DISK", "APPLIED", "TERM", "LAG", "PID")
@@ -226,6 +230,8 @@ def footer(status: Map, command: str) -> list[str]:
         lines.append("Router: " + " · ".join(figures))
     else:
         lines.append("Router: ✗ restarting")
+    lines += _job_summary(status)
+    lines += job_lines(status)
     lines += quorum_lines(status)
     lines += network_lines(status)
     durability = str(status.get("durability", "fsync"))
@@ -244,6 +250,22 @@ def footer(status: Map, command: str) -> list[str]:
     if verified is not None and verified["equal"]:
         lines.append(f"Verified: equal states of {' '.join(verified['nodes'])} at entry {verified['index']:,}")
     return lines + _advice(status, command)
+
+
+def _job_summary(status: Map) -> list[str]:
+    queues = status.get("job_queues")
+    if not queues:
+        return []
+    counts = [
+        f"{sum(queue['counts'][state] for queue in queues):,} {state}" for state in ("waiting", "running", "failed")
+    ]
+    runners = {runner["id"] for queue in queues for runner in queue["runners"]}
+    return ["Jobs: " + " · ".join([*counts, plural(len(runners), "job runner")])]
+
+
+def job_lines(status: Map) -> list[str]:
+    """Describe the problems that keep jobs from running."""
+    return [f"Jobs: {text(p)}" for p in ClusterStatus.read(status).problems if p.code.startswith("job")]
 
 
 def quorum_lines(status: Map) -> list[str]:

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import sys
-import threading
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from zcluster.cli.app import INTERRUPTED, App, json_line, pass_app, pause
+from zcluster.cli.app import INTERRUPTED, App, close_when_unread, json_line, pass_app
 from zcluster.cli.arguments import DURATION
 from zcluster.cli.data import line_text, value_fields, value_text
 from zcluster.cli.main import LITERAL, verb
 
 if TYPE_CHECKING:
-    from zcluster.client.kv.watch import Change, Watch
-
-HOUR_S: Final = 3600.0
+    from zcluster.client.kv.watch import Change
 
 
 @verb("watch", context_settings=LITERAL)
@@ -42,7 +39,7 @@ def watch(
     from zcluster.errors import Closed, Timeout
 
     with app.connect("changes") as client, client.kv.watch(prefix, since=since, previous=previous) as changes:
-        unread = _end_unread(changes)
+        unread = close_when_unread(changes.close)
         try:
             for _ in count() if limit is None else range(limit):
                 change = changes.next(timeout)
@@ -70,19 +67,3 @@ def _line(change: Change, values: bool) -> str:
     elif values and change.value is not None:
         columns.append(value_text(change.value))
     return "\t".join(columns)
-
-
-def _end_unread(changes: Watch) -> threading.Event:
-    """Close the watch when standard output loses its reader. Returns: an event that is set then."""
-    unread = threading.Event()
-
-    def wait_for_hang_up() -> None:
-        try:
-            while True:
-                pause(HOUR_S)
-        except BrokenPipeError:
-            unread.set()
-            changes.close()
-
-    threading.Thread(target=wait_for_hang_up, name="zcluster-reader", daemon=True).start()
-    return unread

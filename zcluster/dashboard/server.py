@@ -5,6 +5,7 @@
     GET  /tasks?after=N    what workers run and have run; see `sampler`
     GET  /log              the end of each node's log
     GET  /replay           the last events, and how things were after each
+    GET  /jobs?queue=Q&state=S, /job?queue=Q&id=I, /streams      see `records`
     POST /act              {"verb", "selector"}
     GET  /metrics          for Prometheus, with a secret of its own; see `metrics.serve`
 
@@ -24,9 +25,10 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
 from typing import Any, Final
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
 from zcluster import events
+from zcluster.dashboard import records
 from zcluster.dashboard.pulse import Pulse
 from zcluster.dashboard.replay import replay
 from zcluster.dashboard.sampler import LogSampler, TaskSampler
@@ -50,7 +52,7 @@ EVENTS: Final = 100
 REPLAYED: Final = 300
 BODY_BYTES_MAX: Final = 4096
 IDLE_S: Final = 30.0
-SCRIPTS: Final = ("base", "ring", "tasks", "log", "replay", "controls", "main")
+SCRIPTS: Final = ("base", "ring", "tasks", "log", "replay", "controls", "jobs", "streams", "main")
 """The page's scripts, in the order in which they need each other."""
 _POLICY: Final = (
     "default-src 'none'; style-src 'nonce-{0}'; script-src 'nonce-{0}'; img-src data:; connect-src 'self'; "
@@ -166,8 +168,11 @@ class Dashboard(ThreadingHTTPServer):
             (self.work.stop if self.work.active else self.work.start)()
         elif verb in ACTIONS:
             ACTIONS[verb].do(self.cluster, selector)
+        elif verb in records.JOB_ACTIONS:
+            records.change_job(self.cluster.directory, verb, selector)
         else:
-            raise InvalidInput(f"no action {verb!r}; there are {', '.join([*ACTIONS, WRITE, WORK])}")
+            verbs = ", ".join([*ACTIONS, *records.JOB_ACTIONS, WRITE, WORK])
+            raise InvalidInput(f"no action {verb!r}; there are {verbs}")
         self._looked = float("-inf")
 
 
@@ -192,13 +197,19 @@ class ProcessorUse:
         return found
 
 
-ANSWERS: Final[Mapping[str, Callable[[Dashboard, int], Map]]] = {
-    "/state": lambda server, after: server.state(),
-    "/tasks": lambda server, after: server.tasks.look(after),
-    "/log": lambda server, after: server.logs.look(),
-    "/replay": lambda server, after: server.replay(),
+Query = Mapping[str, str]
+_NO_QUERY: Final[Query] = {"token": "", "after": "0", "queue": "", "state": "", "id": ""}
+"""The parameters of a URL, with their defaults."""
+ANSWERS: Final[Mapping[str, Callable[[Dashboard, Query], Map]]] = {
+    "/state": lambda server, query: server.state(),
+    "/tasks": lambda server, query: server.tasks.look(int(query["after"])),
+    "/log": lambda server, query: server.logs.look(),
+    "/replay": lambda server, query: server.replay(),
+    "/jobs": lambda server, query: records.list_jobs(server.cluster.directory, query["queue"], query["state"]),
+    "/job": lambda server, query: records.show_job(server.cluster.directory, query["queue"], query["id"]),
+    "/streams": lambda server, query: records.list_streams(server.cluster.directory),
 }
-"""Return the JSON for one of the paths that the page polls. `after`: a number from the URL, or 0."""
+"""Return the JSON for one of the paths that the page asks for."""
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -213,13 +224,14 @@ class Handler(BaseHTTPRequestHandler):
                 accept, authorization = self.headers.get("Accept", ""), self.headers.get("Authorization", "")
                 self._answer(*metrics.answer(self.server.cluster, authorization, accept))
             return
-        in_address = parse_qs(url.query).get("token", [""])[0] if url.path == "/" else ""
+        query = {**_NO_QUERY, **dict(parse_qsl(url.query))}
+        in_address = query["token"] if url.path == "/" else ""
         if not self._admit(in_address):
             return
         if url.path == "/":
             self._answer_page()
         elif url.path in ANSWERS:
-            self._answer_question(url.path, parse_qs(url.query).get("after", ["0"])[0])
+            self._answer_question(url.path, query)
         else:
             self._refuse(HTTPStatus.NOT_FOUND, "not found; the page is at /")
 
@@ -245,12 +257,13 @@ class Handler(BaseHTTPRequestHandler):
         page = self.server.page.replace("{nonce}", nonce).encode()
         self._answer(HTTPStatus.OK, page, "text/html; charset=utf-8", _POLICY.format(nonce))
 
-    def _answer_question(self, path: str, after: str) -> None:
+    def _answer_question(self, path: str, query: Query) -> None:
+        after = query["after"]
         if not (after.isascii() and after.isdigit() and len(after) < 20):
             self._refuse(HTTPStatus.BAD_REQUEST, "after must be the number that the previous response gave as next")
             return
         try:
-            found = ANSWERS[path](self.server, int(after))
+            found = ANSWERS[path](self.server, query)
         except (Error, OSError) as error:  # the cluster has gone, say
             found = {"problem": self.server.explain(error)}
         self._answer_json(HTTPStatus.OK, found)

@@ -90,6 +90,9 @@ def describe(status: Map, language: Language, cpu: Mapping[str, float | None] | 
         ],
         "queued": status["queued"],
         "tasks_per_s": status["tasks_per_s"],
+        "job_queues": status.get("job_queues"),
+        "job_runners": status.get("job_runners", []),
+        "streams": max((node.get("streams", 0) for node in status["nodes"]), default=0),
         "problems": [text(problem) for problem in judged.problems],
         "fix": [_describe_fix(fix, language.command) for fix in judged.fixes],
     }

@@ -50,7 +50,7 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_checkpoint_index": Metric(GAUGE, "Index of the last log entry in the newest checkpoint", ("node",)),
     "zcluster_log_written_bytes": Metric(COUNTER, "Bytes written to the log", ("node",)),
     "zcluster_log_sync_seconds": Metric(HISTOGRAM, "Duration of log syncs", ("node",)),
-    "zcluster_disk_bytes": Metric(GAUGE, "Disk space used by the log and the checkpoints", ("node", "part")),
+    "zcluster_disk_bytes": Metric(GAUGE, "Disk space used by the log, checkpoints and streams", ("node", "part")),
     # -- tasks
     "zcluster_tasks_queued": Metric(GAUGE, "Tasks waiting for a worker"),
     "zcluster_tasks_running": Metric(GAUGE, "Workers that are running a task"),
@@ -59,6 +59,22 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_function_runs": Metric(COUNTER, "Runs of each function (a chunk of a map counts as one)", ("function",)),
     "zcluster_function_seconds": Metric(COUNTER, "Total run time of each function", ("function",)),
     "zcluster_task_clients": Metric(GAUGE, "Client programs connected to the router"),
+    # -- jobs
+    "zcluster_jobs": Metric(GAUGE, "Jobs in the store, by state", ("queue", "state")),
+    "zcluster_jobs_delayed": Metric(GAUGE, "Waiting jobs that are not due yet", ("queue",)),
+    "zcluster_jobs_undeployed": Metric(GAUGE, "Waiting jobs whose function no job runner has", ("queue",)),
+    "zcluster_jobs_oldest_due_seconds": Metric(GAUGE, "Time for which the oldest due job has waited", ("queue",)),
+    "zcluster_jobs_ended": Metric(COUNTER, "Jobs that have ended, by outcome", ("queue", "state")),
+    "zcluster_job_runners": Metric(GAUGE, "Live job runners that serve the queue", ("queue",)),
+    "zcluster_job_deployment_up": Metric(GAUGE, "Whether the job runner of a deployed module runs", ("module",)),
+    # -- streams
+    "zcluster_stream_first_offset": Metric(GAUGE, "Offset of the oldest record", ("stream",)),
+    "zcluster_stream_next_offset": Metric(GAUGE, "Offset that the next record will get", ("stream",)),
+    "zcluster_stream_bytes": Metric(GAUGE, "Size of the stream's records", ("stream",)),
+    "zcluster_group_lag": Metric(GAUGE, "Records that the consumer group has not committed", ("stream", "group")),
+    "zcluster_group_members": Metric(GAUGE, "Live members of the consumer group", ("stream", "group")),
+    "zcluster_group_blocked": Metric(GAUGE, "Partitions that a failing record blocks", ("stream", "group")),
+    "zcluster_group_compacted": Metric(GAUGE, "Whether retention has removed unread records", ("stream", "group")),
     # -- processes
     "zcluster_process_cpu_seconds": Metric(
         COUNTER,

@@ -7,6 +7,7 @@ that it does not count are omitted.
 from __future__ import annotations
 
 import os
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -15,9 +16,10 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from zcluster import wire
+from zcluster import overview, wire
+from zcluster.api import Client
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.errors import NotRunning
+from zcluster.errors import Error, NotRunning
 from zcluster.escaping import escape
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
 from zcluster.system.ask import ROUTER, ask
@@ -32,7 +34,7 @@ Map = Mapping[str, Any]
 ANSWER_S: Final = 1.0
 STATES: Final = ("healthy", "degraded", "no_quorum", "stopped")
 UNKNOWN: Final = "(unknown)"
-PARTS: Final = {"log": "wal", "checkpoints": "checkpoints"}
+PARTS: Final = {"log": "wal", "checkpoints": "checkpoints", "streams": "files"}
 """The subdirectories of a node's data directory."""
 
 
@@ -71,6 +73,9 @@ def collect(cluster: StatusSource) -> Iterator[Sample]:
         if name in answers:
             yield from _of_node(name, answers[name])
     yield from _of_tasks(status, answers.get(ROUTER, {}))
+    yield from _of_jobs(status)
+    if status["leader"] and any(node.get("streams") for node in status["nodes"]):
+        yield from _of_streams(spec)
     yield from _of_processes(spec, status)
 
 
@@ -123,8 +128,8 @@ def _of_node(name: str, answer: Map) -> Iterator[Sample]:
     yield from _by_label("zcluster_events", name, metrics["events"])
 
 
-def _by_label(metric: str, node: str, values: Map) -> Iterator[Sample]:
-    return (Sample(metric, (node, label), value) for label, value in sorted(values.items()))
+def _by_label(metric: str, first_label: str, values: Map) -> Iterator[Sample]:
+    return (Sample(metric, (first_label, label), value) for label, value in sorted(values.items()))
 
 
 def _of_disk(name: str, directory: Path) -> Iterator[Sample]:
@@ -155,6 +160,41 @@ def _of_tasks(status: Map, answer: Map) -> Iterator[Sample]:
         for figure in ("runs", "seconds"):
             totals[figure, escape(function["function"] or UNKNOWN)] += function[figure]
     yield from (Sample(f"zcluster_function_{figure}", (name,), total) for (figure, name), total in totals.items())
+
+
+def _of_jobs(status: Map) -> Iterator[Sample]:
+    for runner in status["job_runners"]:
+        if runner["deployed"]:
+            up = runner["state"] == "running" and not runner["paused"]
+            yield Sample("zcluster_job_deployment_up", (escape(runner["module"]),), int(up))
+    for queue in status["job_queues"] or ():
+        name, due_at = escape(queue["name"]), queue["oldest_due_at"]
+        yield from _by_label("zcluster_jobs", name, queue["counts"])
+        yield from _by_label("zcluster_jobs_ended", name, queue["totals"])
+        yield Sample("zcluster_jobs_delayed", (name,), queue["delayed"])
+        yield Sample("zcluster_jobs_undeployed", (name,), sum(queue["undeployed"].values()))
+        yield Sample("zcluster_jobs_oldest_due_seconds", (name,), max(0.0, time.time() - due_at) if due_at else 0.0)
+        yield Sample("zcluster_job_runners", (name,), len(queue["runners"]))
+
+
+def _of_streams(spec: ClusterSpec) -> Iterator[Sample]:
+    """Yield the samples of the streams and their groups; none if the store does not answer."""
+    try:
+        with Client(spec) as client:
+            streams = overview.streams(client, ANSWER_S)
+    except Error:
+        return
+    for stream in streams:
+        name = stream["name"]
+        yield Sample("zcluster_stream_first_offset", (name,), stream["first"])
+        yield Sample("zcluster_stream_next_offset", (name,), stream["end"])
+        yield Sample("zcluster_stream_bytes", (name,), stream["size_bytes"])
+        for group in stream["groups"]:
+            labels = (name, group["name"])
+            yield Sample("zcluster_group_lag", labels, group["lag"])
+            yield Sample("zcluster_group_members", labels, len(group["members"]))
+            yield Sample("zcluster_group_blocked", labels, len(group["blocked"]))
+            yield Sample("zcluster_group_compacted", labels, int(group["compacted"]))
 
 
 def _of_processes(spec: ClusterSpec, status: Map) -> Iterator[Sample]:

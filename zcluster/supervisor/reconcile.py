@@ -56,6 +56,8 @@ QUORUM_NS: Final = 5 * SECOND
 DRAIN_NS: Final = 30_000 * MS
 STOP_NS: Final = 10_000 * MS
 """From SIGTERM to SIGKILL, as for `stop`."""
+STATUS_REQUEST: Final = 1 << 31
+"""The number of every request for a joining node's status. Those to the leader count up from 2."""
 
 
 class Asked(NamedTuple):
@@ -87,6 +89,8 @@ class Reconciler:
         self._configuration: Configuration | None = None
         self._asked: Asked | None = None
         self._refused: dict[ReplicaId, ChangeStep] = {}  # whose changes were put off, and why
+        self._fetching: dict[str, int] = {}  # joining node -> the bytes of stream segments that it still lacks
+        self._fetching_asked_at = 0
         self._request = 1
         self._next_at = NEVER
         self._answered_at = 0  # when a leader last said something; 0: not since it was woken
@@ -205,7 +209,12 @@ class Reconciler:
     @property
     def steps(self) -> list[ChangeStep]:
         """Return the steps that the change is waiting for."""
-        return [self.problem] if self.problem else [*self.waits] or [ChangeStep("beginning")]
+        fetching = [
+            ChangeStep("fetching", (name,), {"megabytes": -(-size_bytes // 1_000_000)})
+            for name, size_bytes in self._fetching.items()
+            if size_bytes
+        ]
+        return [self.problem] if self.problem else [*self.waits, *fetching] or [ChangeStep("beginning")]
 
     def describe_waits(self) -> str:
         return "; ".join(map(text, self.steps))
@@ -241,6 +250,7 @@ class Reconciler:
         for name in list(self._links.announced):
             if self.fleet.children[name].process is None:
                 del self._links.announced[name]
+        self._ask_joining(now)
         self._take_answers(now)
         if self._asked is not None and (now >= self._asked.deadline or self._is_lost(self._asked)):
             self._asked, self._next_at = None, now
@@ -319,6 +329,26 @@ class Reconciler:
             self._links.close()
         self._links, self._asked, self._configuration, self._next_at = None, None, None, NEVER
         self._refused.clear()
+        self._fetching.clear()
+
+    # -- joining nodes ------------------------------------------------------------------------------------------------
+    def _ask_joining(self, now: int) -> None:
+        """Ask the joining nodes how far they are, once a second. Gigabytes of streams take minutes to copy."""
+        assert self._links is not None
+        if now - max(self._fetching_asked_at, self._woken_at) < SECOND:
+            return
+        self._fetching_asked_at = now
+        joining = [node.name for node in self.fleet.spec.nodes if node.phase == config.JOINING]
+        self._fetching = {name: size for name, size in self._fetching.items() if name in joining}
+        for name in joining:
+            self._links.ask(name, wire.STATUS, STATUS_REQUEST, b"")
+
+    def _take_status(self, name: str, status: dict[str, Any], now: int) -> None:
+        """Restart the default time limits as long as a joining node makes progress."""
+        lacking_bytes = status.get("files", {}).get("fetching_bytes", 0)
+        if lacking_bytes < self._fetching.get(name, 0):
+            self._pending.grant_time(now)
+        self._fetching[name] = lacking_bytes
 
     # -- the leader ---------------------------------------------------------------------------------------------------
     def _leader(self) -> tuple[Term, ReplicaId]:
@@ -342,6 +372,8 @@ class Reconciler:
         assert self._links is not None
         answers, self._links.answers = self._links.answers, []
         for name, kind, request, body in answers:
+            if request == STATUS_REQUEST and kind == wire.RESULT:
+                self._take_status(name, wire.decode(body), now)
             if self._asked is None or request != self._asked.request:
                 continue
             change = self._asked.change
@@ -494,7 +526,7 @@ class PendingChanges:
         self._changes = there
 
     def grant_time(self, now: int) -> None:
-        """Restart the default time limits while tasks are being finished."""
+        """Restart the default time limits while tasks are being finished or stream segments copied."""
         for change in self._changes:
             if change.patient:
                 change.deadline = now + int(CHANGE_S * SECOND)

@@ -13,14 +13,15 @@ import pytest
 from zcluster import wire
 from zcluster.admin import directory
 from zcluster.config import JOINING, ClusterSpec, load_spec, make_settings, save_spec
-from zcluster.errors import Conflict, Degraded
+from zcluster.errors import Conflict, Degraded, Timeout
 from zcluster.node.requests import SHOW, decode_membership, encode_configuration
 from zcluster.status import ChangeStep
 from zcluster.supervisor import reconcile
 from zcluster.supervisor.children import Fleet
 from zcluster.supervisor.plan import Create, Enter, after
 from zcluster.supervisor.reconcile import Reconciler
-from zcluster.types import Configuration
+from zcluster.system.control import CHANGE_S
+from zcluster.types import SECOND, Configuration
 
 IDLE = ("-c", "import signal; signal.pause()")
 
@@ -52,6 +53,7 @@ class World:
         self.configuration = Configuration(tuple(node.replica_id for node in spec.nodes), index=1)
         self.leads = True
         self.answers = True
+        self.fetching_bytes = 0
         self.changes: list[str] = []
         requests: Any = self.requests
         self.reconciler = Reconciler(self.fleet, requests, note=lambda *_, **__: None, use=self.use)
@@ -93,6 +95,10 @@ def links_of(world: World) -> type:
             self.announced = dict.fromkeys(alive, (1 if world.leads else 0, 1))
 
         def ask(self, name: str, kind: int, request: int, body: bytes) -> bool:
+            if kind == wire.STATUS:
+                status = {"files": {"fetching_bytes": world.fetching_bytes}}
+                self.answers.append((name, wire.RESULT, request, wire.encode(status)))
+                return True
             change = decode_membership(body).change
             voters = [v for v in world.configuration.voters if v != change.replica]
             if change.action == "promote":
@@ -173,3 +179,17 @@ def test_scale_with_failing_node(world: World) -> None:
     world.fleet.children["n4"].failure = "its disk is full"
     with pytest.raises(Degraded, match=r"n4 cannot start: its disk is full\. See: zcluster -c c status"):
         raise world.ask(world.reconciler.scale, 4, None)
+
+
+def test_scale_waits_as_long_as_a_joining_node_fetches_stream_segments(world: World) -> None:
+    spec = after(after(world.fleet.spec, Create("n4", 4)), Enter("n4", JOINING))
+    world.fleet.spec = msgspec.structs.replace(spec, settings=make_settings(nodes=4, workers=0))
+    world.fleet.add_node("n4")
+    world.reconciler.scale(b"a", 4, None)
+    began, limit_s = time.monotonic_ns(), int(CHANGE_S)
+    for second in range(4 * limit_s):  # it makes progress for twice the time limit, and then none
+        world.fetching_bytes = 5 * 10**9 + max(0, 2 * limit_s - second)
+        world.reconciler.turn(began + second * SECOND)
+        assert second >= 3 * limit_s or world.requests.answers == {}
+    with pytest.raises(Timeout, match="n4 is fetching stream segments, 5,000 MB to go"):
+        raise world.requests.answers[b"a"]

@@ -59,6 +59,23 @@ def answers(*repairing: str, leader: int = 1) -> dict[str, dict[str, Any]]:
     return found | {"router": {"workers": []}}
 
 
+def test_trouble_with_stream_segments_is_a_warning(spec: ClusterSpec) -> None:
+    sound = {"damaged": 0, "lost": 0, "failure": None, "disk_is_low": False}
+    said = answers()
+    said["n1"]["files"] = sound
+    assert codes(report.describe(spec, supervisor(), said)) == []
+    said["n2"]["files"] = sound | {"damaged": 1, "lost": 1, "failure": "No space left on device"}
+    said["n3"]["files"] = sound | {"damaged": 2, "disk_is_low": True}
+    status = report.describe(spec, supervisor(), said)
+    assert [(problem["code"], problem["nodes"]) for problem in status["problem_details"]] == [
+        ("segments_unwritten", ["n2"]),
+        ("disk_low", ["n3"]),
+        ("segments_lost", []),
+        ("segments_damaged", ["n3"]),
+    ]
+    assert ([fix["verb"] for fix in status["fix_details"]], status["state"]) == (["streams", "verify"], "healthy")
+
+
 def with_digests(**digests: dict[str, str]) -> dict[str, dict[str, Any]]:
     return {name: {**answer, "digests": digests.get(name, {})} for name, answer in answers().items()}
 

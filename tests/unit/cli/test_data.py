@@ -212,7 +212,13 @@ def test_backup_refuses_device(run: Run, cluster: FakeCluster, monkeypatch: pyte
 @pytest.mark.parametrize("made", [True, False])
 def test_interrupted_restore(run: Run, monkeypatch: pytest.MonkeyPatch, made: bool) -> None:
     def restore(
-        file: Path, name: str, given: Any, wait_s: float, progress: Any, planted: Callable[[Manifest], None]
+        file: Path,
+        name: str,
+        given: Any,
+        wait_s: float,
+        progress: Any,
+        planted: Callable[[Manifest], None],
+        copying: Any,
     ) -> None:
         if made:
             planted(MANIFEST)

@@ -47,6 +47,7 @@ INSPECTED: dict[str, Any] = a_node(
             "seconds_left": None,
         }
     ],
+    files={"count": 0, "bytes": 0},
     unreadable=[],
     set_aside=[],
 )

@@ -93,20 +93,20 @@ function drawButtons() {
   show(controls.verb);
 }
 
-async function act(verb, label, about = selector()) {
-  report(`${label} …`);
+async function act(verb, label, about = selector(), tell = report) {
+  tell(`${label} …`);
   try {
     const answer = await ask("act", {method: "POST", body: JSON.stringify({verb, selector: about})});
     const {error} = await answer.json();
-    report(error || `${label}: done.`, Boolean(error));
+    tell(error || `${label}: done.`, Boolean(error));
   } catch (error) {
-    report("The dashboard does not answer.", true);
+    tell("The dashboard does not answer.", true);
   }
 }
 
-function report(text, wrong = false) {
-  $("outcome").textContent = text;
-  $("outcome").className = wrong ? "error" : "";
+function report(text, wrong = false, place = $("outcome")) {
+  place.textContent = text;
+  place.className = wrong ? "error" : "";
 }
 
 function startControls() {

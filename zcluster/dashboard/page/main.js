@@ -66,6 +66,8 @@ function draw() {
   drawNodes();
   drawEvents(state.events);
   drawButtons();
+  drawJobs();
+  drawStreams();
 }
 
 function useState(found) {

@@ -1,0 +1,52 @@
+"""How `streams` splits its input and reads positions."""
+
+from __future__ import annotations
+
+import io
+import os
+from datetime import UTC, datetime, timedelta
+
+import click
+import pytest
+
+from zcluster.cli import streams
+from zcluster.cli.streams import line_batches, parse_position
+from zcluster.errors import TooLarge
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 3, 1000])
+def test_only_the_newline_is_removed_from_a_line(chunk_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streams, "CHUNK_BYTES", chunk_bytes)
+    monkeypatch.setattr(streams, "BATCH_RECORDS", 2)
+    batches = list(line_batches(io.BytesIO(b"a\n\n b\r\n\xff\0\nlast"), 4))
+    assert [line for batch in batches for line in batch] == [b"a", b"", b" b\r", b"\xff\0", b"last"]
+    assert {len(batch) for batch in batches} <= {1, 2}
+
+
+def test_lines_are_yielded_while_the_pipe_stays_open() -> None:
+    read_end, write_end = os.pipe()
+    with open(read_end, "rb") as source, open(write_end, "wb", buffering=0) as sink:
+        sink.write(b"one\ntw")
+        assert next(line_batches(source, 100)) == [b"one"]
+
+
+@pytest.mark.parametrize("rest", [b"", b"\nlater\n"])
+def test_a_long_line_is_refused_after_the_lines_before_it(rest: bytes) -> None:
+    batches = line_batches(io.BytesIO(b"a\nb\n" + b"x" * 6 + rest), 5)
+    assert next(batches) == [b"a", b"b"]
+    with pytest.raises(TooLarge, match="line 3 "):
+        next(batches)
+
+
+def test_positions() -> None:
+    assert [parse_position(text) for text in ("start", "end", "0", "20300131")] == ["start", "end", 0, 20300131]
+    assert parse_position("2030-01-31T09:00Z") == datetime(2030, 1, 31, 9, tzinfo=UTC)
+    before = datetime.now(UTC)
+    age = parse_position("90m")
+    assert isinstance(age, datetime) and before <= age + timedelta(minutes=90) <= datetime.now(UTC)
+
+
+@pytest.mark.parametrize("text", ["", "-1", "1.5", "yesterday", "9" * 30, "2030-13-01", "0001-01-01T00:00+23:00"])
+def test_a_wrong_position_is_a_usage_error(text: str) -> None:
+    with pytest.raises(click.BadParameter, match="is not a position"):
+        parse_position(text)

@@ -1,0 +1,144 @@
+"""Deploy and undeploy modules of jobs. The supervisor does the work: see `supervisor.deploy`."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import time
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from zcluster import config
+from zcluster.admin.cluster import Cluster
+from zcluster.api import Client
+from zcluster.errors import Conflict, Error, InvalidInput, NotSupported
+from zcluster.jobs.definition import locate_module
+from zcluster.system import deployments, run_files
+from zcluster.system.deployments import Deployment
+from zcluster.system.inputs import read_env_file
+from zcluster.system.process import read_environment
+
+JOBS_VERSION: Final = 5
+"""Nodes that know this cluster version have workers that can run jobs."""
+HANDOVER_S: Final = 10.0
+POLL_S: Final = 0.02
+_SESSION_VARIABLE: Final = re.compile(
+    r"(_|SSH_|XDG_|DBUS_|TERM|TMUX|LC_|LS_|LESS|SUDO_|VIRTUAL_ENV|VSCODE_|PYTEST_|ZCLUSTER_).*"
+    r"|PWD|OLDPWD|SHLVL|PS1|PATH|PYTHONPATH|DISPLAY|WINDOWID|COLUMNS|LINES|COLORTERM|MAIL|MOTD_SHOWN"
+)
+"""Variables that differ between any two shells, or that a deploy handles itself."""
+
+
+def deploy(cluster: Cluster, source: str, *, env_file: Path | None = None, timeout: float = 60.0) -> dict[str, Any]:
+    """Have the supervisor keep a job runner alive for a module, in place of the one that the module has.
+
+    The module is imported from the current directory and PYTHONPATH, with this Python.
+
+    Args:
+        source: a module's name, or the path of a .py file.
+        env_file: variables to add to the supervisor's environment; read at each start of the job runner.
+        timeout: seconds for the import.
+    Returns: the new job runner as in a status, with `functions`, `retiring` (the pids of the job runners that it
+        replaces) and `serving` (whether it has taken over; without a majority that happens later).
+    Raises: InvalidInput (the import failed), Timeout, Conflict, NotSupported, NotRunning. Nothing has changed then.
+    """
+    if env_file is not None:
+        read_env_file(env_file)
+    module, package_root = locate_module(source)
+    paths = [package_root, *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    deployment = Deployment(
+        module=module,
+        directory=os.getcwd(),
+        paths=tuple(os.path.abspath(entry) for entry in paths if entry),
+        python=sys.executable,
+        env_file=None if env_file is None else os.path.abspath(env_file),
+    )
+    try:
+        request = msgspec.json.decode(msgspec.json.encode(deployment))
+    except UnicodeEncodeError:
+        raise InvalidInput(f"cannot deploy {source!r} from {deployment.directory!r}: a name is not UTF-8") from None
+    _require_current_release(cluster)
+    runner = cluster.control.call("deploy", deployment=request, timeout_s=timeout)
+    return runner | {"serving": _wait_for_handover(cluster, runner["pid"], runner["retiring"])}
+
+
+def deployment_of(cluster: Cluster, source: str) -> Deployment | None:
+    """Return the current deployment of a module, which is given as for `deploy`. Raises: InvalidInput."""
+    module, _ = locate_module(source)
+    return next((each for each in deployments.read_valid(cluster.directory) if each.module == module), None)
+
+
+def unshared_variables(cluster: Cluster) -> list[str]:
+    """Return the names of this process's variables that a deployed job runner would lack, or see with other values."""
+    supervisor = cluster.control.ensure()
+    try:
+        inherited = read_environment(supervisor.pid, prefix=b"")
+    finally:
+        supervisor.close()
+    differing = (name for name, value in os.environ.items() if inherited.get(name) != value)
+    return sorted(name for name in differing if not _SESSION_VARIABLE.fullmatch(name)) if inherited else []
+
+
+def undeploy(cluster: Cluster, modules: Sequence[str] = ()) -> list[str]:
+    """Retire the job runners of these modules, or all. Running jobs finish, and waiting jobs stay in the store.
+
+    This also works while the cluster is stopped. Returns: the modules that were undeployed.
+    Raises: InvalidInput (a module is not deployed), Conflict.
+    """
+    modules = [locate_module(module)[0] for module in modules]
+    if not cluster.running:
+        return _undeploy_stopped(cluster.directory, modules)
+    cluster.control.take_over_from_older_release()
+    answer = cluster.control.call("undeploy", modules=modules)
+    if answer["retiring"]:
+        _wait_for_handover(cluster, None, answer["retiring"])
+    return list(answer["modules"])
+
+
+def _undeploy_stopped(directory: Path, modules: Sequence[str]) -> list[str]:
+    try:
+        held = run_files.lock(directory / "lock")
+    except Conflict:
+        raise Conflict(f"the cluster in {directory} is starting or stopping; try again in a moment") from None
+    try:
+        current = deployments.read_valid(directory)
+        removed = deployments.select(current, modules)
+        deployments.save(directory, [deployment for deployment in current if deployment not in removed])
+    finally:
+        run_files.unlock(held)
+    return [deployment.module for deployment in removed]
+
+
+def _require_current_release(cluster: Cluster) -> None:
+    """Check that the workers can run jobs, and replace a supervisor that cannot deploy. Raises: NotSupported."""
+    answers = cluster.ask_status(cluster.answering())
+    old = [name for name, answer in answers.items() if answer.get("cluster_version_known", 1) < JOBS_VERSION]
+    if old:
+        raise NotSupported(
+            f"an older zcluster, which cannot run jobs, is still running on {', '.join(sorted(old))}; "
+            f"upgrade the nodes without downtime: {config.command(cluster.directory)} restart"
+        )
+    cluster.control.take_over_from_older_release()
+
+
+def _wait_for_handover(cluster: Cluster, new_pid: int | None, old_pids: Collection[int]) -> bool:
+    """Wait until the new job runner is registered and the old ones claim no more jobs. Return whether that is so.
+
+    A job that is enqueued afterwards does not run on the old code.
+    """
+    give_up = time.monotonic() + HANDOVER_S
+    with Client(cluster.spec) as client:
+        while (left_s := give_up - time.monotonic()) > 0:
+            try:
+                queues = client.jobs.queues(timeout=left_s)
+            except Error:
+                return False
+            claiming = {runner.pid for queue in queues for runner in queue.runners if runner.state != "draining"}
+            if claiming.isdisjoint(old_pids) and (new_pid is None or new_pid in claiming):
+                return True
+            time.sleep(POLL_S)
+    return False

@@ -1,0 +1,72 @@
+"""The part of a status that explains why jobs do not run. Pure.
+
+These problems are warnings. The cluster itself is sound, so its state and the exit code of `status` do not change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from zcluster.status import Fix, Problem
+
+Map = Mapping[str, Any]
+
+CRASHES_MIN: Final = 3
+"""A job runner that has died this often in a row soon after its start is reported."""
+FUNCTIONS_MAX: Final = 5
+"""The number of missing functions that are named for each queue."""
+
+
+def explain_jobs(report: Map) -> tuple[list[Problem], list[Fix]]:
+    """Return the problems of a status's `job_runners` and `job_queues`, and their fixes without duplicates."""
+    problems: list[Problem] = []
+    fixes: list[Fix] = []
+    for problem, remedies in (*_of_runners(report), *_of_queues(report)):
+        problems.append(problem)
+        for fix in remedies:
+            if fix not in fixes:
+                fixes.append(fix)
+    return problems, fixes
+
+
+def _of_runners(report: Map) -> Iterator[tuple[Problem, list[Fix]]]:
+    if reason := report["deployments_ignored"]:
+        yield Problem("job_deployments_ignored", facts={"reason": reason}), [_deploy("MODULE")]
+    see_log = Fix("logs", ("jobs",))
+    for runner in report["job_runners"]:
+        name, facts = (runner["name"],), {"module": runner["module"]}
+        if runner["paused"]:
+            yield Problem("job_runner_paused", name), [Fix("resume", name)]
+        elif runner["deployed"] and runner["state"] == "failed":
+            yield Problem("job_runner_failed", name, facts | {"reason": runner["error"]}), [see_log]
+        elif runner["deployed"] and runner["state"] == "starting" and runner["quick_deaths"] >= CRASHES_MIN:
+            yield Problem("job_runner_crashing", name, facts | {"reason": runner["exit"]}), [see_log]
+
+
+def _of_queues(report: Map) -> Iterator[tuple[Problem, list[Fix]]]:
+    # Deploying again does not help a module whose job runner is on its way, or has a problem of its own.
+    pending = {r["module"] for r in report["job_runners"] if r["deployed"] and (r["state"] != "running" or r["paused"])}
+    for queue in report["job_queues"] or ():
+        missing = sorted(queue["undeployed"].items(), key=lambda item: -item[1])[:FUNCTIONS_MAX]
+        fixes = {name: [] if _module_of(name) in pending else [_deploy(_module_of(name))] for name, _ in missing}
+        waiting = queue["counts"]["waiting"]
+        if any(runner["state"] != "draining" for runner in queue["runners"]):
+            for function, count in missing:
+                facts = {"queue": queue["name"], "function": function, "waiting": count}
+                yield Problem("jobs_not_deployed", facts=facts), fixes[function]
+        elif waiting or (queue["counts"]["running"] and not queue["runners"]):
+            interrupted = 0 if queue["runners"] else queue["counts"]["running"]
+            problem = Problem("jobs_without_runner", facts={"queue": queue["name"], "waiting": waiting + interrupted})
+            remedies = [fix for of_function in fixes.values() for fix in of_function]
+            yield problem, remedies if fixes or pending else [_deploy("MODULE")]
+
+
+def _module_of(function: str) -> str:
+    """Return the module in a function's name, or a placeholder if the job was given a name of another form."""
+    module, colon, _ = function.partition(":")
+    return module if colon and all(part.isidentifier() for part in module.split(".")) else "MODULE"
+
+
+def _deploy(module: str) -> Fix:
+    return Fix("jobs", ("deploy", module))

@@ -1,0 +1,175 @@
+"""`python -m zcluster.admin.job_runner CLUSTER_DIRECTORY NAME DEPLOYMENT`: the process of a deployed job runner.
+
+The process enters the deployment's directory and environment, imports its module, reports the outcome to the supervisor
+(see `supervisor.deploy`) and runs jobs until it gets a signal:
+
+    SIGUSR1           retire: hand the queues over, and exit when the running jobs have ended
+    SIGTERM, SIGINT   the same, but after GRACE_S the running jobs are interrupted and put back, uncharged
+
+`zcluster jobs run` shares the functions here. Scheduling is in `zcluster.jobs`.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from queue import SimpleQueue
+from types import ModuleType
+from typing import Final
+
+import msgspec
+
+from zcluster.api import new_client
+from zcluster.config import load_spec
+from zcluster.entry import check_arguments
+from zcluster.errors import Error, InvalidInput
+from zcluster.escaping import escape_lines
+from zcluster.jobs.definition import load_module
+from zcluster.jobs.runner import Code, JobRunner
+from zcluster.system import deployments
+from zcluster.system.deployments import Deployment, Report
+from zcluster.system.inputs import read_env_file
+from zcluster.transport.liveness import exit_with_owner
+
+GRACE_S: Final = 2.0
+"""The time that running jobs get after SIGTERM; a stopping worker gives its task as much."""
+EXIT_S: Final = 3
+"""The time that the module's own threads and exit handlers get at the end."""
+POLL_S: Final = 0.02
+
+LOGGER: Final = logging.getLogger("zcluster.jobs")
+
+
+class Signals:
+    """Collects signals from its creation on, so that none is lost while a job runner starts. Main thread only."""
+
+    def __init__(self, numbers: Iterable[int]) -> None:
+        self._arrived: SimpleQueue[int | None] = SimpleQueue()  # `put` is safe in a signal handler
+        for number in numbers:
+            signal.signal(number, lambda arrived, frame: self._arrived.put(arrived))
+
+    def until_end(self, runner: JobRunner) -> Iterator[int]:
+        """Yield each signal until the job runner has ended. Raises: the error that ended it, if any."""
+
+        def wait_for_end() -> None:
+            with suppress(BaseException):  # raised again below, in the caller's thread
+                runner.wait()
+            self._arrived.put(None)
+
+        threading.Thread(target=wait_for_end, name="zcluster-job-runner-end", daemon=True).start()
+        yield from iter(self._arrived.get, None)
+        runner.wait()
+
+
+def use_env_file(path: Path) -> None:
+    """Add a file's variables to this process's environment, replacing those of the same name. Raises: InvalidInput."""
+    variables = read_env_file(path)
+    os.environ.update(variables)
+    time.tzset()
+    sys.path[:0] = [os.path.abspath(entry) for entry in variables.get("PYTHONPATH", "").split(os.pathsep) if entry]
+
+
+def import_jobs(source: str) -> tuple[ModuleType, list[str]]:
+    """Import a module, looking in the working directory first. Return it and the names of its jobs.
+
+    Raises: InvalidInput, WrongType, Conflict.
+    """
+    sys.path.insert(0, os.getcwd())
+    module = load_module(source)
+    return module, sorted(Code([module]).functions)
+
+
+def log_to_stderr() -> None:
+    """Show log records with a time that `zcluster logs` can sort by, unless the module has set up logging itself."""
+    logging.basicConfig(
+        level=logging.INFO,
+        format="%(asctime)s.%(msecs)03d %(levelname)s %(name)s: %(message)s",
+        datefmt="%Y-%m-%dT%H:%M:%S",
+    )
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)
+
+
+def import_traceback(error: BaseException) -> str:
+    """Return the traceback of the user's code behind a failed import, without the frames of the import machinery."""
+    cause = error.__cause__ if isinstance(error, Error) else error
+    if cause is None:
+        return ""
+    described = traceback.TracebackException.from_exception(cause)
+    ours = (os.path.dirname(os.path.dirname(__file__)) + os.sep, "<frozen ")
+    described.stack[:] = [
+        frame
+        for frame in described.stack
+        if not frame.filename.startswith(ours) and "/importlib/" not in frame.filename
+    ]
+    return "".join(described.format()) if described.stack or isinstance(cause, SyntaxError) else ""
+
+
+def _load(deployment: Deployment) -> tuple[ModuleType, list[str]]:
+    try:
+        os.chdir(deployment.directory)
+    except OSError as error:
+        raise InvalidInput(f"cannot enter {deployment.directory}: {error.strerror}") from None
+    os.environ["PWD"] = deployment.directory
+    sys.path[:0] = deployment.paths
+    if deployment.env_file is not None:
+        use_env_file(Path(deployment.env_file))
+    return import_jobs(deployment.module)
+
+
+def _wait_until_deployed(directory: Path, number: int) -> None:
+    """Wait for the supervisor to commit the deploy. If it does not, it ends this process."""
+    while not any(deployment.number == number for deployment in deployments.read_valid(directory)):
+        time.sleep(POLL_S)
+
+
+def _serve(directory: Path, module: ModuleType) -> None:
+    signals = Signals([deployments.RETIRE, signal.SIGTERM, signal.SIGINT])
+    with new_client(load_spec(directory)) as client:
+        runner = client.jobs.run(module)
+        for number in signals.until_end(runner):
+            runner.drain()
+            if number != deployments.RETIRE:
+                interruption = threading.Timer(GRACE_S, runner.stop, kwargs={"wait": False})
+                interruption.daemon = True
+                interruption.start()
+
+
+def main(arguments: list[str]) -> int:
+    check_arguments(arguments, "zcluster.admin.job_runner CLUSTER_DIRECTORY NAME DEPLOYMENT")
+    directory, name = Path(arguments[0]), arguments[1]
+    deployment = msgspec.json.decode(arguments[2], type=Deployment)
+    exit_with_owner()
+    try:
+        module, functions = _load(deployment)
+    except Exception as error:
+        message = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
+        report = Report(error=escape_lines(message), traceback=escape_lines(import_traceback(error)))
+        log_to_stderr()
+        LOGGER.error("%s", f"{name}: {report.error}\n{report.traceback}".rstrip())
+        deployments.write_report(directory, name, report)
+        return 1
+    log_to_stderr()
+    deployments.write_report(directory, name, Report(functions=tuple(functions)))
+    if not deployment.deployed_ms:
+        _wait_until_deployed(directory, deployment.number)
+    LOGGER.info("%s runs %s from %s", name, module.__name__, deployment.directory)
+    _serve(directory, module)
+    return 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main(sys.argv[1:]))
+    finally:  # a thread that the module has started must not keep a finished job runner alive
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(EXIT_S)

@@ -1,0 +1,415 @@
+"""The `jobs` commands: the overview, deploy, undeploy, run, list, show, enqueue, retry and cancel.
+
+QUEUE    WAITING  RUNNING  DONE   FAILED  CANCELLED  RUNNERS
+default  12       3        1,204  1       0          1
+
+MODULE     STATE    PID    DEPLOYED  RESTARTS  DIRECTORY
+shop.jobs  running  41207  2h ago    0         /srv/shop
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import redirect_stdout
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from zcluster import overview
+from zcluster.cli.app import NOT_SWAPPED, TASK_RAISED, App, pass_app
+from zcluster.cli.arguments import DURATION, MOMENT, time_text
+from zcluster.cli.main import LITERAL, VerbGroup
+from zcluster.cli.status import job_lines
+from zcluster.escaping import escape
+from zcluster.formatting import count_text, plain_table, plural, shorten
+from zcluster.status import age_text
+
+if TYPE_CHECKING:
+    from zcluster.jobs.client import Job
+    from zcluster.jobs.info import JobInfo
+    from zcluster.jobs.records import State
+
+Map = Mapping[str, Any]
+
+NOTE_CHARACTERS_MAX: Final = 100
+VALUE_CHARACTERS_MAX: Final = 2_000
+DEPLOY_FIELDS: Final = (
+    *("module", "functions", "retiring", "serving"),
+    *("name", "pid", "state", "directory", "env_file", "deployed_ms"),
+)
+
+queue_option = click.option("--queue", metavar="NAME", help="Look only in this queue.")
+env_file_option = click.option(
+    "--env-file",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Add the NAME=value lines of FILE to the jobs' environment.",
+)
+
+
+@click.group("jobs", cls=VerbGroup, invoke_without_command=True)
+@pass_app
+@click.pass_context
+def jobs(ctx: click.Context, app: App) -> None:
+    """Show the queues of durable jobs, the deployed modules and the next scheduled runs."""
+    if ctx.invoked_subcommand is not None:
+        return
+    from zcluster.errors import NoQuorum
+    from zcluster.status import ClusterStatus, text
+
+    cluster = app.running_cluster()
+    status = cluster.status()
+    if status["job_queues"] is None and status["quorum"]:  # an election is under way, or a node is starting
+        cluster.wait_leader()
+        status = cluster.status()
+    if status["job_queues"] is None:
+        judged = ClusterStatus.read(status)
+        raise NoQuorum(f"the jobs cannot be read: {text(judged, app.command) or 'no answer'}").because(judged)
+    fields = ("cluster", "job_runners", "problems", "problem_details", "fix", "fix_details")
+    app.emit({"queues": status["job_queues"]} | {field: status[field] for field in fields})
+    advice = [f"Fix: {text(fix, app.command)}" for fix in ClusterStatus.read(status).fixes]
+    sections = [
+        _queue_table(status["job_queues"]),
+        _runner_table(status["job_runners"]),
+        _schedule_table(status["job_queues"]),
+        [escape(line) for line in job_lines(status) + advice],
+    ]
+    nothing = f"No jobs. Mark functions with @zcluster.job, then: {app.command} jobs deploy MODULE"
+    app.show("\n\n".join("\n".join(lines) for lines in sections if lines) or nothing)
+
+
+def _queue_table(queues: Sequence[Map]) -> list[str]:
+    rows = [
+        [
+            queue["name"],
+            *(count_text(queue["counts"][state]) for state in overview.JOB_STATES),
+            str(len(queue["runners"])),
+        ]
+        for queue in queues
+    ]
+    header = ["QUEUE", *(state.upper() for state in overview.JOB_STATES), "RUNNERS"]
+    estimated = [queue["name"] for queue in queues if not queue["exact"] and not queue["runners"]]
+    notes = [escape(f"The counts of {name} are estimates until a job runner serves it") for name in estimated]
+    return plain_table(header, rows) + notes if rows else []
+
+
+def _runner_table(runners: Sequence[Map]) -> list[str]:
+    rows = [
+        [
+            runner["module"] or "-",
+            "paused" if runner["paused"] else runner["state"],
+            str(runner["pid"] or "-"),
+            _relative(runner["deployed_ms"] / 1000) if runner["deployed_ms"] else "-",
+            str(runner["restarts"]),
+            runner["directory"] or "-",
+        ]
+        for runner in runners
+    ]
+    return plain_table(["MODULE", "STATE", "PID", "DEPLOYED", "RESTARTS", "DIRECTORY"], rows) if rows else []
+
+
+def _schedule_table(queues: Sequence[Map]) -> list[str]:
+    rows = [
+        [schedule["function"], schedule["schedule"], schedule["timezone"] or "-", _moment(schedule["next_at"])]
+        for queue in queues
+        for schedule in queue["schedules"]
+    ]
+    return plain_table(["FUNCTION", "SCHEDULE", "TIME ZONE", "NEXT RUN"], rows) if rows else []
+
+
+def _relative(epoch_seconds: float) -> str:
+    ahead_s = epoch_seconds - time.time()
+    return f"in {age_text(ahead_s)}" if ahead_s > 0 else f"{age_text(-ahead_s)} ago"
+
+
+def _moment(epoch_seconds: float | None) -> str:
+    return "-" if epoch_seconds is None else f"{time_text(epoch_seconds)} ({_relative(epoch_seconds)})"
+
+
+# -- job runners ------------------------------------------------------------------------------------------------------
+@jobs.command("deploy")
+@click.argument("module")
+@env_file_option
+@click.option("--no-env-file", is_flag=True, help="Drop the environment file of the module's previous deploy.")
+@click.option("--timeout", type=DURATION, default=60.0, metavar="TIME", help="Time limit of the import (default 60s).")
+@pass_app
+def deploy(app: App, module: str, env_file: Path | None, no_env_file: bool, timeout: float) -> None:
+    """Keep a job runner for MODULE alive, also after `down` and `up`. Deploy again to switch to new code.
+
+    MODULE is a name such as shop.jobs, or a .py file. It is imported from the current directory. If the import fails,
+    the old job runner stays. Otherwise running jobs finish on the old code, and all others run on the new code.
+
+    Jobs get the environment of `zcluster up`, not that of this command. --env-file adds to it; the file is read at each
+    start of the job runner, and later deploys of MODULE keep it.
+    """
+    from zcluster.admin.deploy import deploy as deploy_module
+    from zcluster.admin.deploy import deployment_of, unshared_variables
+
+    if env_file is not None and no_env_file:
+        raise click.UsageError("--env-file and --no-env-file contradict each other")
+    cluster = app.running_cluster()
+    app.require_workers(cluster, "jobs")
+    previous = deployment_of(cluster, module)
+    if env_file is None and not no_env_file and previous is not None and previous.env_file is not None:
+        env_file = Path(previous.env_file)
+    if env_file is None and (unshared := unshared_variables(cluster)):
+        names = escape(shorten(", ".join(unshared), NOTE_CHARACTERS_MAX))
+        app.say(f"Jobs do not get these variables of your shell; if they need them, use --env-file: {names}")
+    app.notice(f"   importing {module} …")
+    runner = deploy_module(cluster, module, env_file=env_file, timeout=timeout)
+    app.emit({"cluster": cluster.name} | {field: runner[field] for field in DEPLOY_FIELDS})
+    app.show(escape(f"Deployed {runner['module']}: {shorten(', '.join(runner['functions']), NOTE_CHARACTERS_MAX)}"))
+    if previous is not None and previous.directory != runner["directory"]:
+        app.say(escape(f"It replaces the deploy from {previous.directory}"))
+    if env_file is not None:
+        app.say(escape(f"Environment file: {runner['env_file']}"))
+    if not runner["serving"]:
+        app.say(f"Its job runner has not taken over yet; see: {app.command} status")
+
+
+@jobs.command("undeploy")
+@click.argument("modules", nargs=-1, metavar="[MODULE]...")
+@pass_app
+def undeploy(app: App, modules: tuple[str, ...]) -> None:
+    """Stop the job runners of these modules (default: all), even in a stopped cluster.
+
+    Running jobs finish. Waiting jobs stay in the store until their module is deployed again.
+    """
+    from zcluster.admin.deploy import undeploy as undeploy_modules
+
+    cluster = app.cluster()
+    app.notice("   waiting for the job runners to hand over …")
+    undeployed = undeploy_modules(cluster, modules)
+    app.emit({"cluster": cluster.name, "undeployed": undeployed})
+    app.show(escape(f"Undeployed {', '.join(undeployed)}") if undeployed else "Nothing was deployed")
+
+
+@jobs.command("run")
+@click.argument("module")
+@env_file_option
+@pass_app
+def run(app: App, module: str, env_file: Path | None) -> None:
+    """Run the jobs of MODULE in the foreground, with this command's environment, and show their output.
+
+    Ctrl-C or SIGTERM lets the running jobs finish. A second one interrupts them, and they run again later. With --json,
+    one object is printed once the job runner has started, and the jobs' output goes to standard error.
+    """
+    from zcluster.admin import job_runner
+    from zcluster.cli.tasks import choose_cluster
+    from zcluster.errors import InvalidInput
+
+    cluster = app.running_cluster()
+    app.require_workers(cluster, "jobs")
+    app.clear_transient()
+    if env_file is not None:
+        job_runner.use_env_file(env_file)
+    choose_cluster(os.environ, app, cluster)
+    output = sys.stdout
+    with redirect_stdout(sys.stderr if app.json else output):
+        try:
+            imported, functions = job_runner.import_jobs(module)
+        except InvalidInput as error:
+            raise InvalidInput(f"{error}\n{job_runner.import_traceback(error)}".rstrip()) from error
+        if not app.quiet:
+            job_runner.log_to_stderr()
+        ignored = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN  # by nohup
+        signals = job_runner.Signals([signal.SIGINT, signal.SIGTERM, *([] if ignored else [signal.SIGHUP])])
+        with cluster.connect() as client, client.jobs.run(imported) as runner:
+            with redirect_stdout(output):
+                app.emit({"cluster": cluster.name, "module": imported.__name__, "functions": functions})
+            app.say(escape(f"Running {shorten(', '.join(functions), NOTE_CHARACTERS_MAX)}. Press Ctrl-C to stop"))
+            for earlier, _ in enumerate(signals.until_end(runner)):
+                if earlier:
+                    runner.stop(wait=False)
+                    continue
+                runner.drain()
+                if runner.running:
+                    app.say(f"Waiting for {plural(runner.running, 'running job')}; press Ctrl-C again to interrupt")
+
+
+# -- looking at jobs --------------------------------------------------------------------------------------------------
+def _job_fields(info: JobInfo) -> dict[str, Any]:
+    """Return a job for --json, where `error` is reserved for the failure of the command itself."""
+    return {"last_error" if name == "error" else name: value for name, value in overview.plain(info).items()}
+
+
+@jobs.command("list")
+@click.argument("state", type=click.Choice(overview.JOB_STATES), required=False, metavar="[STATE]")
+@queue_option
+@click.option("--function", metavar="NAME", help="List only the jobs of this function, such as shop.jobs:send.")
+@click.option("--limit", type=click.IntRange(1), default=100, metavar="N", help="List at most N jobs (default 100).")
+@pass_app
+def list_jobs(app: App, state: State | None, queue: str | None, function: str | None, limit: int) -> None:
+    """List jobs, oldest first. STATE is waiting, running, done, failed or cancelled (default: any)."""
+    with app.connect("the jobs") as client:
+        infos = client.jobs.describe(state, queue=queue, function=function, limit=limit + 1)
+    infos, more = infos[:limit], len(infos) > limit
+    app.emit({"count": len(infos), "more": more, "jobs": [_job_fields(info) for info in infos]})
+    rows = [
+        [
+            *(info.id, info.queue, info.function, info.state, str(info.attempt), _relative(info.enqueued_at)),
+            shorten(info.waiting_for or info.error or "", NOTE_CHARACTERS_MAX),
+        ]
+        for info in infos
+    ]
+    if rows:
+        app.show("\n".join(plain_table(["ID", "QUEUE", "FUNCTION", "STATE", "ATTEMPT", "ENQUEUED", "NOTE"], rows)))
+    else:
+        app.say(f"no {state} jobs" if state else "no jobs")
+    if more:
+        app.say(f"more jobs follow; raise --limit {limit}")
+
+
+@jobs.command("show", context_settings=LITERAL)
+@click.argument("job_id", metavar="ID")
+@queue_option
+@pass_app
+def show(app: App, job_id: str, queue: str | None) -> None:
+    """Show one job: its state, arguments, steps and progress, and its result or traceback."""
+    with app.connect() as client:
+        info = client.jobs.get(job_id, queue=queue).info()
+    app.emit(_job_fields(info))
+    fields = {
+        "id": info.id,
+        "function": info.function,
+        "queue": info.queue,
+        "state": f"{info.state}: {info.waiting_for}" if info.waiting_for else info.state,
+        "enqueued": _moment(info.enqueued_at),
+        "due": info.due_at and _moment(info.due_at),
+        "started": info.started_at and _moment(info.started_at),
+        "ended": info.ended_at and _moment(info.ended_at),
+        **overview.job_values(info),
+        "error": info.error,
+    }
+    for label, value in fields.items():
+        if value:
+            app.show(f"{label:<10} {escape(shorten(str(value), VALUE_CHARACTERS_MAX))}")
+    if info.traceback:
+        app.show(f"\n{info.traceback.rstrip()}")
+
+
+# -- changing jobs ----------------------------------------------------------------------------------------------------
+@jobs.command("enqueue", context_settings=LITERAL)
+@click.argument("function", metavar="MODULE:FUNCTION")
+@click.argument("arguments", nargs=-1, metavar="[ARGUMENT]...")
+@click.option("--keyword", "keywords", multiple=True, metavar="NAME=VALUE", help="A keyword argument. Repeatable.")
+@click.option("--id", metavar="ID", help="The job's id. While a job with this id is kept, no second one is made.")
+@click.option("--queue", metavar="NAME", help="The queue (default: that of the deployed function, else `default`).")
+@click.option("--delay", type=DURATION, metavar="TIME", help="Start no earlier than this long from now.")
+@click.option("--at", type=MOMENT, metavar="DATE", help="Start no earlier than this, such as 2030-01-31T09:00.")
+@click.option("--priority", type=int, metavar="N", help="Higher priorities run first.")
+@click.option("--key", metavar="KEY", help="Jobs with the same key run one at a time, in order.")
+@click.option("--wait", is_flag=True, help="Wait for the job and print its result; exit 10 if it fails.")
+@click.option("--timeout", type=DURATION, metavar="TIME", help="With --wait: exit 7 after this time. The job stays.")
+@pass_app
+@click.pass_context
+def enqueue(
+    ctx: click.Context,
+    app: App,
+    /,
+    function: str,
+    arguments: tuple[str, ...],
+    keywords: tuple[str, ...],
+    wait: bool,
+    timeout: float | None,
+    **options: Any,
+) -> None:
+    r"""Store a job and print its id. The function is not imported here.
+
+    Each ARGUMENT and VALUE is parsed as JSON if possible, and passed as a string otherwise.
+
+    \b
+    zcluster jobs enqueue shop.jobs:send ada '{"items": 3}' --delay 10m
+    """
+    from zcluster.cli.tasks import parse_argument
+
+    if timeout is not None and not wait:
+        raise click.UsageError("--timeout requires --wait")
+    if not all(name.isidentifier() and equals for name, equals, _ in (text.partition("=") for text in keywords)):
+        raise click.UsageError("--keyword takes NAME=VALUE")
+    args = [parse_argument(text) for text in arguments]
+    kwargs = {name: parse_argument(value) for name, _, value in (text.partition("=") for text in keywords)}
+    chosen = {name: value for name, value in options.items() if value is not None}
+    with app.connect() as client:
+        job = client.jobs.options(**chosen).enqueue(function, *args, **kwargs)
+        if not wait:
+            app.emit({"id": job.id, "queue": job.queue, "function": function})
+            app.show(escape(job.id))
+        runners = [runner for queue in client.jobs.queues() if queue.name == job.queue for runner in queue.runners]
+        if not any(function in runner.functions for runner in runners):
+            app.say(escape(f"The job waits, because no job runner has {function}; see: {app.command} jobs"))
+        if wait:
+            app.say(escape(f"Waiting for job {job.id}"))
+            ctx.exit(_show_outcome(app, job.wait(timeout)))
+
+
+def _show_outcome(app: App, info: JobInfo) -> int:
+    """Print the result of a job that has ended, or its error. Return the exit code."""
+    fields = _job_fields(info)
+    if info.state == "done":
+        app.emit(fields)
+        result = fields["result"]
+        if not app.json:
+            app.show_value(f"{result if isinstance(result, str) else json.dumps(result)}\n".encode())
+        return 0
+    kind, reason = (
+        ("JobFailed", f"failed: {info.error}") if info.state == "failed" else ("JobCancelled", "was cancelled")
+    )
+    message = f"job {info.id} {reason}; see: {app.command} jobs show {shlex.quote(info.id)}"
+    app.emit(fields | {"error": {"type": kind, "message": message}})
+    if not app.json:
+        app.error(message)
+    return TASK_RAISED
+
+
+@jobs.command("retry", context_settings=LITERAL)
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.option("--all", "every", is_flag=True, help="Retry all failed jobs.")
+@queue_option
+@pass_app
+@click.pass_context
+def retry(ctx: click.Context, app: App, ids: tuple[str, ...], every: bool, queue: str | None) -> None:
+    """Run failed or cancelled jobs again. Their stored steps are not repeated. Exits 6 if a job is in another state."""
+    if every == bool(ids):
+        raise click.UsageError("give the ids of jobs, or --all")
+    with app.connect() as client:
+        chosen = client.jobs.list("failed", queue=queue) if every else [client.jobs.get(i, queue=queue) for i in ids]
+        ctx.exit(_change_each(app, chosen, lambda job: job.retry(), "retried"))
+
+
+@jobs.command("cancel", context_settings=LITERAL)
+@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@click.option("--running", is_flag=True, help="Also interrupt jobs that are running.")
+@queue_option
+@pass_app
+@click.pass_context
+def cancel(ctx: click.Context, app: App, ids: tuple[str, ...], running: bool, queue: str | None) -> None:
+    """Cancel waiting jobs, or discard failed ones. Exits 6 if a job is in another state."""
+    with app.connect() as client:
+        chosen = [client.jobs.get(job_id, queue=queue) for job_id in ids]
+        ctx.exit(_change_each(app, chosen, lambda job: job.cancel(running=running), "cancelled"))
+
+
+def _change_each(app: App, chosen: Sequence[Job[Any]], change: Callable[[Job[Any]], bool], done: str) -> int:
+    """Retry or cancel jobs, and report each. `done` is the word for success. Return the exit code."""
+    changed, unchanged = [], {}
+    for job in chosen:
+        if change(job):
+            changed.append(job.id)
+            app.show(escape(f"{done.capitalize()} {job.id}"))
+            continue
+        state = unchanged[job.id] = job.info().state
+        if not app.json:
+            hint = "; to interrupt it, add --running" if (done, state) == ("cancelled", "running") else ""
+            app.error(escape(f"job {job.id} was not {done}: its state is {state}{hint}"))
+    if not chosen:
+        app.say("no failed jobs")
+    app.emit({done: changed, "unchanged": unchanged})
+    return NOT_SWAPPED if unchanged else 0

@@ -1,0 +1,438 @@
+"""The `streams` commands: the overview, append, read, configure, trim, seek and delete.
+
+STREAM  FIRST  NEXT    RECORDS  SIZE  RETENTION
+orders  0      18,204  18,204   4.1M  1d, 1.0G
+
+STREAM  GROUP    OFFSET  LAG  PARTITIONS  MEMBERS
+orders  billing  18,190  12   4           2
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from io import BufferedIOBase
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
+
+import click
+
+from zcluster import overview
+from zcluster.cli.app import INTERRUPTED, App, close_when_unread, json_line, pass_app
+from zcluster.cli.arguments import DURATION, parse_duration, parse_moment, parse_size
+from zcluster.cli.data import line_text, not_found, timeout_option, value_bytes, value_fields, value_text
+from zcluster.cli.main import LITERAL, VerbGroup
+from zcluster.escaping import escape, escape_lines
+from zcluster.formatting import count_text, plain_table, plural, shorten, size_text
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+    from zcluster.streams.blocking import Reader, Stream
+    from zcluster.streams.records import Record, StreamInfo
+
+Map = Mapping[str, Any]
+Position = int | datetime | Literal["start", "end"]
+
+CHUNK_BYTES: Final = 256 << 10
+BATCH_RECORDS: Final = 4_096
+"""One append takes at most this much input and this many lines. A single line may be longer."""
+ERROR_CHARACTERS_MAX: Final = 200
+
+stream_argument = click.argument("name", metavar="STREAM")
+
+
+def parse_position(text: str) -> Position:
+    """Parse an offset, `start`, `end`, a date, or a duration that counts back from now. Raises: click.BadParameter."""
+    if text == "start":
+        return "start"
+    if text == "end":
+        return "end"
+    if re.fullmatch(r"[0-9]{1,18}", text):
+        return int(text)
+    try:
+        return (
+            datetime.now(UTC) - timedelta(seconds=parse_duration(text)) if text[-1:].islower() else parse_moment(text)
+        )
+    except ValueError:
+        raise click.BadParameter(
+            f"{shorten(text, 40)!r} is not a position; use an offset, start, end, a date such as 2030-01-31T09:00, or "
+            "an age such as 10m"
+        ) from None
+
+
+def _not_found(app: App, message: str) -> NoReturn:
+    app.emit({"error": {"type": "NotFound", "message": message}})
+    not_found(app, message)
+
+
+def _existing(app: App, client: Client, name: str) -> tuple[Stream, StreamInfo]:
+    """Return a stream and its description; exit 9 if there is no such stream."""
+    stream = client.stream(name)
+    info = stream.info()
+    if not info.exists:
+        _not_found(app, f"no stream {name!r}; list them: {app.command} streams")
+    return stream, info
+
+
+def _require_group(app: App, stream: Stream, group: str) -> None:
+    names = [info.name for info in stream.groups()]
+    if group not in names:
+        _not_found(app, f"stream {stream.name!r} has no group {group!r}; its groups: {', '.join(names) or 'none'}")
+
+
+# -- the overview -----------------------------------------------------------------------------------------------------
+@click.group("streams", cls=VerbGroup, invoke_without_command=True)
+@pass_app
+@click.pass_context
+def streams(ctx: click.Context, app: App) -> None:
+    """Show the streams with their offsets and sizes, each consumer group's lag, and records that block a group."""
+    if ctx.invoked_subcommand is not None:
+        return
+    with app.connect() as client:
+        described = overview.streams(client, timeout=10)
+    app.emit({"streams": described})
+    if not described:
+        app.show(f"No streams. The first append creates one: {app.command} streams append STREAM VALUE")
+        return
+    groups = [group for stream in described for group in stream["groups"]]
+    sections = [
+        plain_table(["STREAM", "FIRST", "NEXT", "RECORDS", "SIZE", "RETENTION"], [_stream_row(s) for s in described]),
+        plain_table(["STREAM", "GROUP", "OFFSET", "LAG", "PARTITIONS", "MEMBERS"], [_group_row(g) for g in groups])
+        if groups
+        else [],
+        [escape(line) for group in groups for line in _group_problems(group, app.command)],
+    ]
+    app.show("\n\n".join("\n".join(lines) for lines in sections if lines))
+
+
+def _stream_row(stream: Map) -> list[str]:
+    counts = [count_text(stream[field]) for field in ("first", "end", "records")]
+    return [stream["name"], *counts, size_text(stream["size_bytes"]), overview.retention_text(stream)]
+
+
+def _group_row(group: Map) -> list[str]:
+    counts = [group["offset"], group["lag"], len(group["partitions"]), len(group["members"])]
+    return [group["stream"], group["name"], *map(count_text, counts)]
+
+
+def _group_problems(group: Map, command: str) -> Iterator[str]:
+    subject = f"group {group['name']} of {group['stream']}"
+    if group["compacted"]:
+        yield f"Compacted: retention has removed records that {subject} has not read"
+        yield f"Fix: to go on without them: {command} streams seek {shlex.join([group['stream'], group['name']])} start"
+    for record in group["blocked"]:
+        times, error = plural(record["attempts"], "time"), shorten(record["error"], ERROR_CHARACTERS_MAX)
+        yield f"Blocked: {subject} has failed {times} at offset {record['offset']}: {error}"
+        read = f"{command} streams read {shlex.quote(group['stream'])} --from {record['offset']} --limit 1"
+        yield f"Fix: correct the consumer, or give its group dead_letters=; see the record: {read}"
+
+
+# -- append -----------------------------------------------------------------------------------------------------------
+@streams.command("append", context_settings=LITERAL)
+@stream_argument
+@click.argument("values", nargs=-1, metavar="[VALUE]...")
+@click.option("--key", metavar="KEY", help="The key of every record.")
+@click.option("--keyed", is_flag=True, help="Each line or VALUE is a key, a tab, and the value.")
+@click.option("--whole", is_flag=True, help="Append all of standard input as one record.")
+@click.option("--expect", type=click.IntRange(0), metavar="OFFSET", help="Exit 6 unless the records start at OFFSET.")
+@timeout_option
+@pass_app
+def append(
+    app: App,
+    name: str,
+    values: tuple[str, ...],
+    key: str | None,
+    keyed: bool,
+    whole: bool,
+    expect: int | None,
+    timeout: float,
+) -> None:
+    """Append each VALUE as a record, all of them or none. The first append creates the stream.
+
+    Without a VALUE, or with `-`, each line of standard input becomes a record, without its newline. Lines are appended
+    as they arrive, so the input may be endless. After an error, the message says how many were appended.
+
+    \b
+    zcluster streams append orders '{"id": 17}' --key ada
+    tail -f access.log | zcluster streams append visits
+    """
+    from_input = values in ((), ("-",))
+    if keyed and (key is not None or whole):
+        raise click.UsageError("--keyed cannot be combined with --key or --whole")
+    if whole and not from_input:
+        raise click.UsageError("--whole reads standard input, so it takes no VALUE")
+    if not values and (sys.stdin is None or sys.stdin.isatty()):
+        raise click.UsageError("VALUE is missing; pass it as an argument, or pipe lines into this command")
+    with app.connect() as client:
+        stream = client.stream(name)
+        batches: Iterator[list[bytes]]
+        if from_input and not whole:
+            batches = line_batches(_standard_input(), stream.backend.record_bytes_max + keyed)
+        else:
+            batches = iter([[value_bytes("-")] if whole else [os.fsencode(value) for value in values]])
+        appender = Appender(stream, key, keyed, expect, timeout)
+        try:
+            for batch in batches:
+                appender.append(batch)
+                app.transient(f"   {plural(appender.count, 'record')} appended …")
+        except BaseException:
+            if appender.count:
+                app.clear_transient()
+                app.tell(
+                    f"the first {plural(appender.count, 'line')} had been appended, up to offset {appender.last}\n"
+                )
+            raise
+    app.emit({"stream": name, "count": appender.count, "first": appender.first, "last": appender.last})
+    offsets = f", offset {appender.last}" if appender.count == 1 else f", offsets {appender.first} to {appender.last}"
+    app.say(f"appended {plural(appender.count, 'record')}{offsets if appender.count else ''}")
+
+
+class Appender:
+    """Appends batches of lines, and counts those that were acknowledged. `first` and `last` are their offsets."""
+
+    def __init__(self, stream: Stream, key: str | None, keyed: bool, expect: int | None, timeout: float) -> None:
+        self._stream = stream
+        self._key = key
+        self._keyed = keyed
+        self._expect = expect
+        self._timeout = timeout
+        self.count = 0
+        self.first: int | None = None
+        self.last: int | None = None
+
+    def append(self, lines: Sequence[bytes]) -> None:
+        """Append all of the lines or none. Raises: InvalidInput, and the errors of `Stream.append_all`."""
+        numbered = enumerate(lines, self.count + 1)
+        records = [_split_key(line, number) if self._keyed else (self._key, line) for number, line in numbered]
+        expect = None if self._expect is None else self._expect + self.count
+        offsets = self._stream.append_all(records, expect=expect, timeout=self._timeout)
+        self.count += len(offsets)
+        self.first = offsets[0] if self.first is None else self.first
+        self.last = offsets[-1]
+
+
+def _split_key(line: bytes, number: int) -> tuple[str | None, bytes]:
+    from zcluster.errors import InvalidInput
+
+    key, tab, value = line.partition(b"\t")
+    if not tab:
+        raise InvalidInput(f"line {number} has no tab between a key and a value")
+    try:
+        return key.decode(), value
+    except UnicodeDecodeError:
+        raise InvalidInput(f"the key in line {number} is not UTF-8 text") from None
+
+
+def _standard_input() -> BufferedIOBase:
+    if sys.stdin is None:
+        raise click.UsageError("cannot read standard input: it is closed")
+    assert isinstance(sys.stdin.buffer, BufferedIOBase)
+    return sys.stdin.buffer
+
+
+def line_batches(source: BufferedIOBase, line_bytes_max: int) -> Iterator[list[bytes]]:
+    """Yield the lines that have arrived, without waiting for more. Raises: TooLarge, after all earlier lines."""
+    from zcluster.errors import TooLarge
+
+    rest, count = b"", 0
+    while chunk := source.read1(CHUNK_BYTES):
+        lines = (rest + chunk).split(b"\n")
+        too_long = next((i for i, line in enumerate(lines) if len(line) > line_bytes_max), None)
+        rest = lines.pop()
+        fitting = lines[:too_long]
+        yield from (fitting[start : start + BATCH_RECORDS] for start in range(0, len(fitting), BATCH_RECORDS))
+        if too_long is not None:
+            raise TooLarge(f"line {count + too_long + 1} is longer than record_bytes_max allows")
+        count += len(lines)
+    if rest:
+        yield [rest]
+
+
+# -- read -------------------------------------------------------------------------------------------------------------
+@streams.command("read", context_settings=LITERAL)
+@stream_argument
+@click.option(
+    "--from",
+    "position",
+    type=parse_position,
+    default="start",
+    metavar="POSITION",
+    help="An offset, start (default), end, a date, or an age such as 10m.",
+)
+@click.option("--last", type=click.IntRange(0), metavar="N", help="Start N records before the end.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new records until Ctrl-C.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Exit after N records.")
+@click.option("--meta", is_flag=True, help="Print each record's offset, time and key before its value.")
+@click.option("--timeout", type=DURATION, metavar="TIME", help="Exit 7 if no record arrives for this long.")
+@pass_app
+def read(
+    app: App,
+    name: str,
+    position: Position,
+    last: int | None,
+    follow: bool,
+    limit: int | None,
+    meta: bool,
+    timeout: float | None,
+) -> None:
+    """Print the values of a stream's records, each followed by a newline. No group's offset moves.
+
+    Exits 6 if a wanted record has been removed, and 9 if there is no such stream; --follow waits for it. With --json
+    each line is an object, with the offset, time, key and value of one record.
+    """
+    if last is not None and position != "start":
+        raise click.UsageError("--last and --from contradict each other")
+    with app.connect("records") as client:
+        stream, info = (client.stream(name), client.stream(name).info()) if follow else _existing(app, client, name)
+        if not info.exists:
+            app.say(f"there is no stream {name!r} yet; waiting for its first record")
+        start: int | datetime | None
+        if position == "end" or last is not None:
+            start = max(info.first, info.end - (last or 0))
+        else:
+            start = None if position == "start" else position
+        try:
+            with stream.read(start, follow=follow, timeout=timeout or 10) as reader:
+                _print_records(app, islice(_follow(reader, timeout) if follow else reader, limit), meta)
+        except KeyboardInterrupt:  # the usual end; a reader of objects gets no error among them
+            sys.exit(INTERRUPTED)
+
+
+def _follow(reader: Reader, timeout: float | None) -> Iterator[Record]:
+    """Yield records until the output loses its reader, and flush it after each. Raises: Timeout."""
+    close_when_unread(reader.close)
+    with suppress(StopIteration):
+        while True:
+            yield reader.next(timeout)
+            sys.stdout.buffer.flush()
+
+
+def _print_records(app: App, records: Iterator[Record], meta: bool) -> None:
+    output, terminal = sys.stdout.buffer, sys.stdout.isatty()
+    app.clear_transient()
+    try:
+        for record in records:
+            if app.json or meta:
+                line = (_json_record(record) if app.json else _meta_record(record)).encode()
+            else:
+                line = (
+                    escape_lines(record.value.decode(errors="backslashreplace")).encode() if terminal else record.value
+                )
+            output.write(line + b"\n")
+    finally:
+        output.flush()
+
+
+def _json_record(record: Record) -> str:
+    time_text = record.time.isoformat(timespec="milliseconds")
+    return json_line({"offset": record.offset, "time": time_text, "key": record.key, **value_fields(record.value)})
+
+
+def _meta_record(record: Record) -> str:
+    time_text = record.time.astimezone().isoformat(timespec="milliseconds")
+    return "\t".join([str(record.offset), time_text, line_text(record.key or ""), value_text(record.value)])
+
+
+# -- retention, offsets, deletion -------------------------------------------------------------------------------------
+@streams.command("configure", context_settings=LITERAL)
+@stream_argument
+@click.option("--max-age", metavar="TIME", help="Remove records older than this, such as 7d; `none` keeps them.")
+@click.option("--max-bytes", metavar="SIZE", help="Remove the oldest records above this size, such as 1G; or `none`.")
+@click.option(
+    "--until-consumed/--no-until-consumed",
+    default=None,
+    help="Keep each record until all groups have committed it; without another limit, remove it then.",
+)
+@pass_app
+def configure(app: App, name: str, max_age: str | None, max_bytes: str | None, until_consumed: bool | None) -> None:
+    """Set a stream's retention, and create the stream if needed. Options that are left out keep their values."""
+    change: dict[str, Any] = {} if until_consumed is None else {"until_consumed": until_consumed}
+    for field, text, parse in (("max_age", max_age, parse_duration), ("max_bytes", max_bytes, parse_size)):
+        if text is not None:
+            try:
+                change[field] = None if text == "none" else parse(text)
+            except ValueError as error:
+                raise click.UsageError(f"--{field.replace('_', '-')}: {error}, or none") from None
+    with app.connect() as client:
+        described = client.stream(name).configure(**change)._asdict()
+    app.emit(described)
+    app.show(escape(f"Retention of {name}: {overview.retention_text(described)}"))
+
+
+@streams.command("trim", context_settings=LITERAL)
+@stream_argument
+@click.option(
+    "--before",
+    "position",
+    type=parse_position,
+    required=True,
+    metavar="POSITION",
+    help="An offset, a date, an age such as 7d, or `end` for all records.",
+)
+@pass_app
+def trim(app: App, name: str, position: Position) -> None:
+    """Remove the records before a position, even those that a group has not read. The others keep their offsets."""
+    with app.connect() as client:
+        stream, info = _existing(app, client, name)
+        before = _offset_of(stream, info, position)
+        if info.first < before <= info.end:
+            unread = [group.name for group in stream.groups() if group.offset < before]
+            warning = f" They are not all read by: {', '.join(unread)}." if unread else ""
+            app.confirm(f"This removes {plural(before - info.first, 'record')} of {name!r}.{warning} Go on?")
+        first = stream.trim(before)
+    app.emit({"stream": name, "first": first, "removed": first - info.first})
+    app.show(escape(f"Removed {plural(first - info.first, 'record')}; {name} starts at offset {first}"))
+
+
+def _offset_of(stream: Stream, info: StreamInfo, position: Position) -> int:
+    from zcluster.errors import Compacted
+
+    if not isinstance(position, datetime):
+        return position if isinstance(position, int) else info.first if position == "start" else info.end
+    try:
+        return stream.fetch(position).start
+    except Compacted:  # every record that is left is newer
+        return info.first
+
+
+@streams.command("seek", context_settings=LITERAL)
+@stream_argument
+@click.argument("group")
+@click.argument("position", type=parse_position)
+@pass_app
+def seek(app: App, name: str, group: str, position: Position) -> None:
+    """Move a consumer group, so that it reads records again or skips them. Its members may be running.
+
+    POSITION is an offset, start, end, a date such as 2030-01-31T09:00, or an age such as 10m.
+    """
+    with app.connect() as client:
+        stream, _ = _existing(app, client, name)
+        _require_group(app, stream, group)
+        previous = stream.group(group).info().offset
+        offset = stream.group(group).seek(position)
+    app.emit({"stream": name, "group": group, "offset": offset, "previous": previous})
+    app.show(escape(f"Group {group} of {name} moved from offset {previous} to {offset}"))
+
+
+@streams.command("delete", context_settings=LITERAL)
+@stream_argument
+@click.option("--group", metavar="NAME", help="Delete only this consumer group, and keep the stream.")
+@pass_app
+def delete(app: App, name: str, group: str | None) -> None:
+    """Delete a stream with its records and its groups; exit 9 if it does not exist."""
+    with app.connect() as client:
+        stream, info = _existing(app, client, name)
+        if group is None:
+            app.confirm(f"Delete stream {name!r} with its {plural(info.end - info.first, 'record')}?")
+            stream.delete()
+        else:
+            _require_group(app, stream, group)
+            app.confirm(f"Delete group {group!r} of {name!r} with its offsets?")
+            stream.group(group).delete()
+    app.emit({"stream": name, "group": group, "deleted": True})
+    app.show(escape(f"Deleted stream {name}" if group is None else f"Deleted group {group} of {name}"))

@@ -1,0 +1,101 @@
+"""Jobs and streams as plain data, for the status, the command line, the dashboard and the metrics.
+
+Every result can be written as JSON. Nothing here imports a user's code, joins a group or changes the store.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections.abc import Mapping
+from datetime import date, time
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from zcluster.formatting import duration_text, size_text
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+    from zcluster.jobs.info import JobInfo
+    from zcluster.jobs.records import State
+    from zcluster.streams.groups.info import GroupInfo
+
+Map = dict[str, Any]
+
+JOB_STATES: Final[tuple[State, ...]] = ("waiting", "running", "done", "failed", "cancelled")
+
+
+def plain(value: object) -> Any:
+    """Convert a record, or a job's argument or result, to values that JSON has.
+
+    >>> plain({1: (b"hi", float("nan")), "day": date(2030, 1, 2)})
+    {'1': ['aGk=', 'nan'], 'day': '2030-01-02'}
+    """
+    if isinstance(value, msgspec.Struct):
+        return plain(msgspec.structs.asdict(value))
+    if isinstance(value, Mapping):
+        return {str(plain(key)): plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [plain(item) for item in value]
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, float) and not math.isfinite(value):
+        return str(value)
+    return value if isinstance(value, str | int | float | None) else str(value)
+
+
+def queues(client: Client, timeout: float) -> list[Map]:
+    """Describe each queue of jobs; see `jobs.info.QueueInfo`."""
+    return [plain(queue) for queue in client.jobs.queues(timeout=timeout)]
+
+
+def job_values(info: JobInfo) -> dict[str, str]:
+    """Return the options and data of a job as Python literals, by label. Those that it lacks are left out."""
+    values = {
+        "arguments": ", ".join([*map(repr, info.args), *(f"{name}={value!r}" for name, value in info.kwargs.items())]),
+        "attempt": str(info.attempt or ""),
+        "priority": str(info.priority or ""),
+        "key": info.key,
+        "parent": info.parent,
+        "steps": ", ".join(info.steps),
+        "progress": "" if info.progress is None else repr(info.progress),
+        "result": repr(info.result) if info.state == "done" else "",
+    }
+    return {label: value for label, value in values.items() if value}
+
+
+def retention_text(stream: Mapping[str, Any]) -> str:
+    """Describe what a stream keeps.
+
+    >>> retention_text({"max_age": 86_400, "max_bytes": 1 << 30, "until_consumed": False})
+    '1d, 1.0G'
+    """
+    limits = [
+        stream["max_age"] and duration_text(stream["max_age"]),
+        stream["max_bytes"] and size_text(stream["max_bytes"]),
+        stream["until_consumed"] and "until consumed",
+    ]
+    return ", ".join(filter(None, limits)) or "everything"
+
+
+def streams(client: Client, timeout: float) -> list[Map]:
+    """Describe each stream with its consumer groups; see `StreamInfo` and `GroupInfo` in `zcluster.streams`."""
+    from zcluster.coordination.steps import run
+    from zcluster.streams.groups.admin import all_groups
+
+    infos = client.streams(timeout=timeout)
+    groups = run(client.kv, all_groups(infos)) if infos else {}
+    return [
+        info._asdict() | {"records": info.end - info.first, "groups": [_group(g) for g in groups.get(info.name, ())]}
+        for info in infos
+    ]
+
+
+def _group(group: GroupInfo) -> Map:
+    return group._asdict() | {
+        "partitions": [partition._asdict() for partition in group.partitions],
+        "blocked": [record._asdict() for record in group.blocked],
+    }
