@@ -40,7 +40,7 @@ class CoreSettings(msgspec.Struct, frozen=True, kw_only=True):
     thrifty_delay: Nanoseconds = 0  # entries are held back from followers that no commit waits for: so long for each
     retained_bytes_max: int = 4 << 20  # log kept behind the newest checkpoint for slow followers
     catch_up_bytes_max: int = 512 << 20  # the same, for a follower that is sent a checkpoint and catches up from it
-    memory_bytes_max: int = 16 << 20  # beyond this, committed entries that are on disk leave memory
+    memory_bytes_max: int = 8 << 20  # beyond this, committed entries that are on disk leave memory
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):

@@ -70,7 +70,7 @@ from zcluster.types import (
 )
 
 APPLY_BYTES: Final = 1 << 20
-APPLY_TURNS_AHEAD: Final = 8
+APPLY_TURNS_AHEAD: Final = 4
 """A replica takes committed entries for this many turns from the core. The rest wait there, or on disk."""
 APPLY_DELAY: Final[Nanoseconds] = 20 * MS
 """While entries keep arriving, a follower delays applying them by up to this long, which saves a turn for each.

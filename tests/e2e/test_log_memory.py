@@ -1,0 +1,66 @@
+"""A replica's memory follows its state, not its log: as leader, as follower, while it catches up, and at a restart."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from zcluster.types import PAXOS, RAFT
+
+pytestmark = pytest.mark.slow
+
+VALUE_BYTES = 64 << 10
+BATCH = 32
+PATIENCE_S = 300
+
+
+def write(cluster: zcluster.LocalCluster, keys: int, count: int) -> None:
+    value = os.urandom(VALUE_BYTES)
+    with cluster.connect() as client:
+        for first in range(0, count, BATCH):
+            with client.kv.pipeline(timeout=PATIENCE_S) as pipeline:
+                for number in range(first, first + BATCH):
+                    pipeline.put(f"k{number % keys}", value)
+
+
+def check_peaks(cluster: zcluster.LocalCluster, keys: int) -> None:
+    """Wait until all replicas have the same state, and compare the kernel's record of their memory with it."""
+    cluster.wait_healthy(PATIENCE_S)
+    assert cluster.verify(PATIENCE_S)["equal"]
+    statuses = "".join(Path(f"/proc/{node.pid}/status").read_text() for node in cluster.nodes.values())
+    peaks = [int(kib) * 1024 for kib in re.findall(r"VmHWM:\s+(\d+) kB", statuses)]
+    assert max(peaks) <= 2 * keys * VALUE_BYTES + 150e6
+
+
+@pytest.mark.deep(keep=[RAFT])
+@pytest.mark.parametrize("engine", [RAFT, PAXOS])
+def test_long_log_is_served_and_replayed_from_disk(engine: str) -> None:
+    with zcluster.LocalCluster(workers=0, engine=engine, checkpoint_bytes=1 << 40, checkpoint_seconds=0) as cluster:
+        [lagging] = cluster.kill(cluster.resolve("followers")[0])
+        write(cluster, BATCH, 2_560)
+        cluster.start(lagging)
+        check_peaks(cluster, BATCH)
+        cluster.kill("all")
+        cluster.start()
+        check_peaks(cluster, BATCH)
+        assert not [event for event in cluster.events() if event["event"].startswith("checkpoint")]
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("engine", [RAFT, PAXOS])
+def test_large_state_is_overwritten_within_twice_its_size(engine: str) -> None:
+    keys = 3_840
+    with zcluster.LocalCluster(workers=0, engine=engine) as cluster:
+        write(cluster, keys, 2 * keys)
+        [lagging] = cluster.kill(cluster.resolve("followers")[0])
+        write(cluster, keys, 2 * keys)
+        cluster.start(lagging)
+        write(cluster, keys, 2 * keys)
+        check_peaks(cluster, keys)
+        cluster.kill("all")
+        cluster.start()
+        check_peaks(cluster, keys)
