@@ -33,7 +33,10 @@ Engine = type[Raft] | type[Paxos]
 
 def calm(seed: int, engine: Engine, *faults: tuple[int, str], dice: int | None = None) -> Run:
     """Three nodes, and nothing but these faults, each at so many milliseconds. `dice` decides their details."""
-    run = Run(Case(seed=seed, nodes=3, groups=(), span=4_000 * MS, core_class=engine, check_history=complaint))
+    case = Case(
+        seed=seed, nodes=3, groups=(), span=4_000 * MS, core_class=engine, check_history=complaint, streams=False
+    )
+    run = Run(case)
     for at_ms, kind in faults:
         fault = Fault(at_ms * MS, kind, 0, seed if dice is None else dice)
         run.world.at(START + fault.at, run._do, fault)

@@ -24,9 +24,11 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 
 from zcluster import wire
 from zcluster.config import Settings
-from zcluster.errors import InvalidInput, LeaseExpired, LimitReached, NotSupported, TooLarge
+from zcluster.errors import Conflict, InvalidInput, LeaseExpired, LimitReached, NotSupported, TooLarge
 from zcluster.machines.api import Machine
 from zcluster.machines.service import Service
+from zcluster.sim import stream_model
+from zcluster.sim.stream_model import Refused, StreamsModel
 from zcluster.sim.world import Violation
 from zcluster.types import Index, ReplicaId
 
@@ -47,9 +49,18 @@ SINCE: Final = {
     wire.OP_TTL: 4,
     wire.OP_RENEW: 4,
     wire.OP_INCREMENT_TTL: 4,
+    **dict.fromkeys(stream_model.OPS, stream_model.VERSION),
 }
 """The cluster version that introduces each later operation. Written out here, so that the model checks the table."""
-LEADER_OPS: Final = (wire.OP_EXPIRE, wire.OP_TICK, wire.OP_IDLE, wire.OP_RESUME, wire.OP_QUOTA)
+LEADER_OPS: Final = (
+    wire.OP_EXPIRE,
+    wire.OP_TICK,
+    wire.OP_IDLE,
+    wire.OP_RESUME,
+    wire.OP_QUOTA,
+    stream_model.EXPIRE,
+    stream_model.LIMITS,
+)
 
 Seen = bytes | list[Any] | None
 """What a read gave: a value, or [revision, value] (wire.OP_GET_META)."""
@@ -68,6 +79,7 @@ class Applied(NamedTuple):
     def execute(self, model: FrameModel, index: Index) -> None:
         """Raises: Violation."""
         model.understand(self.version, index)
+        model.log_time_ms = self.log_time_ms
         model.apply(index, self.frames, self.results)
 
 
@@ -250,6 +262,7 @@ class FrameModel(ABC):
 
     def __init__(self) -> None:
         self.version = 1
+        self.log_time_ms = 0
         self._answered: dict[tuple[int, int], bytes] = {}
         self._sessions: dict[int, int] = {}  # id -> nonce it was given to
         self._ended: set[int] = set()  # sessions of other clusters
@@ -320,7 +333,14 @@ KEY_OVERHEAD_BYTES: Final = 160
 def written(op: Sequence[Any]) -> bytes | None:
     """What names an operation, unique in a run: the value that it writes, or a whole transaction; None: nothing."""
     code = op[0]
-    if code in (wire.OP_PUT, wire.OP_APPEND, wire.OP_PUT_LEASE, wire.OP_PUT_TTL):
+    if code in (
+        wire.OP_PUT,
+        wire.OP_APPEND,
+        wire.OP_PUT_LEASE,
+        wire.OP_PUT_TTL,
+        stream_model.APPEND,
+        stream_model.APPEND_ALL,
+    ):
         return cast(bytes, op[2])
     if code == wire.OP_TRANSACT:
         return cast(bytes, op[1])
@@ -341,14 +361,6 @@ class Moment(NamedTuple):
     since: Index
     revision: int
     ttls_ms: dict[str, int]
-
-
-class Refused(Exception):
-    """An operation changes nothing, and answers with this error code."""
-
-    def __init__(self, code: int) -> None:
-        super().__init__(code)
-        self.code = code
 
 
 class KeyValueModel(FrameModel):
@@ -386,6 +398,7 @@ class KeyValueModel(FrameModel):
         self.replaced: dict[int, bytes | None] = {}  # revision -> the value before that change
         self.previous_after = 0  # the revision after which watches can have previous values
         self.quota_bytes = 0
+        self.streams = StreamsModel()
         self._ttl_starts = 0  # the last serial given
         self._in_transaction = False
         self._moments = [Moment(0, 0, {})]
@@ -415,6 +428,7 @@ class KeyValueModel(FrameModel):
         twin.__dict__ |= {name: v.copy() for name, v in self.__dict__.items() if isinstance(v, containers)}
         for name in ("unnamed", "_version_index", "_version_value", "_version_made"):
             twin.__dict__[name] = {key: found.copy() for key, found in self.__dict__[name].items()}
+        twin.streams = self.streams.copy()
         return twin
 
     def begin_anew(self, sessions: set[int]) -> None:
@@ -458,16 +472,22 @@ class KeyValueModel(FrameModel):
 
     def _run(self, index: Index, op: list[Any], answer: Any) -> Any:
         """The result; the words of an error are the machine's own."""
-        if op[0] not in _EXECUTE:
+        if op[0] not in _EXECUTE and op[0] not in stream_model.OPS:
             return answer  # others are not modelled
+        before = self.streams.state
         try:
-            return self._execute(index, op)
+            return self._execute(index, op, answer)
         except Refused as refused:
             return [refused.code, answer[1] if type(answer) is list and len(answer) == 2 else "..."]
+        finally:
+            if self.streams.state is not before or op[0] == stream_model.EXPIRE:
+                self.streams.settle(index, self.log_time_ms)
 
-    def _execute(self, index: Index, op: list[Any]) -> Any:
+    def _execute(self, index: Index, op: list[Any], answer: Any = None) -> Any:
         if SINCE.get(op[0], 1) > self.version:
             raise Refused(wire.E_BAD_REQUEST)
+        if op[0] in stream_model.OPS:
+            return self.streams.execute(op, self.log_time_ms, answer)
         return _EXECUTE[op[0]](self, index, op)
 
     def _put(self, index: Index, op: list[Any]) -> int:
@@ -632,7 +652,7 @@ class KeyValueModel(FrameModel):
     def _transact(self, index: Index, op: list[Any]) -> list[Any]:
         """All or nothing."""
         comparisons, *branches = wire.decode(op[1])
-        ttl_starts, size_bytes = self._ttl_starts, self.size_bytes
+        ttl_starts, size_bytes, streams = self._ttl_starts, self.size_bytes, self.streams.state
         if len(comparisons) + sum(map(len, branches)) > self._settings.transaction_ops_max:
             raise Refused(wire.E_LIMIT)
         holds = all(
@@ -647,7 +667,7 @@ class KeyValueModel(FrameModel):
             self._check_quota(size_bytes, self.size_bytes)
             return [holds, results]
         except Refused:
-            self._ttl_starts = ttl_starts
+            self._ttl_starts, self.streams.state = ttl_starts, streams
             self.__dict__.update(zip(state, before, strict=True))
             for key, _ in reversed(self.changes[length:]):  # tied anew: the keys of a lease end in this order
                 if key in self.tied:
@@ -814,6 +834,7 @@ REFUSALS: Final[dict[int, type[Exception]]] = {
     wire.E_BAD_ARGUMENTS: InvalidInput,
     wire.E_NO_LEASE: LeaseExpired,
     wire.E_LIMIT: LimitReached,
+    wire.E_CONFLICT: Conflict,
 }
 """What the errors of single operations are to clients. They are in the log like other results."""
 

@@ -21,6 +21,7 @@ from zcluster.node import start
 from zcluster.sim.applied import WatchedMachine
 from zcluster.sim.checkers import Checkers
 from zcluster.sim.disk import Crashed, SimulatedDisk
+from zcluster.sim.file_checks import check_started
 from zcluster.sim.network import CLIENTS, Network
 from zcluster.sim.process import Life, Loop, Node, Options, core_of
 from zcluster.sim.world import Violation, World
@@ -114,6 +115,7 @@ class Cluster:
                 raise Violation("recovery", f"{node.name} does not start: {error}") from error
             self.restart_later(node)
             return
+        check_started(life)
         node.life = life
         node.created = True
         node.idle_since = NEVER

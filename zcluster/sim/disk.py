@@ -181,6 +181,11 @@ class SimulatedDisk:
             if offset < len(data):
                 data[offset] ^= 1 << bit
 
+    def lose(self, path: str) -> None:
+        """A file vanishes, from both views."""
+        del self.current[path]
+        self.durable.pop(path, None)
+
     def regress(self, path: str, number: int) -> bool:
         """A write that was reported durable had never arrived: the unit shows what it held before."""
         inode = self.current[path]

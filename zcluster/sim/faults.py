@@ -81,6 +81,10 @@ DAMAGE: Final = ("flip_log", "flip_checkpoint", "misread", "lost_write", "wipe")
 """Done only to the atlas' minority."""
 
 
+FILE_DAMAGE: Final = ("flip_file", "lose_file", "lose_all_files")
+"""Done to the stream segments of the same minority; they are drawn by `draw_file_damage`."""
+
+
 class Fault(msgspec.Struct, frozen=True):
     """at: since the start; span: how long it lasts; dice: decides the rest."""
 
@@ -148,6 +152,14 @@ def draw_restores(draw: Random, span: Nanoseconds) -> list[Fault]:
         backup = Fault(int(draw.random() * at), BACKUP, 0, draw.getrandbits(32))
         faults += [backup, Fault(at, kind, 0, draw.getrandbits(32))]
     return faults
+
+
+def draw_file_damage(draw: Random, span: Nanoseconds) -> list[Fault]:
+    """When stream segments are damaged or removed."""
+    return [
+        Fault(draw.randrange(span), draw.choice(FILE_DAMAGE), draw.randrange(1000 * MS), draw.getrandbits(32))
+        for _ in range(draw.choice((0, 2, 6)))
+    ]
 
 
 # -- how they are done ------------------------------------------------------------------------------------------------
@@ -441,6 +453,32 @@ class Faults:
             path = draw.choice(paths)
             self._checkers.replicas[node.id].damaged = True
             node.disk.flip(path, draw.randrange(len(node.disk.current[path].current)), draw.randrange(8))
+            self._crash(node, None, fault)
+
+    def _flip_file(self, fault: Fault, draw: Random) -> None:
+        def flip(node: Node, path: str) -> None:
+            node.disk.flip(path, draw.randrange(len(node.disk.current[path].current)), draw.randrange(8))
+
+        self._damage_files(flip, 1, fault, draw)
+
+    def _lose_file(self, fault: Fault, draw: Random) -> None:
+        self._damage_files(lambda node, path: node.disk.lose(path), 1, fault, draw)
+
+    def _lose_all_files(self, fault: Fault, draw: Random) -> None:
+        self._damage_files(lambda node, path: node.disk.lose(path), None, fault, draw)
+
+    def _damage_files(self, harm: Callable[[Node, str], None], count: int | None, fault: Fault, draw: Random) -> None:
+        """Harm `count` stream segments of one node, or all. Mostly its process runs on, and it leads if it may."""
+        leader = self._cluster.leader()
+        node = self._cluster.nodes[leader] if leader in self.fragile else self._fragile(draw)
+        if node is None:
+            return
+        paths = [path for path in sorted(node.disk.current) if path.endswith(".dat")]
+        draw.shuffle(paths)
+        for path in paths[:count]:
+            node.damaged_files.add(path)
+            harm(node, path)
+        if draw.random() < 0.3:
             self._crash(node, None, fault)
 
     def _misread(self, fault: Fault, draw: Random) -> None:

@@ -27,6 +27,7 @@ from zcluster.sim.operator import Operator
 from zcluster.sim.paxos_checkers import PaxosCheckers
 from zcluster.sim.process import AMPLE_BYTES, Options
 from zcluster.sim.world import START, Violation, World
+from zcluster.streams.service import Streams
 from zcluster.types import MS, PAXOS, Nanoseconds
 
 if TYPE_CHECKING:
@@ -37,7 +38,8 @@ VOTERS_MIN: Final = (1, 2, 3, 3)
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """What is the same in all clusters of a world. latency: of its links; None: that of a machine at rest. drifts: the
-    clocks of its nodes differ. memory_bytes_max, catch_up_bytes_max: see `CoreSettings`."""
+    clocks of its nodes differ. memory_bytes_max, catch_up_bytes_max: see `CoreSettings`. unwritten_bytes_max: see
+    `node.files.effects`."""
 
     election_timeout: Nanoseconds
     durability: str
@@ -47,6 +49,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     drifts: bool
     memory_bytes_max: int = AMPLE_BYTES
     catch_up_bytes_max: int = 0
+    unwritten_bytes_max: int = AMPLE_BYTES
 
     @property
     def weak(self) -> bool:
@@ -153,6 +156,7 @@ def draw_options(plan: Plan, spec: ClusterSpec, core_class: EngineClass, draw: R
         notices_lost=draw.choice((0.0, 0.0, 0.3, 1.0)),
         upgraded_at=START + draw.choice((0, 0, draw.randrange(10_000) * MS)),
         old_version=plan.old_version,
+        unwritten_bytes_max=plan.unwritten_bytes_max,
     )
 
 
@@ -188,11 +192,19 @@ def draw_limits(settings: Settings, draw: Random) -> Settings:
 
 
 def draw_memory(plan: Plan, draw: Random) -> Plan:
-    """In most worlds so little of the log stays in memory that entries are often read back from the disk."""
+    """Usually so little of the log stays in memory that entries are often read back from the disk."""
     return msgspec.structs.replace(
         plan,
         memory_bytes_max=draw.choice((0, 600, 3000, AMPLE_BYTES)),
         catch_up_bytes_max=draw.choice((0, 5000, AMPLE_BYTES)),
+        unwritten_bytes_max=draw.choice((0, 1000, AMPLE_BYTES)),
+    )
+
+
+def draw_stream_limits(settings: Settings, draw: Random) -> Settings:
+    """Stream segments hold a few appends, and in some worlds there are too many streams."""
+    return msgspec.structs.replace(
+        settings, stream_segment_bytes=draw.choice((128, 300, 800)), streams_max=draw.choice((2, 1_000, 1_000))
     )
 
 
@@ -200,7 +212,7 @@ def finely_sliced_machine(spec: ClusterSpec) -> Machine:
     """The production machine with tiny slices, so that a few keys take several pages to list and turns to delete."""
     settings = spec.settings
     limits = limits_of(settings)._replace(page_keys=2, delete_slice=2)
-    return ClusterMachine(settings.key_bytes_max, settings.value_bytes_max, settings.sessions_max, limits)
+    return ClusterMachine(settings.key_bytes_max, settings.value_bytes_max, settings.sessions_max, limits, [Streams()])
 
 
 def spec_of(cluster_id: str, replicas: tuple[int, ...], settings: Settings) -> ClusterSpec:

@@ -139,6 +139,7 @@ class Node:
         self.created = False
         self.joined = joined
         self.paused = False
+        self.damaged_files: set[str] = set()  # paths of owned files that a fault has damaged or removed
         self.rotten = False  # a file was damaged under a running process
         self.idle_since: Nanoseconds = NEVER
         self.out = ""

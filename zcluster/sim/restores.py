@@ -46,11 +46,12 @@ from zcluster.sim.process import Node
 from zcluster.sim.promises import Promises
 from zcluster.sim.world import Violation, World
 from zcluster.storage.backup_file import open_backup, write_backup
+from zcluster.storage.files import FileDirectory
+from zcluster.streams.service import Streams
 from zcluster.types import KIND_FRAMES, MS, Entry, Index
 
 if TYPE_CHECKING:
-    from zcluster.storage.files import FileDirectory
-from zcluster.storage.recover import RecoveredStore
+    from zcluster.storage.recover import RecoveredStore
 
 ARCHIVIST: Final = b"a"  # asks beside the network
 TRIES: Final = 20
@@ -262,7 +263,9 @@ class Restores:
     def _recover(self, draw: Random) -> None:
         generation = self._present()
         cluster, checkers = generation.cluster, generation.checkers
-        left = [n for n in cluster.present() if n.created and not checkers.replicas[n.id].damaged]
+        left = [
+            n for n in cluster.present() if n.created and not checkers.replicas[n.id].damaged and not n.damaged_files
+        ]
         if self._weak or not left:
             return
         node = draw.choice(left)
@@ -353,7 +356,7 @@ class _Recorder(ClusterMachine):
 
     def __init__(self, settings: Settings) -> None:
         limits = limits_of(settings)
-        super().__init__(settings.key_bytes_max, settings.value_bytes_max, settings.sessions_max, limits)
+        super().__init__(settings.key_bytes_max, settings.value_bytes_max, settings.sessions_max, limits, [Streams()])
         self.steps: list[tuple[Index, Applied]] = []
 
     def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:

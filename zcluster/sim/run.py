@@ -39,23 +39,27 @@ from zcluster.sim.faults import (
     RESTORE,
     RESTORES,
     Fault,
+    draw_file_damage,
     draw_restores,
     draw_schedule,
 )
+from zcluster.sim.file_checks import untidy_files
 from zcluster.sim.generation import (
     Generation,
     Plan,
     draw_limits,
     draw_memory,
     draw_settings,
+    draw_stream_limits,
     finely_sliced_machine,
     spec_of,
 )
 from zcluster.sim.locks import CONTENDERS_MAX, Contender, check_tokens
 from zcluster.sim.operator import Operator
-from zcluster.sim.process import core_of
+from zcluster.sim.process import Life, core_of
 from zcluster.sim.promises import Call, Promises, Record
 from zcluster.sim.restores import ARCHIVIST, Archive, Restores, Successor
+from zcluster.sim.stream_clients import StreamReader, StreamWork
 from zcluster.sim.tenants import Holder, Tenant, Terms, TtlStarts, is_nothing_left
 from zcluster.sim.world import START, Violation, World
 from zcluster.types import MS, PAXOS, RAFT, Nanoseconds
@@ -72,6 +76,9 @@ LATENCIES: Final = ((MS // 20, MS // 2), (MS // 20, 5 * MS), (MS // 5, 30 * MS))
 """From a machine at rest to one that swaps."""
 RESTORED_SHARE: Final = 0.25
 """Of the worlds with all kinds of faults, those in which clusters are restored."""
+STREAMS_SHARE: Final = 0.6
+"""Of the worlds that use the features after cluster version 1, those that use streams."""
+FILES_WITHIN: Final[Nanoseconds] = 30_000 * MS
 
 HistoryCheck = Callable[[list[Record]], str | None]
 """Judges a whole history: what is wrong with it, or None. The seam for a checker that does not trust the log."""
@@ -88,7 +95,8 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
         workload: Your own machine, to run instead of the store.
         check_history: An additional check of the history.
         later: Whether clients use features after cluster version 1 (leases, watches, transactions). None draws it.
-            False also keeps the whole log in memory, which makes the plainest worlds.
+        streams: Whether clients also use streams, and little of the log stays in memory. True implies `later`. None
+            draws it, unless `later` is given.
     """
 
     seed: int
@@ -103,6 +111,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     workload: Workload | None = None
     check_history: HistoryCheck | None = None
     later: bool | None = None
+    streams: bool | None = None
 
     @property
     def engine(self) -> str:
@@ -145,7 +154,9 @@ class Run:
         if self.uses_later:
             settings = draw_limits(settings, later)
             self.plan = msgspec.structs.replace(self.plan, old_version=later.choice((1, wire.VERSION - 1)))
-        if case.later is not False and not case.calm:
+        self.uses_streams = self._uses_streams()
+        if self.uses_streams:
+            settings = draw_stream_limits(settings, self.world.random("stream limits"))
             self.plan = draw_memory(self.plan, self.world.random("memory"))
         spec = spec_of(f"simulated-{case.seed}", replicas, settings)
         if NETWORK in case.groups and not case.calm:
@@ -161,7 +172,7 @@ class Run:
             self.load = msgspec.structs.replace(self.load, later_share=later.choice((0.1, 0.3, 0.7)))
         self.clients = [self._make_client(number, self._make_work(number)) for number in range(self.load.sessions)]
         self._by_name = {client.identity: client for client in self.clients}
-        self.tenants = self._make_tenants()
+        self.tenants, self.readers = self._make_tenants(), self._make_readers()
         self._connect()
         self.span = case.span or draw.choice((3, 6, 10, 20)) * 1000 * MS
         self.archive, self.restores = self._make_restores()
@@ -185,7 +196,7 @@ class Run:
         durability = draw.choice(("fsync",) * 5 + ("interval:20ms", "interval:200ms", "none"))
         if case.calm:
             timeout, durability = 600 * MS, "fsync"
-        drifts = not case.calm and CLOCK in case.groups and draw.random() < 0.15
+        drifts = not case.calm and CLOCK in case.groups and draw.random() < 0.15 and not case.streams
         self.changes = self._members_change(draw)
         if self.changes:
             durability = "fsync"
@@ -201,7 +212,16 @@ class Run:
         """Not where clocks drift: leases are counted by two of them."""
         case, drawn = self.case, draw.random() < 0.5
         possible = case.workload is None and not case.calm and not self.plan.drifts
-        return possible and (drawn if case.later is None else case.later)
+        return possible and bool(case.streams or (drawn if case.later is None else case.later))
+
+    def _uses_streams(self) -> bool:
+        case = self.case
+        drawn = (
+            case.later is None
+            and case.new_machine is finely_sliced_machine
+            and self.world.random("streams").random() < STREAMS_SHARE
+        )
+        return self.uses_later and (drawn if case.streams is None else case.streams)
 
     def _draw_load(self, draw: Random) -> Load:
         load = draw_load(draw, drifts=self.plan.drifts)
@@ -223,6 +243,9 @@ class Run:
         share = RESTORED_SHARE if DISK in case.groups else 1.0
         if RESTORE in case.groups and self.restores is not None and draw.random() < share:
             schedule += draw_restores(draw, self.span)
+        # With weak durability a file may have no other copy, and where members change every disk is needed some day.
+        if self.uses_streams and DISK in case.groups and not plan.weak and not self.changes:
+            schedule += draw_file_damage(self.world.random("file damage"), self.span)
         return [fault for i, fault in enumerate(schedule) if case.only is None or i in case.only]
 
     def _members_change(self, draw: Random) -> bool:
@@ -246,7 +269,8 @@ class Run:
     def _make_work(self, number: int) -> Work:
         draw = self.world.random(f"work {number}")
         if isinstance(self.promises, Promises):
-            return KeyValueWork(self.load, self.promises, number, draw)
+            work = KeyValueWork(self.load, self.promises, number, draw)
+            return StreamWork(work, self.promises, number, draw) if self.uses_streams else work
         assert self.case.workload is not None
         return CustomWork(self.case.workload, self.load.read_share, self.load.levels, draw)
 
@@ -264,6 +288,11 @@ class Run:
             contenders.append(Contender(self.world, client, self.promises, contenders))
         self.terms = Terms(self.world, self.checkers.applied_log, [*tenants, *contenders], self._ttl_starts)
         return [*tenants, *contenders]
+
+    def _make_readers(self) -> list[StreamReader]:
+        if not self.uses_streams or not isinstance(self.promises, Promises):
+            return []
+        return [StreamReader(self.world, client, self.promises) for client in self.clients]
 
     def _connect(self) -> None:
         """The present cluster with its clients, and with those that still believe in an earlier one."""
@@ -312,12 +341,14 @@ class Run:
         self.promises.begin_life(self.checkers, successor.lineage)
         for tenant in self.tenants:
             tenant.end()
+        for reader in self.readers:
+            reader.stop()
         for client in self._by_name.values():
             client.outlive(self.generation.network, self.cluster)
         first = len(self._by_name)
         self.clients = [self._make_client(first + i, former.work) for i, former in enumerate(self.clients)]
         self._by_name |= {client.identity: client for client in self.clients}
-        self.tenants = self._make_tenants()
+        self.tenants, self.readers = self._make_tenants(), self._make_readers()
         self._connect()
         for replica in self.cluster.nodes:
             self.world.after(draw.randrange(self.plan.election_timeout), self.cluster.start, replica)
@@ -329,6 +360,7 @@ class Run:
         try:
             self._safety()
             self._liveness()
+            self._settle_streams()
             self._judge()
         except Violation as violation:
             return self._outcome(violation.name, violation.detail)
@@ -352,6 +384,8 @@ class Run:
             client.begin()
         for tenant in self.tenants:
             tenant.begin()
+        for reader in self.readers:
+            reader.begin()
         if self.uses_later:  # else it is left to chance whether all nodes are ever upgraded
             cluster, upgraded_at = self.cluster, self.cluster.options.upgraded_at
             for number, replica in enumerate(cluster.nodes, 1):
@@ -369,6 +403,8 @@ class Run:
             client.stopped = True
         for tenant in self.tenants:
             tenant.leave()
+        for reader in self.readers:
+            reader.stop()
         self.generation.faults.heal()
         for replica in self.cluster.nodes if self.uses_later else ():
             self.cluster.upgrade(replica)
@@ -391,6 +427,26 @@ class Run:
             raise Violation(
                 "liveness", self._what_is_missing("what nobody holds does not end, or a watch stands still")
             )
+
+    def _settle_streams(self) -> None:
+        """Every record can be read, and every member comes to have exactly the stream segments of its state."""
+        if not self.readers or not isinstance(self.promises, Promises) or self.promises.model.version < wire.VERSION:
+            return
+        world, reader = self.world, self.readers[0]
+        reader.read_all()
+        if not world.run_until(world.now + FILES_WITHIN, lambda: reader.has_read_all):
+            raise Violation("liveness", self._what_is_missing("a stream cannot be read to its end"))
+        for life in self._member_lives():
+            life.files.check(1)  # as `zcluster verify` does
+        end = world.now + FILES_WITHIN
+        while untidy := [path for life in self._member_lives() for path in untidy_files(life)]:
+            if world.now >= end:
+                raise Violation("liveness", self._what_is_missing(f"files are not repaired or deleted: {untidy[:3]}"))
+            world.run_until(world.now + 500 * MS)
+
+    def _member_lives(self) -> list[Life]:
+        members = self.operator.members
+        return [life for life in self.cluster.lives() if life.node.id in (*members.voters, *members.learners)]
 
     def _everything_agrees(self) -> bool:
         """One leader of the highest term, nobody in repair, all that can have applied everything."""
