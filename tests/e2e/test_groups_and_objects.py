@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -18,6 +18,7 @@ import pytest
 
 import zcluster
 from tests.depth import SEED, deep
+from tests.polling import until
 from zcluster.objects import Replicated
 from zcluster.streams.groups.member import REFRESH_S
 
@@ -108,13 +109,6 @@ def program(source: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WATCHDOG_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
 def test_sums_are_exact_and_keys_in_order_while_consumers_and_leaders_are_killed(cluster, client):
     chance, numbers, copy = random.Random(SEED), client.stream("numbers"), client.stream("numbers/copy")
     numbers.configure(until_consumed=True)
@@ -123,15 +117,15 @@ def test_sums_are_exact_and_keys_in_order_while_consumers_and_leaders_are_killed
         consumers = [stack.enter_context(program(CONSUMER, cluster.directory, "numbers", 1000))]
         for _ in range(deep(2)):
             consumers.append(stack.enter_context(program(CONSUMER, cluster.directory, "numbers", 1000)))
-            wait_until(lambda: len({held.member for held in numbers.group("g").info().partitions} - {None}) >= 2)
+            until(lambda: len({held.member for held in numbers.group("g").info().partitions} - {None}) >= 2)
             copied = copy.info().end
             sent += (more := [(chance.choice("abcdefgh"), b"%d" % (len(sent) + n)) for n in range(500)])
             numbers.append_all(more, timeout=WATCHDOG_S)
-            wait_until(lambda copied=copied: copy.info().end > copied)
+            until(lambda copied=copied: copy.info().end > copied)
             consumers.pop(0).kill()
             cluster.kill("leader")
             cluster.start()
-        wait_until(lambda: numbers.info().first == len(sent))
+        until(lambda: numbers.info().first == len(sent))
 
     assert client.kv.get("numbers/sum") == b"%d" % sum(range(len(sent)))
     copies = [(record.key, record.value) for record in copy.read()]
@@ -144,10 +138,10 @@ def test_a_record_that_kills_its_process_goes_to_the_dead_letters_alone(cluster,
         with program(CONSUMER, cluster.directory, "poison", 2) as consumer:
             assert consumer.wait(WATCHDOG_S) == 9
     group = client.stream("poison").group("g")
-    wait_until(lambda: [(record.offset, record.attempts) for record in group.info().blocked] == [(1, 2)])
+    until(lambda: [(record.offset, record.attempts) for record in group.info().blocked] == [(1, 2)])
 
     with program(CONSUMER, cluster.directory, "poison", 2):
-        wait_until(lambda: group.lag() == 0)
+        until(lambda: group.lag() == 0)
 
     assert client.kv.get("poison/sum") == b"3"
     assert [record.value for record in client.stream("poison/dead").read()] == [b"kill"]
@@ -177,8 +171,8 @@ def test_a_batch_may_take_many_leases_while_other_members_come_and_go(client, le
                     member.next(0)
             time.sleep(REFRESH_S)
         stream.append_all([b"", b""])
-        batch, until = slow.next(WATCHDOG_S), time.monotonic() + leases * ttl
-        while time.monotonic() < until:
+        batch, ends_at = slow.next(WATCHDOG_S), time.monotonic() + leases * ttl
+        while time.monotonic() < ends_at:
             with other:
                 other.next(WATCHDOG_S).commit()
             stream.append_all([b"", b""])
@@ -226,7 +220,7 @@ def test_an_object_keeps_every_acknowledged_call_while_callers_and_leaders_are_k
             lines += [caller.stdout.readline() for caller in callers for _ in range(30)]
             cluster.kill("leader")
             end = client.stream("zcluster/objects/killed").info(timeout=WATCHDOG_S).end
-            wait_until(lambda end=end: client.stream("zcluster/objects/killed").info().end > end + 60)
+            until(lambda end=end: client.stream("zcluster/objects/killed").info().end > end + 60)
             for caller in callers:
                 assert caller.poll() is None
                 caller.kill()

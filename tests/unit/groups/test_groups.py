@@ -198,12 +198,13 @@ def test_without_dead_letters_the_record_is_named_and_other_partitions_go_on(cli
         assert drain(group) == [6, 8]
 
 
-def test_attempts_count_across_programs_that_end_with_the_exception(orders):
+@pytest.mark.parametrize("error", [ValueError, SystemExit, Timeout])
+def test_attempts_count_across_programs_that_end_with_the_exception(orders, error):
     for _ in range(3):
-        with pytest.raises(ValueError), orders.group("billing", batch_size=1) as group:
+        with pytest.raises(error), orders.group("billing", batch_size=1) as group:
             group.next()
-            raise ValueError("no such customer")
-    assert group.info().blocked == [Blocked(0, 0, 3, "ValueError: no such customer")]
+            raise error("no such customer")
+    assert group.info().blocked == [Blocked(0, 0, 3, f"{error.__name__}: no such customer")]
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, LimitReached, Unknown])
@@ -213,6 +214,15 @@ def test_interrupts_and_outages_are_not_held_against_a_record(orders, error):
             batch = group.next(WATCHDOG_S)
             assert (len(batch), batch.attempt) == (10, 1)
             raise error
+
+
+def test_an_outage_that_outlasts_the_lease_is_not_held_against_a_record(client, orders):
+    with orders.group("billing") as group:
+        with pytest.raises(Unknown), group.next().transaction():
+            raise Unknown
+        client.kv.backend.held[0].ended = True  # the cluster has been down, and so has kept it
+        batch = group.next(WATCHDOG_S)
+        assert (len(batch), batch.attempt) == (10, 1)
 
 
 def test_retention_that_passes_the_group_raises_until_a_seek(orders):

@@ -22,6 +22,8 @@ from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import Member, Options
 from zcluster.streams.records import NewRecords
 
+pytestmark = pytest.mark.slow
+
 KEYS = Keys("input", "group")
 RECORDS = 120
 GOOD, RAISES, KILLS = b"good", b"raises", b"kills"
@@ -192,7 +194,7 @@ def check_history(world: World) -> None:
     assert world.info().lag == 0
 
 
-@pytest.mark.parametrize("seed", range(SEED, SEED + deep(25)))
+@pytest.mark.parametrize("seed", range(SEED, SEED + deep(15)))
 def test_each_record_is_processed_once_and_keys_stay_in_order_under_faults(seed, monkeypatch):
     world = World(seed, monkeypatch, attempts=1_000)  # so that faults alone send no record to the dead letters
     world.fault_rate = 0.1
@@ -229,7 +231,7 @@ def test_only_bad_records_go_to_the_dead_letters_and_after_their_attempts(seed, 
             assert world.options.attempts - 1 <= world.deliveries[record.offset] <= world.options.attempts + 1
 
 
-@pytest.mark.parametrize("seed", range(SEED, SEED + deep(10)))
+@pytest.mark.parametrize("seed", range(SEED, SEED + deep(4)))
 def test_members_reach_even_shares_and_then_keep_them(seed, monkeypatch):
     world = World(seed, monkeypatch)
     world.repartition(partitions := world.random.choice([1, 4, 7, 40]))

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import CALL_S, Steps
-from zcluster.errors import Conflict, InvalidInput
+from zcluster.errors import Conflict, Error, InvalidInput
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups.info import GroupInfo, describe
 from zcluster.streams.groups.layout import ROOT, GroupState, Keys, Settings, encode, group_states, stream_prefix
@@ -133,13 +133,13 @@ def delete(backend: StreamBackend, keys: Keys) -> Steps[bool]:
 
 
 def delete_orphans(backend: StreamBackend, stream: str) -> Steps[None]:
-    """Delete the groups that belonged to deleted streams of this name."""
-    states = group_states((yield from _list(stream_prefix(stream))))
-    if states:
-        stream_id = (yield from backend.info(stream, CALL_S)).id
-        for state in states:
-            if not state.belongs_to(stream_id):
-                yield from _erase(backend, state)
+    """Delete the keys of groups whose stream was deleted. A failure is harmless: such groups count as missing."""
+    with suppress(Error):
+        if states := group_states((yield from _list(stream_prefix(stream)))):
+            stream_id = (yield from backend.info(stream, CALL_S)).id
+            for state in states:
+                if not state.belongs_to(stream_id):
+                    yield from _erase(backend, state)
 
 
 def _erase(backend: StreamBackend, state: GroupState) -> Steps[bool]:

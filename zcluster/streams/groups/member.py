@@ -21,7 +21,18 @@ from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.log import LOGGER
 from zcluster.coordination.claims import holder_name
 from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, call_seconds, is_outage
-from zcluster.errors import Busy, Compacted, Conflict, Error, InvalidInput, LeaseExpired, NotSupported, Timeout, Unknown
+from zcluster.errors import (
+    Busy,
+    Compacted,
+    Conflict,
+    Error,
+    InvalidInput,
+    LeaseExpired,
+    NoQuorum,
+    NotSupported,
+    Timeout,
+    Unknown,
+)
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.balance import Balancer
@@ -76,7 +87,9 @@ class Commit(NamedTuple):
 
 def _is_failure(error: BaseException | None) -> bool:
     """Whether an exception counts against the records, unlike an interrupt, an outage or a full cluster."""
-    return isinstance(error, Exception) and not (is_outage(error) or isinstance(error, Unknown | Busy))
+    if isinstance(error, SystemExit):
+        return bool(error.code)
+    return isinstance(error, Exception) and not isinstance(error, NoQuorum | Unknown | Busy)
 
 
 class Member:
@@ -210,9 +223,10 @@ class Member:
 
     # -- membership ---------------------------------------------------------------------------------------------------
     def _renew_lease(self) -> Steps[None]:
+        if (expired := self._lease) is not None:  # after an outage the cluster still has it
+            yield from self._release_all(expired)
+            yield lambda kv, seconds: expired.revoke(timeout=seconds)
         self._forget(self._held.values())
-        if (expired := self._lease) is not None:
-            yield lambda kv, seconds: expired.revoke(timeout=seconds)  # the cluster may still have it
         self._lease = yield lambda kv, seconds: kv.lease(self._options.ttl, timeout=seconds)
 
     def _refresh(self) -> Steps[bool]:
@@ -221,8 +235,7 @@ class Member:
         if not state.belongs_to(self._settings.stream_id):
             self._forget(self._held.values())
             raise (yield from self._deletion_error())
-        self._forget(held for held in self._held.values() if not self._is_intact(held, state))
-        self._state = state
+        self._adopt(state)
         me = self._lease.id
         if me not in state.members:
             yield from self._announce(Presence(holder_name(None)), joining=True)
@@ -242,6 +255,11 @@ class Member:
             yield from self._announce(replace(state.members[me], requests=requests[me] + 1))
         self._refresh_at = self._clock() + REFRESH_S
         return True
+
+    def _adopt(self, state: GroupState) -> None:
+        """Forget the partitions whose keys differ from what this member has written."""
+        self._forget(held for held in self._held.values() if not self._is_intact(held, state))
+        self._state = state
 
     def _deletion_error(self) -> Steps[Error]:
         stream = yield from self._backend.info(self._keys.stream, CALL_S)
@@ -264,13 +282,10 @@ class Member:
             transaction = self._fenced(())
             positions = {}
             for number in numbers[start : start + PARTITIONS_AT_ONCE]:
-                holder_key, position_key = self._keys.holder(number), self._keys.position(number)
-                stored = state.values.get(position_key)
-                transaction.compare(holder_key, state.values.get(holder_key))
-                transaction.compare(position_key, stored)
-                transaction.put(holder_key, holder, lease=self._lease)
-                position = replace(state.positions[number], offset=state.offsets[number])
-                partition = Partition(number, holder, position, stored, was_mine=state.holders[number] is not None)
+                for key in (self._keys.holder(number), self._keys.position(number)):
+                    transaction.compare(key, state.values.get(key))
+                transaction.put(self._keys.holder(number), holder, lease=self._lease)
+                partition = _partition(state, number, holder)
                 positions[partition] = partition.current()
             if not (yield from self._apply(transaction, positions)):
                 return False
@@ -281,6 +296,17 @@ class Member:
         yield from self._store({partition: partition.released() for partition in partitions}, release=True)
         for partition in partitions:
             self._held.pop(partition.number, None)
+
+    def _release_all(self, lease: Any) -> Steps[None]:
+        """Release all that the store lists under this lease, so that no record is suspected of killing its member."""
+        state = yield from admin.read_state(self._keys)
+        if self._state is None or not state.belongs_to(self._settings.stream_id):
+            return
+        self._adopt(state)
+        for number, holder in enumerate(state.holders):
+            if holder == lease.id and number not in self._held:
+                self._held[number] = _partition(state, number, state.values[self._keys.holder(number)])
+        yield from self._release(list(self._held.values()))
 
     def leave(self, error: BaseException | None) -> Steps[None]:
         """Give up all partitions. `error` ended the consumer's work; it may count against the outstanding batch.
@@ -294,9 +320,8 @@ class Member:
                     delivery.error = delivery.error or error
                     if _is_failure(delivery.error):
                         yield from self._settle()
-                    elif self._holds(delivery.partition):  # on its own, since a commit may have moved it
-                        yield from self._release([delivery.partition])
-                yield from self._release(list(self._held.values()))
+                if lease is not None:
+                    yield from self._release_all(lease)
         finally:
             self._outstanding = self._state = None
             self._forget(self._held.values())
@@ -452,6 +477,13 @@ class Member:
             if self._holds(partition):
                 del self._held[partition.number]
         self._refresh_at = -math.inf
+
+
+def _partition(state: GroupState, number: int, holder: bytes) -> Partition:
+    """Make the holder's view of a partition that is free, or already its own."""
+    position = replace(state.positions[number], offset=state.offsets[number])
+    stored = state.values.get(state.keys.position(number))
+    return Partition(number, holder, position, stored, was_mine=state.holders[number] is not None)
 
 
 def _reason(error: BaseException) -> str:
