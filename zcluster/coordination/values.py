@@ -52,6 +52,8 @@ def _dump(kind: type[_Pickler | _NamingPickler], value: object, without: type | 
 
 
 def load(data: bytes, given: type | None = None) -> Any:
+    if pickle.STACK_GLOBAL not in data:  # no class is named, so the faster plain loader will do
+        return pickle.loads(data)
     return _Unpickler(data, given).load()
 
 

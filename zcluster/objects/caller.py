@@ -4,8 +4,8 @@
     a read:    fetch, which confirms the stream's end  -->  apply the records up to there  -->  run the method
 
 One lock guards the copy, and is not held while a call waits for its append or its fetch. Whichever thread applies a
-record leaves its outcome for the thread that made the call. This program's own records are applied from memory, so a
-program that is the only writer never has to read them back.
+record leaves its outcome for the thread that made the call. The answer to an append includes the few records
+that the copy has missed, so a write normally takes one request.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from __future__ import annotations
 import copy
 import itertools
 import threading
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Callable, Iterable
+from typing import Any
 
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import is_outage
-from zcluster.errors import Closed, Compacted, Error, Timeout, Unknown
+from zcluster.errors import Closed, Compacted, Error, Unknown
 from zcluster.objects import versions
 from zcluster.objects.definition import Definition
 from zcluster.objects.fold import Fold, Outcome
@@ -29,8 +29,6 @@ from zcluster.transport import liveness
 
 SNAPSHOT_COST_MIN = 256 << 10
 """A snapshot is due when the records since the last one cost this much, and about as much as the state."""
-NEIGHBOUR_WAIT_S: Final = 0.002
-"""How long a thread waits for the earlier appends of other threads, whose answers may save it a fetch."""
 
 
 class Caller:
@@ -43,20 +41,17 @@ class Caller:
         self._reset()
 
     def _reset(self) -> None:
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
         self._fold: Fold | None = None
         self._ids = itertools.count(random_number() >> 1)
         self._outcomes: dict[int, Outcome | None] = {}  # of the calls that threads wait for, by id
-        self._appending: set[int] = set()
-        self._appended: dict[int, bytes] = {}  # this program's records that wait for earlier ones, by offset
-        self._is_fetching = False
         self._forks = liveness.forks
 
     def open(self) -> int:
         """Load the copy if needed, and return the id of the object's stream."""
         if self._forks != liveness.forks:
             self._reset()
-        with self._changed:
+        with self._lock:
             self._copy()
             assert self._head is not None
             return self._head.stream_id
@@ -75,107 +70,88 @@ class Caller:
         """Return `look(state)` for a state that includes every call that ended before this one began."""
         stream_id = self.open()
         end = None
-        while end is None:
-            with self._changed:
-                start = self._copy().progress.offset
-            end = self._fetch(stream_id, start)
         while True:
-            self._advance(stream_id, end)
-            with self._changed:
-                if (fold := self._copy()).progress.offset >= end:  # another thread may have torn the copy
-                    outcome = fold.read(name, look)
-                    break
-        return outcome.result()
+            with self._lock:
+                fold = self._copy()
+                start = fold.progress.offset
+                if end is not None and start >= end:
+                    return fold.read(name, look).result()
+            page_end = self._fetch(stream_id, start, is_there=end is not None)
+            end = page_end if end is None else end
 
     def write(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Append a call, and return its result or raise its exception."""
         arguments = dump_arguments(method, args, kwargs)
         stream_id = self.open()
+        if self._is_stuck():
+            self.catch_up()  # raises the reason again, before this call is stored
         call_id = next(self._ids)
         try:
-            with self._changed:
+            with self._lock:
                 fold = self._copy()
                 fold.rehearse(method, arguments)
+                known = fold.progress.offset
                 record = encode_record(Call(self.definition.version, call_id, method, arguments, fold.unpublished))
                 self._outcomes[call_id] = None
-                self._appending.add(call_id)
-            offset = self.storage.append(record, stream_id)
-            outcome = self._await_outcome(stream_id, call_id, offset, record)
+            offset, missed = self.storage.append(record, stream_id, known)
+            records = [*((earlier.offset, earlier.value) for earlier in missed), (offset, record)]
+            outcome = self._await_outcome(stream_id, call_id, records)
         finally:
-            with self._changed:
-                self._appending.discard(call_id)
-                self._outcomes.pop(call_id, None)
+            self._outcomes.pop(call_id, None)
         self._maybe_snapshot(outcome.costs)
         return outcome.result()
 
-    def _await_outcome(self, stream_id: int, call_id: int, offset: int, record: bytes) -> Outcome:
-        stored = f"the call was stored in object {self.storage.name!r} at offset {offset}"
+    def _await_outcome(self, stream_id: int, call_id: int, records: list[tuple[int, bytes]]) -> Outcome:
+        """Apply the stream up to a call that has been appended. `records` ends with the call's own."""
+        offset, _ = records[-1]
         try:
-            with self._changed:
-                self._appending.discard(call_id)
-                self._appended[offset] = record
-                self._changed.notify_all()
-                if self._copy().progress.offset < offset:
-                    self._changed.wait_for(lambda: min(self._appending, default=call_id) >= call_id, NEIGHBOUR_WAIT_S)
-            self._advance(stream_id, offset + 1)
+            while (start := self._apply(records)) <= offset:
+                self._fetch(stream_id, start, is_there=True)
         except Error as error:
-            if self._outcomes[call_id] is None:
+            if self._outcomes[call_id] is None:  # otherwise the error concerns a later record
                 if is_outage(error) or isinstance(error, Closed):
-                    raise Unknown(f"{stored}, but its result is unknown; do not repeat it. {error}") from error
+                    raise self._unknown(offset, str(error)) from error
+                if self._is_stuck():
+                    error.add_note(f"The call itself is stored at offset {offset}, and counts once this is resolved.")
                 raise
-        finally:
-            self._appended.pop(offset, None)
         if (outcome := self._outcomes[call_id]) is None:
-            raise Unknown(f"{stored} and was applied, but a snapshot has overtaken it, so its result is unknown")
+            raise self._unknown(offset, "a snapshot has overtaken it")
         return outcome
 
+    def _is_stuck(self) -> bool:
+        return (fold := self._fold) is not None and fold.is_stuck
+
+    def _unknown(self, offset: int, reason: str) -> Unknown:
+        return Unknown(
+            f"the call is stored in object {self.storage.name!r} at offset {offset}, so do not repeat it; but its "
+            f"result is unknown: {reason}"
+        )
+
     # -- catching up --------------------------------------------------------------------------------------------------
-    def _advance(self, stream_id: int, end: int) -> None:
-        """Apply all records below `end`, which the stream is known to have. One thread at a time fetches them."""
-        while True:
-            is_mine = False
-            try:
-                with self._changed:
-                    while not self._apply_own(end):
-                        if not self._is_fetching:
-                            start = self._copy().progress.offset
-                            is_mine = self._is_fetching = True
-                            break
-                        if not self._changed.wait(self.storage.timeout):
-                            raise Timeout(f"the records of object {self.storage.name!r} did not arrive in time")
-                if not is_mine:
-                    return
-                self._fetch(stream_id, start, is_there=True)
-            finally:
-                if is_mine:
-                    with self._changed:
-                        self._is_fetching = False
-                        self._changed.notify_all()
+    def catch_up(self) -> None:
+        self.read("", lambda state: None)
 
-    def _apply_own(self, end: int) -> bool:
-        """Apply this program's own records below `end` as far as they follow on. Return whether `end` is reached."""
-        fold = self._copy()
-        while fold.progress.offset < end and (record := self._appended.get(fold.progress.offset)) is not None:
-            fold.apply(record, self._outcomes)
-        return fold.progress.offset >= end
+    def _apply(self, records: Iterable[tuple[int, bytes]]) -> int:
+        """Apply those of these offsets and records that follow on, and return the copy's offset."""
+        with self._lock:
+            fold = self._copy()
+            for offset, record in records:
+                if offset == fold.progress.offset:
+                    fold.apply(record, self._outcomes)
+            return self._copy().progress.offset  # raises if an Upgrade has stopped the copy
 
-    def _fetch(self, stream_id: int, start: int, *, is_there: bool = False) -> int | None:
+    def _fetch(self, stream_id: int, start: int, *, is_there: bool) -> int | None:
         """Apply one page of records, and return the stream's end. Return None if a snapshot took their place."""
         try:
             page = self.storage.fetch(start, stream_id, is_there=is_there)
         except Compacted:
-            with self._changed:
+            with self._lock:
                 if self._copy().progress.offset == start:
                     self._fold = None
                     if self._copy().progress.offset <= start:
                         raise self.storage.deleted() from None
             return None
-        with self._changed:
-            fold = self._copy()
-            for record in page.records:
-                if record.offset == fold.progress.offset:
-                    fold.apply(record.value, self._outcomes)
-            self._copy()  # raises if an Upgrade has stopped the copy
+        self._apply((record.offset, record.value) for record in page.records)
         return page.end
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
@@ -197,7 +173,7 @@ class Caller:
 
     def snapshot(self) -> None:
         """Store a snapshot that covers every call that has ended."""
-        self.read("snapshot", lambda state: None)
+        self.catch_up()
         while not self._store(self._current_head()):
             pass
 
@@ -209,7 +185,7 @@ class Caller:
 
     def _store(self, old: Head) -> bool:
         """Replace the snapshot `old`, unless it is ahead of this copy. Return False if another program was faster."""
-        with self._changed:
+        with self._lock:
             fold = self._copy()
             progress = copy.copy(fold.progress)
             if old.version > self.definition.version or old.progress.offset > progress.offset:

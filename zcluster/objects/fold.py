@@ -61,6 +61,7 @@ class Fold:
     Attributes:
         version: Only calls of this version count. It is lower than the definition's during an upgrade.
         superseded_by: The version of the Upgrade record at which this copy has stopped, or 0.
+        is_stuck: The next record cannot be applied.
         is_torn: A method was interrupted, or changed the state in a read. The copy must be loaded again.
         unpublished: The latest check, until a record has carried it.
     """
@@ -72,7 +73,7 @@ class Fold:
         self.state = state
         self.progress = copy.copy(progress)
         self.superseded_by = 0
-        self.is_torn = False
+        self.is_stuck = self.is_torn = False
         self.unpublished: Check | None = None
         self._checks: dict[int, _OwnCheck] = {}
         self._methods: set[str] = set()
@@ -92,10 +93,11 @@ class Fold:
             self.superseded_by = entry.version
             return
         if isinstance(entry, Call) and entry.version == self.version:
+            self.is_stuck = True
             if entry.check is not None:
                 self._compare(entry.check)
             method, args, kwargs = self._prepare(entry)
-            self.is_torn = True
+            self.is_stuck, self.is_torn = False, True
             self._methods.add(entry.method)
             outcome = _invoke(method, args, kwargs)
             if entry.id in waiting:

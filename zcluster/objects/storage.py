@@ -24,7 +24,7 @@ from zcluster.objects.definition import Definition, attributes
 from zcluster.objects.formats import Head, Progress, dump_state
 from zcluster.streams.arguments import checked_name
 from zcluster.streams.handle import StreamClient
-from zcluster.streams.records import NewRecords, Page
+from zcluster.streams.records import Page, Record
 
 T = TypeVar("T")
 CHUNK_BYTES: Final = 256 << 10
@@ -53,7 +53,8 @@ class Storage:
         return run(None, steps)
 
     # -- records ------------------------------------------------------------------------------------------------------
-    def append(self, record: bytes, stream_id: int) -> int:
+    def append(self, record: bytes, stream_id: int, known: int) -> tuple[int, list[Record]]:
+        """Append a record. Return its offset, and perhaps the records from offset `known` up to it."""
         backend = self.client.stream_backend
         if len(record) > backend.record_bytes_max:
             raise TooLarge(
@@ -61,7 +62,7 @@ class Storage:
                 f"{backend.record_bytes_max} (record_bytes_max); split it into several calls"
             )
         try:
-            return self._run(backend.append(self._stream, NewRecords(None, [record]), None, self.timeout, stream_id))[0]
+            return self._run(backend.append_after(self._stream, record, stream_id, known, self.timeout))
         except Conflict:
             raise self.deleted() from None
 

@@ -124,7 +124,7 @@ def _upgrade(storage: Storage, definition: Definition, snapshot: Snapshot) -> No
         _replay(storage, old, head.stream_id)
         if not old.superseded_by:
             storage.dump(_migrated(old, definition))  # a migration that fails must leave the old version working
-            storage.append(encode_record(Upgrade(definition.version)), head.stream_id)
+            storage.append(encode_record(Upgrade(definition.version)), head.stream_id, old.progress.offset)
             _replay(storage, old, head.stream_id)
     except Compacted:
         if storage.head() == head:

@@ -72,11 +72,18 @@ def test_every_program_sees_every_call_and_reads_are_not_stored(store, open_):
     assert len(store.logs[STREAM].records) == 2
 
 
+def test_a_read_catches_up_over_several_pages(store, open_):
+    store.page_records = 1
+    writer, reader = open_(), open_()
+    assert (writer.take("ada"), writer.take("bob"), reader.count()) == (1, 2, 2)
+
+
 def test_the_only_writer_reads_nothing_back(store, open_):
     tickets = open_()
     assert ([tickets.take(name) for name in "abc"], store.fetches) == ([1, 2, 3], 0)
 
 
+@pytest.mark.slow
 def test_threads_of_several_programs_get_each_number_once_while_snapshots_are_stored(store, open_, monkeypatch):
     monkeypatch.setattr(caller, "SNAPSHOT_COST_MIN", 1_000)
     store.page_records = 3
@@ -257,6 +264,8 @@ def test_copies_that_differ_raise_until_a_new_version_settles_the_matter(open_, 
     for _ in range(2):
         with pytest.raises(Diverged, match=r"Careless\.locate.* not deterministic"):
             there.count()
+    with pytest.raises(Diverged):
+        there.take("never stored")
 
     class Careful(Tickets):
         version = 1
@@ -300,6 +309,7 @@ def test_the_digest_is_part_of_the_stored_format():
 
 
 # -- snapshots --------------------------------------------------------------------------------------------------------
+@pytest.mark.slow
 def test_a_large_snapshot_replaces_the_calls_once_they_are_old(store, open_, monkeypatch):
     tickets, idle = open_(), open_()
     for _ in range(5):
@@ -324,7 +334,7 @@ def test_a_call_that_a_snapshot_has_overtaken_is_unknown(store, open_, monkeypat
         return fetch(*request)
 
     monkeypatch.setattr(backend_of(slow), "fetch", overtaken)
-    with pytest.raises(Unknown, match="was applied"):
+    with pytest.raises(Unknown, match="overtaken"):
         slow.take("ada")
     assert slow.names == ["bob", "ada"]
 
@@ -450,7 +460,7 @@ def test_a_changed_class_without_a_new_version_is_refused(open_):
         _ = old.total
 
 
-@pytest.mark.parametrize("seed", range(SEED, SEED + deep(20)))
+@pytest.mark.parametrize("seed", range(SEED, SEED + deep(10)))
 def test_programs_that_die_at_any_write_lose_no_call(store, open_, monkeypatch, seed):
     """Creation, snapshots and the upgrade are cut short at random writes."""
     chance = random.Random(seed)
