@@ -197,6 +197,23 @@ def test_until_consumed_keeps_what_any_group_has_not_read(client):
     asyncio.run(main())
 
 
+@zcluster.job(name="ship")
+def ship(order: int) -> None: ...
+
+
+def test_a_job_is_enqueued_only_with_the_commit(client):
+    client.stream("shipped").append(b"")
+    jobs = client.jobs
+    with client.stream("shipped").group("g") as group:
+        batch = group.next()
+        with pytest.raises(ValueError), batch.transaction() as step:
+            jobs.options(id="failed", transaction=step).enqueue(ship, 1)
+            raise ValueError
+        with batch.transaction() as step:
+            jobs.options(id="committed", transaction=step).enqueue(ship, 1)
+    assert ([job.id for job in jobs.list("waiting")], group.lag()) == (["committed"], 0)
+
+
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_forked_child_is_a_member_of_its_own(client):
     stream = client.stream("forked")

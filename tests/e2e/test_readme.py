@@ -41,6 +41,7 @@ TYPED = {
     **programs("docs/store.md"),
     **programs("docs/coordination.md"),
     **programs("docs/streams.md"),
+    **programs("docs/consumer-groups.md"),
 }
 PROGRAMS = {
     **TYPED,

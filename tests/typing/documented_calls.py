@@ -24,6 +24,7 @@ from zcluster.coordination import (
     ReadWriteLock,
     Semaphore,
 )
+from zcluster.streams import Record
 from zcluster.testing import ClusterUnderTest
 
 
@@ -209,3 +210,32 @@ async def executors(client: zcluster.Client) -> None:
         pool.submit(square, "3")  # rejected
         pool.map(square, ["3"])  # rejected
         pool.options(retry=1)  # rejected
+
+
+async def groups(client: zcluster.Client) -> None:
+    with client.stream("orders").group("billing", partitions=4, dead_letters="dead") as group:
+        for batch in group:
+            assert_type(batch[0], Record)
+            with batch.transaction() as step:
+                step.increment("billed", len(batch))
+        group.seek("middle")  # rejected
+    async with client.aio.stream("orders").group("billing") as member:
+        async for records in member:
+            await records.commit()
+        assert_type(await member.lag(), int)
+
+
+class Tickets:
+    def take(self, name: str) -> int:
+        return len(name)
+
+    @zcluster.objects.reads
+    def names(self) -> list[str]:
+        return []
+
+
+def replicated_objects(client: zcluster.Client) -> None:
+    tickets = zcluster.objects.Replicated(client, "tickets", Tickets)
+    assert_type(tickets.take("ada"), int)
+    assert_type(tickets.names(), list[str])
+    tickets.take(1)  # rejected

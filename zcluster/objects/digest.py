@@ -66,7 +66,7 @@ class Walk:
         if kind is list or kind is tuple:
             return self._combine(kind.__name__, value)
         if isinstance(value, set | frozenset):
-            return self._combine(kind.__name__ if kind is not self._unnamed else "", value, ordered=False)
+            return self._combine("set", _members(value), ordered=False)
         if kind in ATOMS:
             return self._combine("atom", [value])
         if isinstance(value, type | FunctionType | BuiltinFunctionType):
@@ -86,6 +86,12 @@ class Walk:
             items = sorted(marshal.dumps(item, _MARSHAL_VERSION) for item in items)
         data = marshal.dumps((tag, items), _MARSHAL_VERSION)
         return Digest(blake2b(data, digest_size=8).digest(), min(weight + len(data) // 16, _WEIGHT_MAX))
+
+
+def _members(members: set[Any] | frozenset[Any]) -> Iterable[Any]:
+    """Replace objects that hash by their address with their class: through cycles, their order would count."""
+    by_address = {kind for kind in set(map(type, members)) - ATOMS if kind.__hash__ is object.__hash__}
+    return [type(member) if type(member) in by_address else member for member in members] if by_address else members
 
 
 def _parts(value: object) -> list[Any]:

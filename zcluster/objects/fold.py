@@ -163,10 +163,10 @@ class Fold:
 
     def _diverged(self, offset: int, methods: list[str]) -> Diverged:
         cls = self.definition.name
-        suspects = ", ".join(f"{cls}.{method}" for method in methods) or f"a @reads method of {cls}"
+        suspects = " or ".join(f"{cls}.{method}" for method in methods) or f"a @reads method of {cls}"
         return Diverged(
-            f"the copies of object {self.name!r} differ after the same {offset} records. Either {suspects} is not "
-            f"deterministic, or programs run different code under version {self.version}. {RULES}. To go on, "
+            f"the copies of object {self.name!r} differ after the same {offset} records. Probably {suspects} is "
+            f"not deterministic, or programs run different code as version {self.version}. {RULES}. To go on, "
             "correct the class, raise its `version`, and name the old class as its `previous_class`"
         )
 

@@ -97,6 +97,12 @@ def test_lag_counts_records_and_not_the_distance_to_the_slowest_partition(orders
         assert (group.lag(), group.info().offset) == (7, 0)
 
 
+def test_the_partition_of_a_key_is_part_of_the_stored_format(client):
+    client.stream("keyed").append(b"", key="äda")
+    with client.stream("keyed").group("billing", partitions=251) as group:
+        assert group.next().partition == 247
+
+
 def test_one_busy_key_needs_no_records_in_the_other_partitions(client, store):
     stream = client.stream("skewed")
     with stream.group("billing", partitions=4) as group:

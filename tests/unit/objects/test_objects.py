@@ -302,6 +302,19 @@ def test_the_digest_ignores_sharing_and_the_order_of_sets_but_not_that_of_dicts(
     assert len({digest_of(value).checksum for value in values}) == len(values)
 
 
+def test_a_graph_has_one_digest_wherever_its_nodes_lie():
+    class Node:
+        pass
+
+    def graph():
+        nodes = [Node() for _ in range(8)]
+        for number, node in enumerate(nodes):
+            node.number, node.neighbours = number, set(nodes) - {node}
+        return nodes
+
+    assert len(set(map(digest_of, [graph() for _ in range(10)]))) == 1
+
+
 def test_the_digest_is_part_of_the_stored_format():
     tickets = Tickets()
     tickets.names = [1, 2.5, "ü", b"", None, {"a": {1, 2}}, (True,)]
