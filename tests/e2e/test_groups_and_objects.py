@@ -19,8 +19,10 @@ import pytest
 import zcluster
 from tests.depth import SEED, deep
 from tests.polling import until
+from zcluster.coordination.steps import run
 from zcluster.objects import Replicated
-from zcluster.streams.groups.member import REFRESH_S
+from zcluster.streams.groups.admin import read_state
+from zcluster.streams.groups.layout import Keys
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +33,7 @@ CONSUMER = """
 import os, sys, zcluster
 with zcluster.connect(sys.argv[1]) as client:
     name = sys.argv[2]
-    with client.stream(name).group("g", partitions=4, batch_size=5, ttl=1, attempts=int(sys.argv[3]),
+    with client.stream(name).group("g", partitions=4, batch_size=5, ttl=2, attempts=int(sys.argv[3]),
                                    dead_letters=name + "/dead") as group:
         for batch in group:
             try:
@@ -163,13 +165,12 @@ def test_a_member_that_was_paused_and_replaced_cannot_commit(cluster, client):
 @pytest.mark.deep(keep=["2"])
 @pytest.mark.parametrize("leases", [2, 10])
 def test_a_batch_may_take_many_leases_while_other_members_come_and_go(client, leases):
-    stream, ttl = client.stream(f"slow-{leases}"), 1.5
+    stream, ttl = client.stream(f"slow-{leases}"), 2
     with stream.group("g", partitions=2, ttl=ttl) as slow, stream.group("g") as other:
-        for _ in range(2):  # the first takes both partitions, the second asks, and so on
+        while len(set(run(client.kv, read_state(Keys(stream.name, "g"))).holders) - {None}) < 2:
             for member in (slow, other):
                 with pytest.raises(zcluster.Timeout):
-                    member.next(0)
-            time.sleep(REFRESH_S)
+                    member.next(0.1)
         stream.append_all([b"", b""])
         batch, ends_at = slow.next(WATCHDOG_S), time.monotonic() + leases * ttl
         while time.monotonic() < ends_at:

@@ -90,7 +90,8 @@ class Walk:
 
 def _members(members: set[Any] | frozenset[Any]) -> Iterable[Any]:
     """Replace objects that hash by their address with their class: through cycles, their order would count."""
-    by_address = {kind for kind in set(map(type, members)) - ATOMS if kind.__hash__ is object.__hash__}
+    kinds: set[Any] = set(map(type, members)) - ATOMS
+    by_address = {kind for kind in kinds if kind.__hash__ is object.__hash__}
     return [type(member) if type(member) in by_address else member for member in members] if by_address else members
 
 
