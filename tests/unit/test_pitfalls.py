@@ -20,7 +20,7 @@ def marked(path: Path) -> list[str]:
         return []
     tests = [
         node
-        for node in ast.walk(ast.parse(text))
+        for node in ast.parse(text).body
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_")
     ]
     return [
@@ -37,9 +37,13 @@ def headed(path: Path) -> list[str]:
 
 
 SCRIPTS = {path: headed(path) for path in sorted((TESTS / "scripts").glob("*/*.txt"))}
-SHOWN = {mistake for path in TESTS.rglob("test_*.py") for mistake in marked(path)} | {
-    mistake for mistakes in SCRIPTS.values() for mistake in mistakes
-}
+
+
+@pytest.fixture(scope="module")
+def shown() -> set[str]:
+    """Mistakes that a test or a script shows."""
+    lists = [*map(marked, TESTS.rglob("test_*.py")), *SCRIPTS.values()]
+    return {mistake for mistakes in lists for mistake in mistakes}
 
 
 def test_the_page_is_read_as_it_is_meant() -> None:
@@ -47,12 +51,12 @@ def test_the_page_is_read_as_it_is_meant() -> None:
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_mistake_is_shown(mistake: str) -> None:
-    assert mistake in SHOWN
+def test_mistake_is_shown(mistake: str, shown: set[str]) -> None:
+    assert mistake in shown
 
 
-def test_every_marker_names_a_mistake_of_the_page() -> None:
-    assert sorted(SHOWN - set(MISTAKES)) == []
+def test_every_marker_names_a_mistake_of_the_page(shown: set[str]) -> None:
+    assert sorted(shown - set(MISTAKES)) == []
 
 
 def test_every_script_of_a_mistake_names_it() -> None:

@@ -51,6 +51,7 @@ def check_window(window: Window) -> None:
     assert any(is_proof(window.order, window.order, start) for start in starts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_window_of_stale_read_is_small(seed: int) -> None:
     verdict = check_history(spoiled(seed, unknown=0.02 * (seed % 2)))

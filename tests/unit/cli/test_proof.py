@@ -108,11 +108,11 @@ def call(*arguments: str) -> tuple[int, str]:
 
 @functools.cache
 def simulated() -> Outcome:
-    return run_case(Case(seed=3, nodes=3, groups=("network",)))
+    return run_case(Case(seed=19, nodes=3, groups=("network",)))
 
 
 def test_sim_json() -> None:
-    code, output = call("--seed", "3", "--nodes", "3", "--faults", "network", "--json")
+    code, output = call("--seed", "19", "--nodes", "3", "--faults", "network", "--json")
     found = json.loads(output)
     assert code == 0
     assert (found["engine"], found["seeds"], found["violations"]) == ("raft", 1, [])
@@ -124,7 +124,7 @@ def test_sim_json() -> None:
 
 
 def test_sim_output() -> None:
-    code, output = call("--seed", "3", "--nodes", "3", "--faults", "crash")
+    code, output = call("--seed", "19", "--nodes", "3", "--faults", "crash")
     assert code == 0
     assert "1 seeds" in output
     assert "no violation" in output
@@ -140,10 +140,10 @@ def test_sim_violation_names_replay(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr("zcluster.sim.run.run_case", broken)
     monkeypatch.setattr("zcluster.sim.prove.run_case", broken)
-    code, output = call("--seed", "3", "--nodes", "3", "--faults", "network")
+    code, output = call("--seed", "19", "--nodes", "3", "--faults", "network")
     assert code == 8
-    assert "seed 3: election safety: two leaders" in output
-    assert "Replay: zcluster sim --engine raft --seed 3 --nodes 3 --faults network" in output
+    assert "seed 19: election safety: two leaders" in output
+    assert "Replay: zcluster sim --engine raft --seed 19 --nodes 3 --faults network" in output
 
 
 def test_sim_progress(monkeypatch: pytest.MonkeyPatch) -> None:

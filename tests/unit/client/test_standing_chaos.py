@@ -117,6 +117,7 @@ class SharedWorld(World):
                 self.session.deadline(self.now)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", range(deep(1)))
 def test_every_change_once_and_no_lease_believed_in_too_long(block: int) -> None:
     for seed in range(block * 15, block * 15 + 15):

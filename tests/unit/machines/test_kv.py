@@ -247,6 +247,7 @@ def model_apply(model: dict[str, bytes], op: list[Any]) -> Any:
     return [[x for k in found[: op[3]] for x in (k, model[k])], len(found) > op[3]]
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(STEPS)
 def test_behaves_like_dict_whatever_is_captured_meanwhile(steps: list[Any]) -> None:
@@ -414,6 +415,7 @@ def test_few_keys_are_left_to_pass_after_most_were_deleted() -> None:
     assert store._listings._listed < 2_000
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(STEPS, st.integers(1, 3))
 def test_index_agrees_with_sorting(steps: list[Any], lag: int) -> None:

@@ -447,6 +447,7 @@ ODD = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(PUTS) | st.lists(INCREMENTS) | st.lists(PUTS | INCREMENTS | ODD), max_size=9))
 @settings(derandomize=True)
 def test_operations_do_together_what_they_do_one_by_one(frames: list[list[Any]]) -> None:

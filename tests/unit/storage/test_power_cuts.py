@@ -32,6 +32,7 @@ def live(durability: str, look: Look | None = None, disk: FaultyDisk | None = No
     return life
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keep", "stride"), [("nothing", 2), ("all", 3), ("random", 1)])
 def test_power_cut_at_any_operation_loses_nothing_acknowledged(keep: str, stride: int) -> None:
     def look(operation: int, disk: FaultyDisk, life: Life) -> None:

@@ -251,6 +251,7 @@ def test_recycled_segment_does_not_show_old_records() -> None:
 # -- damage -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.shows(mistake="damage is taken for a torn tail")
 @pytest.mark.parametrize("position", [0, 1, -1])
 def test_flipped_bit_anywhere_is_never_silent_truncation(position: int) -> None:

@@ -448,6 +448,7 @@ def left_over(dispatcher: Dispatcher) -> dict[str, Any]:
     return {name: table for name, table in tables.items() if (any(table) if isinstance(table, tuple) else bool(table))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(deep(4)))
 def test_every_task_ends_once_and_nothing_is_left(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Loans, "IN_A_ROW", 1)

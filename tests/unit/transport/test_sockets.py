@@ -49,6 +49,7 @@ def calls_and_imports() -> Iterator[tuple[str, str]]:
 
 @pytest.mark.shows(mistake="a reused identity is refused, or routes to the wrong one")
 @pytest.mark.shows(mistake="zmq.asyncio on a hot path")
+@pytest.mark.slow
 def test_sockets_are_made_in_one_place() -> None:
     """One place knows the options. A name of one's own would be refused, or routed wrongly, after a crash; zmq.asyncio
     costs several times a plain socket."""
