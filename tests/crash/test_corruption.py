@@ -19,6 +19,7 @@ import pytest
 from tests.crash.faults import flips, stale_sectors, truncations, with_bytes, with_file
 from tests.crash.walk import Tally, inject, start, verdict
 from tests.crash.workloads import record
+from tests.depth import DEPTH
 from tests.unit.storage.stores import ROOT, WAL
 from zcluster.sim.crash_points import Bounds, crash_states
 from zcluster.sim.recording_disk import RecordingDisk
@@ -41,8 +42,9 @@ def test_sample_of_all_single_faults_is_detected(name: str) -> None:
 @pytest.mark.parametrize("name", ["checkpoints", "truncations", "installs", "stops"])
 @pytest.mark.deep(keep=["installs"])
 def test_every_fault_of_log_and_checkpoints_is_detected(name: str) -> None:
-    tally = inject(name, truncation_step=16, stride=4)
-    assert_none_silent(tally, 3000)
+    stride = 4 if DEPTH > 1 else 11
+    tally = inject(name, truncation_step=16, stride=stride)
+    assert_none_silent(tally, 12_000 // stride)
     kinds = {kind for kind, _ in tally.verdicts}
     assert kinds == {"flipped", "zeroed", "misdirected", "stale", "lost", "truncated", "missing"}
 

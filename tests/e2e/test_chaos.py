@@ -67,6 +67,7 @@ def test_every_default_fault_leaves_the_history_linearizable_and_the_users_data_
         assert client.kv.list("") == {"mine": b"precious"}
     assert call("check", str(tmp_path / "h.jsonl"))[0] == 0
     assert named.status()["state"] == "healthy"
+    assert_events_tell_each_fault(named.events(), found["faults"])
 
 
 def test_the_same_seed_gives_the_same_schedule(named: Cluster) -> None:
@@ -171,16 +172,13 @@ def test_what_is_not_as_it_should_be_is_told_even_if_the_run_fails(named: Cluste
     assert (failed["reason"], failed["problems"]) == ("out of patience", heard)
 
 
-def test_the_event_file_tells_each_fault_with_what_it_cost(named: Cluster) -> None:
-    code, found = call("chaos", "--every", "2s", "--for", "6s", "--seed", "3", RATE, "--faults", "kill,pause,partition")
-    assert code == 0
-    events = named.events()
-    assert [e["text"] for e in events if e["event"] == "chaos_fault"] == [f["text"] for f in found["faults"]]
+def assert_events_tell_each_fault(events: list[dict[str, Any]], faults: list[dict[str, Any]]) -> None:
+    assert [e["text"] for e in events if e["event"] == "chaos_fault"] == [f["text"] for f in faults]
     measured = [e["without_write_ms"] for e in events if e["event"] == "chaos_measured"]
-    assert measured == [pytest.approx(f["without_write_ms"], abs=0.1) for f in found["faults"]]
+    assert measured == [pytest.approx(f["without_write_ms"], abs=0.1) for f in faults]
     (begins,), (ended,) = ([e for e in events if e["event"] == name] for name in ("chaos", "chaos_ended"))
-    assert (begins["seed"], begins["faults"]) == (3, 3)
-    assert (ended["faults"], ended["verdict"]) == (3, "linearizable")
+    assert (begins["seed"], begins["faults"]) == (3, 8)
+    assert (ended["faults"], ended["verdict"]) == (8, "linearizable")
 
 
 def is_in(cluster: Cluster, state: str) -> bool:

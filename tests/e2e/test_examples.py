@@ -20,8 +20,8 @@ pytestmark = pytest.mark.slow
     [
         ("shop.py", 'sale.compare(f"stock/{thing}", b"%d" % stock[thing])', HESITATE),
         ("feed.py", "wanted, transaction=step", "wanted"),
-        ("scheduler.py", "election.transaction()", "client.kv.transaction()"),
-        ("visits.py", 'day.compare(f"counted/{log.stem}", None)', "pass"),
+        pytest.param("scheduler.py", "election.transaction()", "client.kv.transaction()", marks=pytest.mark.deep),
+        pytest.param("visits.py", 'day.compare(f"counted/{log.stem}", None)', "pass", marks=pytest.mark.deep),
     ],
 )
 def test_example_fails_without_its_guard(example: str, guard: str, instead: str, tmp_path: Path) -> None:

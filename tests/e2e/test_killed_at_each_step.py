@@ -6,13 +6,13 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 import zcluster
+from tests.e2e.cli.commands import COMMAND, in_process
 from tests.e2e.dying import Dying
 from tests.e2e.supervisor.test_scale import assert_settled
 from zcluster.admin import lifecycle
@@ -20,7 +20,6 @@ from zcluster.admin.cluster import Cluster
 from zcluster.config import load_spec
 
 pytestmark = pytest.mark.slow
-COMMAND = [sys.executable, "-P", "-m", "zcluster"]
 KEYS = 20
 
 
@@ -49,8 +48,12 @@ def assert_empty(home: Path) -> None:
 
 
 def z(*arguments: str, codes: tuple[int, ...] = (0,)) -> subprocess.CompletedProcess[str]:
-    done = subprocess.run([*COMMAND, *arguments], capture_output=True, text=True, check=False, timeout=180)
-    assert done.returncode in codes, f"{arguments}: {done.returncode}\n{done.stdout}\n{done.stderr}"
+    """Run a command that is not meant to die."""
+    return checked(in_process(*arguments), codes)
+
+
+def checked(done: subprocess.CompletedProcess[str], codes: tuple[int, ...]) -> subprocess.CompletedProcess[str]:
+    assert done.returncode in codes, f"{done.args}: {done.returncode}\n{done.stdout}\n{done.stderr}"
     assert "Traceback" not in done.stderr, done.stderr
     return done
 
@@ -58,7 +61,8 @@ def z(*arguments: str, codes: tuple[int, ...] = (0,)) -> subprocess.CompletedPro
 def cut_off(dying: Dying, step: int, *arguments: str) -> bool:
     """Run a command that dies at this step. Returns: whether it did so."""
     dying.order("command", step)
-    done = z(*arguments, codes=(0, -9))
+    done = subprocess.run([*COMMAND, *arguments], capture_output=True, text=True, check=False, timeout=180)
+    checked(done, (0, -9))
     assert dying.died("command") == (done.returncode == -9)
     return done.returncode == -9
 

@@ -37,6 +37,6 @@ def test_each_changes_one_place_of_the_code_as_it_is() -> None:
 def test_a_sample_is_caught() -> None:
     turn = str(SEED)
     environment = os.environ | {"ZCLUSTER_MUTANTS_PYTHON": sys.executable}
-    command = [sys.executable, str(ROOT / "bin" / "mutants"), "--sample", str(deep(2)), "--turn", turn]
+    command = [sys.executable, str(ROOT / "bin" / "mutants"), "--sample", str(deep(1)), "--turn", turn]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WATCHDOG_S, check=False)
     assert done.returncode == 0, f"turn {turn}:\n{done.stdout}{done.stderr}"

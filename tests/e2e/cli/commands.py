@@ -24,12 +24,16 @@ IN_PROCESS = {
 }
 
 
+def in_process(*arguments: str) -> subprocess.CompletedProcess[str]:
+    result = CliRunner().invoke(root, arguments, catch_exceptions=False)
+    return subprocess.CompletedProcess(arguments, result.exit_code, result.stdout, result.stderr)
+
+
 def z(*arguments: str, code: int = 0, **options: Any) -> subprocess.CompletedProcess[str]:
     """Run one command, which must exit with `code`."""
     verb = next((argument for argument in arguments if argument in VERBS), None)
     if verb in IN_PROCESS and not options:
-        result = CliRunner().invoke(root, arguments, catch_exceptions=False)
-        done = subprocess.CompletedProcess(arguments, result.exit_code, result.stdout, result.stderr)
+        done = in_process(*arguments)
     else:
         done = subprocess.run(
             [*COMMAND, *arguments], capture_output=True, text=True, check=False, timeout=WATCHDOG_S, **options

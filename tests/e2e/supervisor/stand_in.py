@@ -7,6 +7,7 @@ to die with at the start; `orders/<name>.stubborn` makes SIGTERM go unheard, `.l
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import signal
@@ -16,6 +17,7 @@ import time
 from pathlib import Path
 
 if sys.argv[1] != "worker":  # a worker needs nothing of these, and starts three times as fast
+    gc.disable()  # the imports are a tenth faster without it
     import zmq
 
     from zcluster import wire

@@ -143,7 +143,7 @@ class Change:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-@pytest.mark.deep(keep=["raft"])
+@pytest.mark.deep  # test_scale.py kills each kind of victim at a fixed step
 def test_random_changes_with_kills(engine: str, tmp_path: Path) -> None:
     draw = random.Random(f"{SEED}/{engine}")
     took: list[tuple[float, str]] = []
