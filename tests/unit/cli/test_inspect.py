@@ -58,7 +58,7 @@ def inspected(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[str
     """Names that were asked for."""
     asked: list[str] = []
 
-    def inspect(found: FakeCluster, name: str) -> dict[str, Any]:
+    def inspect(found: FakeCluster, name: str, progress: object) -> dict[str, Any]:
         asked.append(name)
         return INSPECTED
 
