@@ -14,6 +14,7 @@ import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from decimal import Decimal
 from functools import lru_cache
 from pathlib import PurePath
 from types import SimpleNamespace
@@ -94,7 +95,7 @@ def _difference(value: Any, copy: Any) -> str:
         return "a datetime loses its time zone. Convert it with astimezone(datetime.UTC)"
     parts, copied_parts = _parts(value), _parts(copy)
     if parts is None or copied_parts is None:
-        is_same = value == copy or repr(value) == repr(copy)  # NaN is not equal to itself
+        is_same = value == copy or (isinstance(value, Decimal) and value.is_nan() and copy.is_nan())
         return "" if is_same else f"{value!r:.80} becomes {copy!r:.80}"
     if len(parts) != len(copied_parts):
         return f"a {kind.__name__} loses some of its items"

@@ -184,6 +184,21 @@ def test_job_runners_with_different_functions_share_a_queue() -> None:
     assert world.jobs["missing"].attempt == 0
 
 
+def test_two_job_runners_cannot_both_take_a_key() -> None:
+    world = World({"f": function(), "g": function()})
+    first, second = world.add_runner(functions={"f": function()}), world.add_runner()
+    world.settle()
+    world.enqueue("newer", "f", key="k")
+    first.read_watch()
+    prepared = first.prepare()
+    world.now -= SECOND  # made earlier, in a transaction that is committed late
+    world.enqueue("older", "g", key="k")
+    second.turn()
+    first.commit(*prepared)
+    world.settle()
+    assert world.running == ["older"]
+
+
 def test_a_key_is_held_through_back_off_and_freed_by_failure() -> None:
     world = started(f=function(retries=1, backoff=SECOND))
     world.enqueue("first", key="k")

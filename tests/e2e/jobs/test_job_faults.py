@@ -1,0 +1,270 @@
+"""Jobs while their processes, job runners and nodes are killed or paused. Job runners are processes here."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from tests.depth import SEED
+from tests.e2e.jobs import shop
+from tests.e2e.jobs.shop import notes
+from tests.polling import Polling, until
+from zcluster.admin.cluster import ProcessHandle
+from zcluster.system.process import find_processes
+from zcluster.tasks.running import read_record
+
+ROOT = Path(__file__).parents[3]
+WAIT_S = 120
+RUNNER = """
+import sys, zcluster, zcluster.jobs.loop
+zcluster.jobs.loop.LEASE_S = float(sys.argv[2])
+zcluster.connect(sys.argv[1]).jobs.run("tests.e2e.jobs.shop").wait()
+"""
+
+pytestmark = pytest.mark.slow
+
+
+class Runners:
+    """The job runner processes of one test. Their lease is long by default, so only proof can replace them."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._processes: list[subprocess.Popen[bytes]] = []
+
+    def start(self, lease_s: float = 600) -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-c", RUNNER, str(self._directory), str(lease_s)]
+        self._processes.append(subprocess.Popen(command, cwd=ROOT))
+        return self._processes[-1]
+
+    def kill(self) -> None:
+        while self._processes:
+            process = self._processes.pop()
+            assert process.poll() in (None, -signal.SIGKILL), "a job runner has ended by itself"
+            process.kill()
+            process.wait()
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[zcluster.LocalCluster]:
+    with zcluster.LocalCluster(nodes=3, workers=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster: zcluster.LocalCluster) -> Iterator[zcluster.Client]:
+    with cluster.connect() as client:
+        client.kv.delete_prefix("zcluster/job")
+        yield client
+
+
+@pytest.fixture
+def runners(cluster: zcluster.LocalCluster, client: zcluster.Client) -> Iterator[Runners]:
+    runners = Runners(cluster.directory)
+    yield runners
+    runners.kill()
+
+
+def wait_for_note(place: Path, text: str) -> None:
+    until(lambda: text in notes(place), WAIT_S)
+
+
+def test_a_job_runs_again_after_its_process_its_worker_and_its_job_runner(cluster, client, runners, tmp_path) -> None:
+    """The job holds a key throughout, and newer jobs replace each other behind it."""
+    first = runners.start()
+    job = client.jobs.options(key="k").enqueue(shop.hold, tmp_path, "first", "k")
+    wait_for_note(tmp_path, "first 1")
+    replacing = client.jobs.options(key="k", replace=True)
+    replaced, last = replacing.enqueue(shop.hold, tmp_path, "a", "k"), replacing.enqueue(shop.hold, tmp_path, "b", "k")
+    runners.start()
+
+    os.kill(int((tmp_path / "first.pid").read_text()), signal.SIGKILL)
+    wait_for_note(tmp_path, "first 2")
+    for worker in cluster.workers:
+        cluster.kill(worker.name)
+    until(lambda: len(notes(tmp_path)) >= 3 and notes(tmp_path)[-1] == f"first {job.info().attempt}")
+    attempt = job.info().attempt
+    first.kill()
+    wait_for_note(tmp_path, f"first {attempt + 1}")
+
+    (tmp_path / "go").touch()
+    assert (job.result(WAIT_S), last.result(WAIT_S), replaced.info().state) == (attempt + 1, 1, "cancelled")
+    assert [note for note in notes(tmp_path) if not note.startswith("first")] == ["b 1"]
+
+
+def test_a_job_without_rerun_starts_at_most_once(client: zcluster.Client, tmp_path: Path) -> None:
+    with client.jobs.run(shop):
+        killed = client.jobs.enqueue(shop.once, tmp_path)
+        until(lambda: notes(tmp_path))
+        os.kill(int(notes(tmp_path)[0]), signal.SIGKILL)
+        assert "rerun=False" in killed.wait(WAIT_S).error
+        stopped, other = client.jobs.enqueue(shop.once, tmp_path), client.jobs.enqueue(shop.hold, tmp_path)
+        until(lambda: len(notes(tmp_path)) == 3)
+    assert (stopped.info().state, other.info().state) == ("waiting", "waiting")
+    (tmp_path / "go").touch()
+    with client.jobs.run(shop):
+        assert ("rerun=False" in stopped.wait(WAIT_S).error, other.result(WAIT_S)) == (True, 2)
+        assert len(notes(tmp_path)) == 4
+        assert killed.retry()
+        assert killed.result(WAIT_S) is None
+
+
+def test_a_job_that_holds_the_interpreter_for_many_leases_runs_once(client, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("zcluster.jobs.loop.LEASE_S", 0.4)
+    with client.jobs.run(shop):
+        assert client.jobs.enqueue(shop.hog, tmp_path, 2).wait(WAIT_S).attempt == 1
+    assert notes(tmp_path) == ["hog"]
+
+
+def test_the_steps_of_a_paused_job_runners_run_are_refused(client, runners: Runners, tmp_path: Path) -> None:
+    paused = runners.start(lease_s=1)
+    job = client.jobs.enqueue(shop.fenced, tmp_path)
+    wait_for_note(tmp_path, "begun 1")
+    paused.send_signal(signal.SIGSTOP)
+    with client.jobs.run(shop):
+        wait_for_note(tmp_path, "begun 2")
+        (tmp_path / "go 1").touch()
+        wait_for_note(tmp_path, "refused 1")
+        paused.send_signal(signal.SIGCONT)
+        (tmp_path / "go 2").touch()
+        assert job.result(WAIT_S) == 2
+    assert client.jobs.enqueue(shop.echo, "resumed").result(WAIT_S) == "resumed"
+
+
+@pytest.mark.deep(keep=["2"])
+@pytest.mark.parametrize("seconds", [2, 60])
+def test_work_goes_on_after_a_time_without_a_majority(cluster, client, runners, tmp_path: Path, seconds: int) -> None:
+    runners.start(lease_s=1 if seconds < 10 else 10)
+    stepping, ending = client.jobs.enqueue(shop.fenced, tmp_path), client.jobs.enqueue(shop.hold, tmp_path)
+    until(lambda: len(notes(tmp_path)) == 2, WAIT_S)
+    replicas = [node.pid for node in list(cluster.nodes.values())[:2]]
+    try:
+        for pid in replicas:
+            os.kill(pid, signal.SIGSTOP)
+        for name in ("go", "go 1"):
+            (tmp_path / name).touch()
+        time.sleep(seconds)
+    finally:
+        for pid in replicas:
+            os.kill(pid, signal.SIGCONT)
+    assert (stepping.result(WAIT_S), ending.result(WAIT_S), len(notes(tmp_path))) == (1, 1, 2)
+    assert client.jobs.enqueue(shop.echo, "on").result(WAIT_S) == "on"
+
+
+def test_a_draining_job_runner_finishes_its_jobs_while_the_next_one_starts_others(client, tmp_path: Path) -> None:
+    with client.jobs.run(shop) as old:
+        long = client.jobs.enqueue(shop.hold, tmp_path)
+        wait_for_note(tmp_path, "hold 1")
+        with client.jobs.run(shop):
+            old.drain()
+            assert client.jobs.enqueue(shop.echo, 1).result(WAIT_S) == 1
+            assert (long.info().runner, old.wait(0)) == (old.id, False)
+            (tmp_path / "go").touch()
+            assert (long.result(WAIT_S), old.wait(WAIT_S)) == (1, True)
+
+
+def test_limits_hold_across_a_restart_and_hold_up_no_other_function(tmp_path: Path) -> None:
+    with zcluster.LocalCluster(nodes=1, workers=8) as cluster, cluster.connect() as client:
+        runners = Runners(cluster.directory)
+        try:
+            jobs = client.jobs.enqueue_many(shop.limited, [(tmp_path,)] * 6)
+            jobs += client.jobs.enqueue_many(shop.rated, [(tmp_path,)] * 25)
+            runners.start()
+            assert client.jobs.enqueue(shop.echo, 1).result(WAIT_S) == 1
+            until(lambda: notes(tmp_path).count("limited") == 2 and len(notes(tmp_path)) >= 10, WAIT_S)
+            runners.kill()
+            runners.start()
+            until(lambda: notes(tmp_path).count("limited") >= 4, WAIT_S)
+            (tmp_path / "go").touch()
+            assert {job.wait(WAIT_S).state for job in jobs} == {"done"}
+        finally:
+            runners.kill()
+    assert "overlap limited" not in notes(tmp_path)
+    starts = sorted(float(note.split()[1]) for note in notes(tmp_path) if note.startswith("rated"))
+    # A job reads the clock a moment after its start, and an overloaded machine stretches that moment.
+    assert min(later - earlier for earlier, later in zip(starts, starts[10:], strict=False)) > 0.9
+
+
+def test_a_full_store_refuses_new_jobs_and_runs_the_stored_ones() -> None:
+    with zcluster.LocalCluster(nodes=1, workers=1, quota_bytes=1 << 20) as cluster, cluster.connect() as client:
+        with client.jobs.run(shop.echo) as runner:
+            client.jobs.options(key="first").enqueue(shop.echo).result(WAIT_S)
+            jobs = client.jobs.options(delay=3600)
+            with pytest.raises(zcluster.LimitReached, match=r"the first [\d,]+ of 2,000 jobs were enqueued") as caught:
+                jobs.enqueue_many("elsewhere:filler", [(bytes(900),)] * 2000)
+            stored = len(client.jobs.list("waiting"))
+            assert f"first {stored:,} of" in str(caught.value)
+            enqueued = []
+            with pytest.raises(zcluster.LimitReached, match="quota"):  # noqa: PT012
+                while True:
+                    enqueued.append(jobs.enqueue(shop.echo, len(enqueued)))
+            runner.skip_delays()
+            assert [job.result(WAIT_S) for job in enqueued] == list(range(len(enqueued)))
+
+
+def kill_task_runner(directory: Path, worker: ProcessHandle) -> None:
+    record = read_record(directory / "run", worker.name, worker.pid)
+    if record is not None:
+        with closing(record), suppress(ProcessLookupError):
+            if pid := record.runner():
+                os.kill(pid, signal.SIGKILL)
+
+
+def kill_everything(directory: Path) -> None:
+    for number in (signal.SIGSTOP, signal.SIGKILL):  # stop them first, so that none can react
+        for pid, _ in find_processes(directory):
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+
+@pytest.mark.deep(keep=["400"])
+@pytest.mark.parametrize("count", [400, 10_000])
+def test_no_job_is_lost_or_overlaps_under_random_kills(tmp_path: Path, count: int) -> None:
+    chooser, directory = random.Random(SEED), tmp_path / "data"
+    faults = ["process", "worker", "job runner", "leader", "router", "everything"] * (1 if count < 1000 else 4)
+    chooser.shuffle(faults)
+    cluster, runners = zcluster.LocalCluster(data_dir=directory, attempts_max=20), Runners(directory)
+    client = cluster.connect()
+    try:
+        client.jobs.enqueue_many(shop.count, [(tmp_path, number, 10 / count) for number in range(count)])
+        runners.start()
+        for number, fault in enumerate(faults, 1):
+            goal = max(client.kv.count("counted/", timeout=WAIT_S) + 1, number * count // (len(faults) + 3))
+            polling = Polling(WAIT_S)
+            while client.kv.count("counted/", timeout=WAIT_S) < min(goal, count):
+                polling.pause(f"no progress before the kill of the {fault}")
+            if fault == "everything":
+                kill_everything(directory)
+                runners.kill()
+                client.close()
+                cluster.close()
+                cluster = zcluster.LocalCluster(data_dir=directory, attempts_max=20)
+                client = cluster.connect()
+                runners.start()
+            elif fault == "job runner":
+                runners.kill()
+                runners.start()
+            elif fault == "leader":
+                cluster.start(*cluster.kill("leader"))
+            elif fault == "process":
+                kill_task_runner(directory, chooser.choice(cluster.workers))
+            else:
+                process = chooser.choice(cluster.workers if fault == "worker" else cluster.routers)
+                os.kill(process.pid, signal.SIGKILL)
+        until(lambda: client.jobs.queues()[0].counts["done"] == count, WAIT_S)
+        assert sorted(info.result for info in client.jobs.describe()) == list(range(count))
+        assert list(client.kv.list("counted/").values()) == [b"1"] * count
+        assert notes(tmp_path) == []
+    finally:
+        runners.kill()
+        client.close()
+        cluster.close()
