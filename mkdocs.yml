@@ -14,6 +14,7 @@ nav: # in the order of docs/README.md
       - docs/consumer-groups.md
       - docs/objects.md
       - docs/tasks.md
+      - docs/jobs.md
       - docs/command-line.md
       - docs/faults.md
       - docs/testing.md
@@ -33,6 +34,7 @@ nav: # in the order of docs/README.md
       - Python API: # written by bin/docs
           - reference/clusters-and-clients.md
           - reference/store.md
+          - reference/jobs.md
           - reference/streams.md
           - reference/coordination.md
           - reference/testing.md

@@ -42,6 +42,7 @@ TYPED = {
     **programs("docs/coordination.md"),
     **programs("docs/streams.md"),
     **programs("docs/consumer-groups.md"),
+    **programs("docs/jobs.md"),
 }
 PROGRAMS = {
     **TYPED,

@@ -71,10 +71,10 @@ def make_task(target: Target) -> Callable[[str, bytes], bytes]:
 
 def execute(fields: tuple[Any, ...], job_id: str, claim: bytes) -> bytes:
     """Run a job, and return its outcome for `decode_report`. `fields` are those of a Target."""
-    return records.encode(_executor(fields).run(job_id, claim))
+    return records.encode(_job_task(fields).run(job_id, claim))
 
 
-class Executor:
+class JobTask:
     """Runs the jobs of one Target in this process. Raises: whatever keeps it from finding the function."""
 
     def __init__(self, target: Target) -> None:
@@ -169,8 +169,8 @@ class Executor:
 
 
 @lru_cache(maxsize=1024)
-def _executor(fields: tuple[Any, ...]) -> Executor:
-    return Executor(Target(*fields))
+def _job_task(fields: tuple[Any, ...]) -> JobTask:
+    return JobTask(Target(*fields))
 
 
 @cache

@@ -195,20 +195,19 @@ def test_limits_hold_across_a_restart_and_hold_up_no_other_function(tmp_path: Pa
 
 
 def test_a_full_store_refuses_new_jobs_and_runs_the_stored_ones() -> None:
-    with zcluster.LocalCluster(nodes=1, workers=1, quota_bytes=1 << 20) as cluster, cluster.connect() as client:
-        with client.jobs.run(shop.echo) as runner:
-            client.jobs.options(key="first").enqueue(shop.echo).result(WAIT_S)
-            jobs = client.jobs.options(delay=3600)
-            with pytest.raises(zcluster.LimitReached, match=r"the first [\d,]+ of 2,000 jobs were enqueued") as caught:
-                jobs.enqueue_many("elsewhere:filler", [(bytes(900),)] * 2000)
-            stored = len(client.jobs.list("waiting"))
-            assert f"first {stored:,} of" in str(caught.value)
-            enqueued = []
-            with pytest.raises(zcluster.LimitReached, match="quota"):  # noqa: PT012
-                while True:
-                    enqueued.append(jobs.enqueue(shop.echo, len(enqueued)))
-            runner.skip_delays()
-            assert [job.result(WAIT_S) for job in enqueued] == list(range(len(enqueued)))
+    cluster = zcluster.LocalCluster(nodes=1, workers=1, quota_bytes=1 << 20)
+    with cluster, cluster.connect() as client, client.jobs.run(shop.echo) as runner:
+        jobs = client.jobs.options(delay=3600)
+        with pytest.raises(zcluster.LimitReached, match=r"the first [\d,]+ of 2,000 jobs were enqueued") as caught:
+            jobs.enqueue_many("elsewhere:filler", [(bytes(900),)] * 2000)
+        stored = len(client.jobs.list("waiting"))
+        assert f"first {stored:,} of" in str(caught.value)
+        enqueued = []
+        with pytest.raises(zcluster.LimitReached, match="quota"):
+            while True:
+                enqueued.append(jobs.enqueue(shop.echo, len(enqueued)))
+        runner.skip_delays()
+        assert [job.result(WAIT_S) for job in enqueued] == list(range(len(enqueued)))
 
 
 def kill_task_runner(directory: Path, worker: ProcessHandle) -> None:

@@ -128,7 +128,7 @@ def test_plain_values_from_another_program_are_converted() -> None:
 
 
 def test_the_error_names_the_argument() -> None:
-    with pytest.raises(WrongType, match="missing a required .*'colour'"):
+    with pytest.raises(WrongType, match=r"missing a required .*'colour'"):
         Signature(pack).encode_arguments([Box(1)], {})
     with pytest.raises(WrongType, match="argument 'box' of pack does not match"):
         Signature(pack).encode_arguments([1], {"colour": Colour.RED})
