@@ -49,7 +49,10 @@ class Answer(NamedTuple):
 
 
 class _NoCheckers:
-    """Takes any call and any attribute."""
+    """Takes any call and any attribute, and contains everything."""
+
+    def __contains__(self, item: object) -> bool:
+        return True
 
     def __getattr__(self, name: str) -> _NoCheckers:
         return self
@@ -80,6 +83,8 @@ class StreamCluster:
         self.answers: dict[int, Answer] = {}
         self.end = 0
         self._requests = self._session = 0
+        for node in self.cluster.nodes.values():
+            node.damaged_files = checkers  # tests damage files by hand
         for replica, disk in disks.items():
             self.cluster.nodes[replica].disk = disk
 

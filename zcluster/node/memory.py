@@ -13,8 +13,8 @@ from zcluster.cgroups import cgroup_directories
 REPLICA_BYTES: Final = 160 << 20
 """Memory that a busy replica needs whatever it stores: the interpreter, buffers, the history, a short log."""
 COPIES: Final = 6
-"""A replica whose large values are overwritten at full speed takes four times its data: the log since the last
-checkpoint, and both log and new values while the next one is written. The rest is a reserve, and for workers."""
+"""A replica whose large values are overwritten at full speed takes twice its data: a checkpoint that is being
+written holds the old values. The rest is a reserve, and for workers."""
 QUOTA_BYTES_MIN: Final = 8 << 20
 _LIMIT_FILES: Final = ("memory.max", "memory.high", "memory.limit_in_bytes")  # the last one in version 1
 

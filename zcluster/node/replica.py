@@ -496,7 +496,7 @@ class Replica:
         if ready is not None:
             self.now = now
             self._take_ready(ready, None, None)
-        return ready is not None or (bool(self._committed) and now >= self._apply_at and not self.unwritten.is_full)
+        return ready is not None or (bool(self._committed) and now >= self._apply_at and not self._awaits_files())
 
     def peer_lost(self, replica: ReplicaId, incarnation: int, now: Nanoseconds) -> None:
         self.core.peer_lost(replica, incarnation, now)
@@ -586,7 +586,7 @@ class Replica:
     def next_deadline(self) -> Nanoseconds:
         if self._reads.deferred:
             return 0
-        apply_at = self._apply_at if self._committed and not self.unwritten.is_full else NEVER
+        apply_at = self._apply_at if self._committed and not self._awaits_files() else NEVER
         due = min(self.core.next_deadline(), self.checkpoints.due, apply_at)
         if self.core.is_leader:
             due = min(due, self.digests.next_deadline(self.applied_total), self._handover.next_deadline(self.core))
@@ -644,6 +644,8 @@ class Replica:
         for duty in self.duties:
             if duty.holds_writes:
                 return False
+        if self.unwritten.is_behind and self.unwritten.failure is None:  # else go on until clients are told why
+            return False
         if self._proposals.window_full(self.core.term, self.applied.index):
             return False
         frames, waiting = self._backlog.take()
@@ -751,10 +753,14 @@ class Replica:
         self.checkpoints.replaced()
         self._checkpoint_complete(meta)
 
+    def _awaits_files(self) -> bool:
+        """Return whether applying must wait until more files are written (see `UNWRITTEN_BYTES_MAX`)."""
+        return self.unwritten.is_behind and (self.unwritten.is_full or not self.core.is_leader)
+
     def _apply(self) -> None:
         """Apply committed entries up to this turn's budget, so that replaying a long log delays no heartbeat."""
         self._apply_at = 0
-        if self.unwritten.is_full:
+        if self._awaits_files():
             return
         apply, take_proposal = self.applied.apply, self._proposals.take
         while self._committed and self._apply_room > 0:

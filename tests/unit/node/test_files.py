@@ -14,7 +14,7 @@ from zcluster import wire
 from zcluster.errors import Corrupt, DamagedBackup
 from zcluster.node.backup import SeedState, from_backup, manifest_of, open_for_backup, rebuild, seed_nodes
 from zcluster.node.files.checks import SCRUB_EVERY
-from zcluster.node.files.local import FREE_BYTES_MIN
+from zcluster.node.files.local import FREE_BYTES_MIN, LocalFiles
 from zcluster.node.snapshots import Checkpoints
 from zcluster.storage.backup_file import open_backup, stream_backup, write_backup
 from zcluster.storage.checkpoint import list_checkpoints
@@ -91,6 +91,18 @@ def test_full_disk_pauses_writes_deletes_nothing_and_serves_reads(monkeypatch: p
     assert cluster.read() == range(30)
 
 
+def test_slow_disk_makes_writes_wait_and_refuses_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = filled(nodes=1, records=4)
+    unwritten = cluster.life(1).replica.unwritten
+    unwritten.bytes_max = 3000
+    write = LocalFiles.write
+    monkeypatch.setattr(LocalFiles, "write", lambda *arguments: cluster.world.after(500 * MS, write, *arguments))
+    for _ in range(20):
+        cluster.append(1)
+        assert len(unwritten.parts) <= 2
+    assert cluster.read() == range(24)
+
+
 def test_follower_that_cannot_write_stops_applying_and_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = filled(records=4)
     follower = cluster.followers[0]
@@ -101,7 +113,7 @@ def test_follower_that_cannot_write_stops_applying_and_catches_up(monkeypatch: p
         for _ in range(10):
             cluster.append(4)
             cluster.sleep(600)
-        assert len(unwritten.parts) == 2
+        assert len(unwritten.parts) == 1
     cluster.settle()
 
 

@@ -13,7 +13,11 @@ from zcluster.node.requests import Waiter
 from zcluster.owned_files import NewFile, OwnedFile, ReadAt
 
 UNWRITTEN_BYTES_MAX: Final = 32 << 20
-"""While more than this waits to be written, the replica applies nothing and refuses writes."""
+"""While more than this waits to be written, the replica applies nothing and refuses writes.
+
+From half of it on, a leader lets new writes wait, and a follower leaves committed entries in its log. So clients are
+refused only if the disk fails, or if the entries that were already under way are large.
+"""
 
 
 class FileRead(NamedTuple):
@@ -34,7 +38,7 @@ class UnwrittenFiles:
 
     Attributes:
         parts: The content of each.
-        is_full: Whether they exceed `bytes_max`.
+        is_behind, is_full: Whether they exceed half of `bytes_max`, and all of it.
         failure: The reason why the last write failed, until one succeeds.
     """
 
@@ -42,7 +46,7 @@ class UnwrittenFiles:
         self.bytes_max = bytes_max
         self.parts: dict[OwnedFile, Sequence[bytes]] = {}
         self.size_bytes = 0
-        self.is_full = False
+        self.is_behind = self.is_full = False
         self.failure: str | None = None
 
     def add(self, created: Iterable[NewFile]) -> None:
@@ -64,4 +68,5 @@ class UnwrittenFiles:
 
     def _count(self, size_bytes: int) -> None:
         self.size_bytes += size_bytes
+        self.is_behind = 2 * self.size_bytes > self.bytes_max
         self.is_full = self.size_bytes > self.bytes_max
