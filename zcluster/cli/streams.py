@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 import click
 
 from zcluster import overview
-from zcluster.cli.app import INTERRUPTED, App, close_when_unread, json_line, pass_app
+from zcluster.cli.app import INTERRUPTED, VERSION, App, close_when_unread, json_line, pass_app
 from zcluster.cli.arguments import DURATION, parse_duration, parse_moment, parse_size
 from zcluster.cli.data import line_text, not_found, timeout_option, value_bytes, value_fields, value_text
 from zcluster.cli.main import LITERAL, VerbGroup
@@ -330,7 +330,8 @@ def _print_records(app: App, records: Iterator[Record], meta: bool) -> None:
 
 def _json_record(record: Record) -> str:
     time_text = record.time.isoformat(timespec="milliseconds")
-    return json_line({"offset": record.offset, "time": time_text, "key": record.key, **value_fields(record.value)})
+    fields = {"version": VERSION, "offset": record.offset, "time": time_text, "key": record.key}
+    return json_line(fields | value_fields(record.value))
 
 
 def _meta_record(record: Record) -> str:
