@@ -37,8 +37,8 @@ class OwnQueue:
         self.command("up")
         self._directory = next(home.rglob("cluster.json")).parent
         self.client = zcluster.connect(self._directory)
-        if not deployed:  # each node has a worker, so a task occupies the third
-            self._third_worker = self.client.submit(time.sleep, 3600)
+        # Each node has a worker, so a task occupies the third.
+        self._occupation = None if deployed else self.client.submit(time.sleep, 3600)
 
     def command(self, *words: str) -> None:
         command = [sys.executable, "-m", "zcluster", "--quiet", *words]
@@ -78,6 +78,8 @@ class OwnQueue:
         if self._runner is not None:
             self._runner.kill()
             self._runner.wait()
+        if self._occupation is not None:
+            self._occupation.cancel(running=True)
         self.client.close()
         self.kill_everything()  # a clean stop would wait for the jobs
         self.command("down", "--purge", "--yes")

@@ -3,7 +3,7 @@
 pytest loads this file on every start, for every project in an environment that has zcluster. It therefore imports only
 pytest, and has no effect on tests that do not use it.
 
-Fixtures: `zcluster_cluster`, `zcluster_shared`. Markers: `zcluster`, `zcluster_allow_existing`.
+Fixtures: `zcluster_cluster`, `zcluster_shared`, `zcluster_jobs`. Markers: `zcluster`, `zcluster_allow_existing`.
 """
 
 from __future__ import annotations
@@ -21,14 +21,17 @@ if TYPE_CHECKING:
 
     from zcluster.testing.cluster import ClusterUnderTest
     from zcluster.testing.fixtures import SharedCluster
+    from zcluster.testing.jobs import JobsUnderTest
 
 MARKER = "zcluster"
 ALLOW_MARKER = "zcluster_allow_existing"
-FIXTURES = frozenset({"zcluster_cluster", "zcluster_shared"})
+FIXTURES = frozenset({"zcluster_cluster", "zcluster_shared", "zcluster_jobs"})
 BEGAN_NS = time.time_ns()
 """Clusters created before this time are the developer's own."""
 CLUSTERS: dict[str, list[ClusterUnderTest]] = {}
 """The clusters of each test, by its node id. (Old versions of pytest have no stash.)"""
+JOBS: dict[str, JobsUnderTest] = {}
+"""The `zcluster_jobs` of each test, by its node id."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -94,9 +97,21 @@ def zcluster_shared(request: pytest.FixtureRequest, _zcluster_session: SharedClu
         yield cluster
 
 
+@pytest.fixture
+def zcluster_jobs(request: pytest.FixtureRequest) -> Iterator[JobsUnderTest]:
+    """Runs jobs until the test ends: on `zcluster_cluster` if the test uses that, and otherwise on `zcluster_shared`."""
+    from zcluster.testing.jobs import JobsUnderTest
+
+    own = "zcluster_cluster" in request.fixturenames
+    cluster = request.getfixturevalue("zcluster_cluster" if own else "zcluster_shared")
+    JOBS[request.node.nodeid] = JobsUnderTest(cluster, request.module)
+    yield JOBS[request.node.nodeid]
+    JOBS.pop(request.node.nodeid).close()
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Add the events and logs of its clusters to a failed test's report."""
+    """Add the events and logs of its clusters, and its unfinished jobs, to a failed test's report."""
     outcome = yield
     clusters = CLUSTERS.get(item.nodeid)
     if clusters:
@@ -106,3 +121,5 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
 
             for cluster in clusters:
                 report.sections += sections(cluster)
+            if item.nodeid in JOBS:
+                report.sections.append(("zcluster: jobs", JOBS[item.nodeid].report()))
