@@ -177,7 +177,8 @@ def main() -> None:
         "idle": Experiment(scenario.idle, SYSTEMS),
         "kills": Experiment(scenario.kills, (OWN, HUEY, CELERY), once=True),
     }
-    known = facts(peers=queues.versions() if with_peers else "", rounds=rounds, seconds=scenario.seconds)
+    peers = queues.versions() if with_peers else ""
+    known = facts(peers=peers, rounds=rounds, seconds=scenario.seconds, waiting=scenario.waiting)
     say_header("Durable jobs", known, FAIRNESS)
     measured = scorecard.run(experiments, arguments.only, arguments.systems, rounds)
     scorecard.say_results(measured, TARGETS)

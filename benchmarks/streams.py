@@ -23,7 +23,6 @@ from functools import partial
 from pathlib import Path
 
 import scorecard
-import zcluster.objects
 from common import facts, median, say_header, write
 from peers import nats, redis
 from scorecard import Experiment, Figures, Target, rate
@@ -31,6 +30,7 @@ from store_load import GETS, LARGE_PUTS, MEMORY, MEMORY_BOUND, PUTS, peak_memory
 from stream_systems import BATCH, STREAM, connected, started
 
 import zcluster
+import zcluster.objects
 
 SMALL, LARGE = os.urandom(256), os.urandom(64 << 10)
 LARGE_BATCH = 16
@@ -210,7 +210,7 @@ def main() -> None:
     parser = scorecard.parser_for("Streams, replicated objects and memory.", names, compared)
     parser.add_argument("--baseline", type=Path, metavar="CHECKOUT", help="compare puts and gets to another zcluster")
     arguments = parser.parse_args()
-    rounds, seconds = (1, 0.5) if arguments.quick else (arguments.rounds, arguments.seconds)
+    rounds, seconds, stored_mib = (1, 0.5, 32) if arguments.quick else (arguments.rounds, arguments.seconds, 2048)
     baseline = arguments.baseline and arguments.baseline.resolve()
     if baseline and not (baseline / "zcluster").is_dir():
         parser.error(f"{baseline} is not a checkout of zcluster")
@@ -220,13 +220,13 @@ def main() -> None:
         "small": Experiment(partial(on_fresh_system, small_records, seconds), compared),
         "large": Experiment(partial(on_fresh_system, large_records, seconds), compared),
         "delay": Experiment(partial(on_fresh_system, delay, seconds / 2), compared),
-        "stored": Experiment(partial(stored, 32 << 20 if arguments.quick else 2 << 30), ["zcluster"], once=True),
+        "stored": Experiment(partial(stored, stored_mib << 20), ["zcluster"], once=True),
         "objects": Experiment(partial(objects, seconds), ["zcluster"]),
         "memory": Experiment(partial(store, "large", 5 * seconds, baseline), ["zcluster", "baseline"], once=True),
         "store": Experiment(partial(store, "small", seconds / 2, baseline), ["zcluster", "baseline"]),
     }
     peers = [peer.version() for name, peer in (("Redis", redis), ("JetStream", nats)) if name in arguments.systems]
-    known = facts(peers=", ".join(peers), rounds=rounds, seconds=seconds)
+    known = facts(peers=", ".join(peers), rounds=rounds, seconds=seconds, stored_mib=stored_mib)
     say_header("Streams and replicated objects", known, FAIRNESS)
     systems = [*arguments.systems, *(["baseline"] if baseline else [])]
     measured = scorecard.run(experiments, arguments.only, systems, rounds)
