@@ -433,16 +433,23 @@ class AsyncClient:
         self._kv = self._tasks = None
 
 
-def connect(name: str | os.PathLike[str] | None = None, *, kv: str | os.PathLike[str] | None = None) -> Client:
-    """Return a client of a running cluster, or of Dask, Ray or etcd.
+def connect(
+    name: str | os.PathLike[str] | None = None, *, kv: str | os.PathLike[str] | None = None, streams: str | None = None
+) -> Client:
+    """Return a client of a running cluster, or of Dask, Ray, etcd or NATS.
 
     Args:
         name: a cluster's name, the path of its directory, or an adapter address such as "dask://host:8786" (see
             docs/adapters.md). Inside a task the default is the task's own cluster. Elsewhere it is $ZCLUSTER_NAME,
             which takes the same forms, or else "default".
         kv: with a Dask or Ray address, the key-value store to use: an etcd address or a cluster's name.
+        streams: the address of NATS JetStream, which then holds the streams, such as "nats://host:4222".
     Raises: NotRunning (no such cluster, or stopped), InvalidInput (bad name), LimitReached (no descriptors left).
     """
+    if streams is not None:
+        from zcluster.adapters.nats.client import connect_with_streams
+
+        return connect_with_streams(streams, lambda: connect(name, kv=kv))
     address = os.environ.get(NAME_VARIABLE) if name is None and not os.environ.get(DIRECTORY_VARIABLE) else name
     if isinstance(address, str) and "://" in address:
         from zcluster.adapters.client import connect_adapter

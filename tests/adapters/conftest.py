@@ -12,15 +12,19 @@ import pytest
 
 import zcluster
 from tests.adapters.etcd_nodes import ETCD, EtcdNodes
+from tests.adapters.nats_servers import NATS, NatsServers
 
-PACKAGES = {"zcluster": "zmq", "dask": "distributed", "ray": "ray", "etcd": "grpc"}
+PACKAGES = {"zcluster": "zmq", "dask": "distributed", "ray": "ray", "etcd": "grpc", "nats": "nats"}
+SERVERS = {"etcd": ETCD, "nats": NATS}
 
 
 def missing(backend: str) -> str | None:
     """Return what must be installed for a backend, or None if it is complete."""
     if importlib.util.find_spec(PACKAGES[backend]) is None:
         return f"{backend} is not installed: bin/test --adapters"
-    return "etcd-server is not installed: bin/test --adapters" if backend == "etcd" and ETCD is None else None
+    if backend in SERVERS and SERVERS[backend] is None:
+        return f"{backend}-server is not installed: bin/test --adapters"
+    return None
 
 
 @pytest.fixture(scope="module")
@@ -31,15 +35,22 @@ def connect(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str]
 
         def client_of(backend: str) -> zcluster.Client:
             if backend not in clients:
-                if reason := missing(backend):
+                if reason := missing(backend.removesuffix("+etcd")):
                     pytest.skip(reason)
-                clients[backend] = stack.enter_context(start(backend, tmp_path_factory.mktemp(backend), stack))
+                clients[backend] = stack.enter_context(
+                    start(backend, tmp_path_factory.mktemp("nodes"), stack, client_of)
+                )
             return clients[backend]
 
         yield client_of
 
 
-def start(backend: str, directory: Path, stack: ExitStack) -> zcluster.Client:
+def start(backend: str, directory: Path, stack: ExitStack, client_of: Callable[[str], Any]) -> zcluster.Client:
+    if backend.endswith("+etcd"):
+        pool = client_of(backend.removesuffix("+etcd")).pool.backend.address
+        return zcluster.connect(pool, kv=client_of("etcd").address)
+    if backend == "nats":
+        return zcluster.connect(client_of("etcd").address, streams=stack.enter_context(NatsServers(directory)).address)
     if backend == "zcluster":
         return stack.enter_context(zcluster.LocalCluster(nodes=1, workers=2)).connect()
     if backend == "etcd":

@@ -27,7 +27,10 @@ from zcluster.coordination import AsyncLock, Dict, Election, Lock, ReadWriteLock
 Check = Callable[[Any], None]
 STORES = ("zcluster", "etcd")
 POOLS = ("zcluster", "dask", "ray")
-TITLES = {"zcluster": "zcluster", "dask": "Dask", "ray": "Ray", "etcd": "etcd"}
+JOBS = ("zcluster", "dask+etcd", "ray+etcd")
+STREAMS = ("zcluster", "nats")
+TITLES = {"zcluster": "zcluster", "dask": "Dask", "ray": "Ray", "etcd": "etcd", "nats": "NATS and etcd"}
+TITLES |= {"dask+etcd": "Dask and etcd", "ray+etcd": "Ray and etcd"}
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from tests.adapters.promises import POOLS, PROMISES, STORES, Promise, table
+from tests.adapters import job_promises, stream_promises  # noqa: F401  (they add to PROMISES)
+from tests.adapters.promises import JOBS, POOLS, PROMISES, STORES, STREAMS, Promise, table
 
 CASES = sorted(((backend, promise) for promise in PROMISES for backend in promise.backends), key=lambda case: case[0])
 
@@ -23,7 +24,7 @@ def test_backend_keeps_promise(backend: str, promise: Promise, connect: Callable
         promise.check(client)
 
 
-@pytest.mark.parametrize("backends", [STORES, POOLS], ids=["store", "tasks"])
+@pytest.mark.parametrize("backends", [STORES, POOLS, JOBS, STREAMS], ids=["store", "tasks", "jobs", "streams"])
 def test_table_in_the_docs_is_made_from_the_promises(backends: tuple[str, ...]) -> None:
     page = (Path(__file__).parents[2] / "docs" / "adapters.md").read_text()
     assert table(backends) in page, f"put this into docs/adapters.md:\n{table(backends)}"

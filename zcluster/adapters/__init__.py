@@ -1,13 +1,15 @@
-"""Adapters that carry out the calls of a client on Dask, Ray or etcd. See docs/adapters.md.
+"""Adapters that carry out the calls of a client on Dask, Ray, etcd or NATS. See docs/adapters.md.
 
     client      the clients that `zcluster.connect` returns for an address such as etcd://host:2379,other:2379
     dask, ray   the two task adapters
     tasks       the task backend over a task adapter: futures, retries and `map`
     calls       pickling a call, and running it on a worker of Dask or Ray
     etcd/       the store's backend for etcd
+    nats/       the streams' backend for NATS JetStream, and the client that uses it
+    hosts       checking the hosts of an address
 
 An adapter either behaves like a zcluster cluster or raises `NotSupported` before it has done anything. The error names
-the system and says what to do instead. The packages of Dask, Ray and etcd are imported only when they are used.
+the system and says what to do instead. The packages of these systems are imported only when they are used.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ ADAPTERS: Final = {
     "dask": Adapter("Dask", "dask://host:8786", "distributed"),
     "ray": Adapter("Ray", "ray://host:10001", "ray"),
     "etcd": Adapter("etcd", "etcd://host:2379", "grpcio protobuf"),
+    "nats": Adapter("NATS", "nats://host:4222", "nats-py"),
 }
 
 
@@ -49,7 +52,7 @@ def adapter_for(address: str) -> Adapter:
     """Return the adapter for the scheme of an address. Raises: InvalidInput."""
     adapter = ADAPTERS.get(address.partition("://")[0])
     if adapter is None:
-        examples = ", ".join(each.example for each in ADAPTERS.values())
+        examples = ", ".join(each.example for scheme, each in ADAPTERS.items() if scheme != "nats")
         raise InvalidInput(f"{address!r} is not a supported address; use one like {examples}")
     return adapter
 

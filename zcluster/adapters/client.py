@@ -2,7 +2,8 @@
 
 connect("etcd://host:2379")                     `kv`, leases, and all of zcluster.coordination
 connect("dask://host:8786")                     tasks
-connect("dask://…", kv="etcd://…")              both
+connect("dask://…", kv="etcd://…")              both, and jobs
+connect(…, streams="nats://host:4222")          any of these, or a cluster, with its streams on NATS
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from zcluster.transport import liveness
 if TYPE_CHECKING:
     from zcluster.adapters.tasks import AdapterBackend
     from zcluster.client.kv.aio import AsyncKV
+    from zcluster.streams.backend import StreamBackend
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.pool import TaskPool
 
@@ -36,6 +38,8 @@ def connect_adapter(address: str, kv: Where | None = None) -> Client:
     Raises: InvalidInput, NotSupported (a package is missing), NotRunning.
     """
     adapter = adapter_for(address)
+    if adapter is ADAPTERS["nats"]:
+        raise InvalidInput(f'NATS holds only streams: name it as in zcluster.connect(…, streams="{adapter.example}")')
     if adapter.name == "etcd":
         if kv is not None:
             raise InvalidInput("kv= only goes with a dask:// or ray:// address; leave it out for etcd")
@@ -77,6 +81,10 @@ class AdapterClient(Client):
         self._origin = None
         self._options = {}
         self._registrations = []
+
+    @property
+    def stream_backend(self) -> StreamBackend:
+        raise NotSupported(_no_streams(self._adapter.name))
 
     def __getattr__(self, name: str) -> NoReturn:
         if name == "spec":
@@ -160,6 +168,11 @@ class TaskClient(AdapterClient):
         return self._store.kv
 
     @property
+    def stream_backend(self) -> StreamBackend:
+        self._check_open()
+        return super().stream_backend if self._store is None else self._store.stream_backend
+
+    @property
     def aio(self) -> AsyncClient:
         self._check_open()
         if self._aio is None:
@@ -167,9 +180,8 @@ class TaskClient(AdapterClient):
 
             tasks = AsyncTasks(self._backend)
             tasks.task_options = self.pool.task_options
-            self._aio = AsyncAdapterClient(
-                None if self._store is None else self._store.aio.kv, tasks, self._adapter.name
-            )
+            store = None if self._store is None else self._store.aio
+            self._aio = AsyncAdapterClient(None if store is None else store.kv, tasks, self._adapter.name, store)
         return self._aio
 
     @property
@@ -201,9 +213,12 @@ def _reconnect(address: str, kv: Where | None, options: dict[str, Any]) -> Clien
 
 
 class AsyncAdapterClient(AsyncClient):
-    """The `aio` of an adapter's client."""
+    """The `aio` of an adapter's client. `store` is the client that provides its streams, if any."""
 
-    def __init__(self, kv: AsyncKV | None, tasks: AsyncTasks | None, adapter: str) -> None:
+    def __init__(
+        self, kv: AsyncKV | None, tasks: AsyncTasks | None, adapter: str, store: AsyncClient | None = None
+    ) -> None:
+        self._store = store
         self._kv = kv
         self._tasks = tasks
         self._adapter = adapter
@@ -220,8 +235,14 @@ class AsyncAdapterClient(AsyncClient):
             raise NotSupported(NO_TASKS)
         return self._tasks
 
+    @property
+    def stream_backend(self) -> StreamBackend:
+        if self._store is None:
+            raise NotSupported(_no_streams(self._adapter))
+        return self._store.stream_backend
+
     def options(self, **options: Unpack[TaskOptions]) -> AsyncClient:
-        return AsyncAdapterClient(self._kv, self.tasks.options(**options), self._adapter)
+        return AsyncAdapterClient(self._kv, self.tasks.options(**options), self._adapter, self._store)
 
     def close(self) -> None:
         if self._kv is not None:
@@ -230,6 +251,10 @@ class AsyncAdapterClient(AsyncClient):
 
 def _no_keys(adapter: str) -> str:
     return f'{adapter} has no key-value store: name one, as in zcluster.connect(…, kv="{ADAPTERS["etcd"].example}")'
+
+
+def _no_streams(adapter: str) -> str:
+    return f'{adapter} has no streams: name NATS, as in zcluster.connect(…, streams="{ADAPTERS["nats"].example}")'
 
 
 NO_TASKS = (

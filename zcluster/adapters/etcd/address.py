@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from zcluster.adapters.hosts import host_and_port
 from zcluster.errors import InvalidInput
 
 PORT: Final = 2379
@@ -66,7 +67,7 @@ def parse(text: str) -> EtcdAddress:
     parts = urlsplit(text)
     login, _, hosts = parts.netloc.rpartition("@")
     name, _, password = login.partition(":")
-    targets = tuple(_target(host.strip(), text) for host in hosts.split(",") if host.strip())
+    targets = tuple(host_and_port(host.strip(), PORT, EXAMPLE) for host in hosts.split(",") if host.strip())
     if not targets:
         raise InvalidInput(f"an etcd cluster needs an address, such as {EXAMPLE}: zcluster starts none")
     if parts.path.strip("/"):
@@ -77,12 +78,3 @@ def parse(text: str) -> EtcdAddress:
     if ("cert" in files) != ("key" in files):
         raise InvalidInput("an etcd address: cert and key belong together")
     return EtcdAddress(text, targets, unquote(name), unquote(password), files)
-
-
-def _target(host: str, text: str) -> str:
-    name, colon, port = host.rpartition(":") if not host.endswith("]") else (host, "", "")
-    if not colon:
-        return f"{host}:{PORT}"
-    if not name or not port.isdigit() or not 0 < int(port) < 65536:
-        raise InvalidInput(f"{host!r} is not a host and port; an address is like {EXAMPLE}")
-    return host

@@ -1,0 +1,13 @@
+"""Streams on NATS JetStream, through the nats-py client. See docs/adapters.md.
+
+    client      the client that `connect(…, streams=…)` returns
+    backend     the `StreamBackend` that the handles call
+    streams     appending, reading, retention and trimming, as coroutines
+    messages    how streams and records are named and stored, and the replies of JetStream's API
+    connection  the client's thread and event loop, and requests that outlast a change of server
+    address     parsing `nats://…`
+
+Each record is one message, and its offset is the message's sequence number minus one. Readers ask for messages by
+number and use no JetStream consumers, because a consumer passes over removed messages without notice. Consumer groups
+and replicated objects are not implemented here: they are recipes on any stream backend and a key-value store.
+"""

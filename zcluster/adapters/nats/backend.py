@@ -1,0 +1,76 @@
+"""The stream backend for NATS JetStream: each method is one step, which runs a coroutine on the connection."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial
+from typing import Any, TypeVar
+
+from zcluster.adapters.nats.connection import Connection, Work
+from zcluster.adapters.nats.streams import JetStream
+from zcluster.client.requests import timeout_ns
+from zcluster.coordination.steps import Steps
+from zcluster.errors import NotSupported
+from zcluster.streams.backend import StreamBackend, call
+from zcluster.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
+
+T = TypeVar("T")
+
+
+class NatsBackend(StreamBackend):
+    """Args: run: `connection.run` for blocking handles, and `connection.run_async` for async ones."""
+
+    def __init__(self, connection: Connection, run: Callable[[Work[Any]], object]) -> None:
+        self.record_bytes_max = connection.payload_bytes_max
+        self._jetstream = JetStream(connection)
+        self._run = run
+
+    def _step(self, work: Work[T]) -> Steps[T]:
+        result: T = yield call(self._run, work)
+        return result
+
+    def append(
+        self, name: str, records: NewRecords, expect: int | None, timeout: float, stream_id: int = NO_STREAM
+    ) -> Steps[range]:
+        if len(records.values) > 1:
+            raise NotSupported(
+                "NATS cannot append several records in one step: call append for each, or put them into one record"
+            )
+        deadline = _deadline(timeout)
+        if not records.values:
+            end = yield from self._step(partial(self._jetstream.check_end, name, stream_id, expect, deadline))
+            return range(end, end)
+        key = records.keys[0] if records.keys else None
+        append = partial(self._jetstream.append, name, stream_id, key, records.values[0], expect, deadline)
+        offset = yield from self._step(append)
+        return range(offset, offset + 1)
+
+    def fetch(
+        self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float
+    ) -> Steps[Page]:
+        return self._step(partial(self._jetstream.fetch, name, start, stream_id, wait, timeout_ns(timeout) / 1e9))
+
+    def info(self, name: str, timeout: float) -> Steps[StreamInfo]:
+        return self._step(partial(self._jetstream.info, name, _deadline(timeout)))
+
+    def streams(self, timeout: float) -> Steps[list[StreamInfo]]:
+        return self._step(partial(self._jetstream.streams, _deadline(timeout)))
+
+    def configure(self, name: str, change: RetentionChange, timeout: float) -> Steps[StreamInfo]:
+        if change.get("until_consumed"):
+            raise NotSupported(
+                "NATS does not know the offsets of groups, so it has no until_consumed: use max_age, max_bytes or trim"
+            )
+        return self._step(partial(self._jetstream.configure, name, change, _deadline(timeout)))
+
+    def trim(self, name: str, before: int, stream_id: int, timeout: float) -> Steps[int]:
+        return self._step(partial(self._jetstream.trim, name, before, stream_id, _deadline(timeout)))
+
+    def delete(self, name: str, timeout: float) -> Steps[bool]:
+        return self._step(partial(self._jetstream.delete, name, _deadline(timeout)))
+
+
+def _deadline(timeout: float) -> float:
+    return time.monotonic() + timeout_ns(timeout) / 1e9

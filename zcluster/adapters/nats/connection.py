@@ -1,0 +1,208 @@
+"""A connection to NATS that threads and event loops share.
+
+nats-py needs an event loop, so the connection runs one in a thread of its own. `run` and `run_async` may be called
+from anywhere; the coroutines run only in that loop. nats-py reconnects by itself, to any server of the cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, TypeVar
+
+import nats.errors
+from nats.aio.client import Client as NatsClient
+
+from zcluster.adapters.nats.address import NatsAddress
+from zcluster.errors import Closed, InvalidInput, NotRunning
+from zcluster.transport import liveness
+
+T = TypeVar("T")
+Work = Callable[[], Coroutine[Any, Any, T]]
+
+CONNECT_S: Final = 10.0
+CLOSE_S: Final = 2.0
+ANSWER_S: Final = 2.0
+"""A request without an answer after this long may be sent again."""
+RETRY_S: Final = 0.1
+_OPTIONS: Final[dict[str, Any]] = {
+    "name": "zcluster",
+    "max_reconnect_attempts": -1,
+    "reconnect_time_wait": RETRY_S,
+    "ping_interval": 3,  # a server that hangs is left after three pings
+}
+_CLOSED: Final = "this client is closed; make a new one with zcluster.connect()"
+
+
+class NotDelivered(Exception):
+    """A request reached no server that could act on it."""
+
+
+class NoAnswer(Exception):
+    """A request was sent, and may or may not have been carried out."""
+
+
+class Connection:
+    """Raises: NotRunning (no server answers), InvalidInput (the login is refused)."""
+
+    def __init__(self, address: NatsAddress) -> None:
+        self.address = address
+        self._options = _OPTIONS | address.connect_options()
+        self._client = NatsClient()
+        self._reopening = asyncio.Lock()
+        self._calls: set[asyncio.Task[Any] | None] = set()
+        self._closing = threading.RLock()  # the garbage collector may call `close` at any point
+        self._forks = liveness.forks
+        self._closed = False
+        self._stop = asyncio.Event()
+        started: Future[asyncio.AbstractEventLoop] = Future()
+        self._thread = threading.Thread(target=asyncio.run, args=[self._serve(started)], name="zcluster-nats")
+        self._thread.daemon = True
+        self._thread.start()
+        self._loop = started.result()
+        try:
+            self.run(self._open)
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def payload_bytes_max(self) -> int:
+        return int(self._client.max_payload)
+
+    # -- for any thread -----------------------------------------------------------------------------------------------
+    def run(self, work: Work[T]) -> T:
+        future = self._submit(work)
+        try:
+            return future.result()
+        finally:
+            future.cancel()  # after Ctrl-C
+
+    async def run_async(self, work: Work[T]) -> T:
+        return await asyncio.wrap_future(self._submit(work))
+
+    def _submit(self, work: Work[T]) -> Future[T]:
+        if self._forks != liveness.forks:
+            raise Closed("this connection to NATS belongs to the parent process; get the stream from the client again")
+        with self._closing:
+            if self._closed:
+                raise Closed(_CLOSED)
+            return asyncio.run_coroutine_threadsafe(self._call(work), self._loop)
+
+    def close(self, *, wait: bool = True) -> None:
+        """Disconnect. Calls in progress raise Closed. Does nothing in a forked child, which has no such thread."""
+        if self._forks != liveness.forks:
+            return
+        with self._closing:
+            if not self._closed:
+                self._closed = True
+                self._loop.call_soon_threadsafe(self._stop.set)
+        if wait:
+            self._thread.join()
+
+    # -- in the connection's loop -------------------------------------------------------------------------------------
+    async def _serve(self, started: Future[asyncio.AbstractEventLoop]) -> None:
+        started.set_result(asyncio.get_running_loop())
+        await self._stop.wait()
+        while self._calls:  # repeated, because `asyncio.wait_for` can swallow a cancellation
+            for call in filter(None, self._calls):
+                call.cancel()
+            await asyncio.sleep(0.001)
+        await _disconnect(self._client)
+
+    async def _call(self, work: Work[T]) -> T:
+        self._calls.add(asyncio.current_task())
+        try:
+            return await work()
+        except asyncio.CancelledError:
+            if self._closed:
+                raise Closed(_CLOSED) from None
+            raise
+        finally:
+            self._calls.discard(asyncio.current_task())
+
+    async def _open(self) -> None:
+        """Try each server once. nats-py would try forever, as it does after it has lost a connection."""
+        failures: asyncio.Queue[Exception] = asyncio.Queue(len(self.address.targets))
+        client = NatsClient()
+
+        async def note(error: Exception) -> None:
+            with suppress(asyncio.QueueFull):
+                failures.put_nowait(error)
+
+        connecting = asyncio.ensure_future(client.connect(error_cb=note, **self._options))
+        give_up = time.monotonic() + CONNECT_S
+        try:
+            while not connecting.done() and not failures.full() and time.monotonic() < give_up:
+                await asyncio.wait([connecting], timeout=0.02)
+            if not connecting.done() or connecting.exception() is not None:
+                raise self._refusal(client.last_error)
+        except BaseException:
+            while not connecting.done():
+                connecting.cancel()
+                await asyncio.sleep(0.001)
+            await _disconnect(client)
+            raise
+        self._client = client
+
+    def _refusal(self, error: Exception | None) -> Exception:
+        if "authorization" in str(error).lower():
+            return InvalidInput(
+                f"NATS at {self.address.shown} refuses the login; give it as nats://NAME:PASSWORD@host or "
+                "nats://TOKEN@host"
+            )
+        reason = str(error or "") or "no answer"
+        return NotRunning(f"cannot connect to NATS at {self.address.shown} ({reason}); check that it runs there")
+
+    async def _connected(self) -> NatsClient:
+        async with self._reopening:
+            if self._client.is_closed:  # nats-py gives up after an error message of the server
+                with suppress(NotRunning):
+                    await self._open()
+        if not self._client.is_connected:
+            raise NotDelivered("no server can be reached")
+        return self._client
+
+    async def request(
+        self, subject: str, payload: bytes, deadline: float, headers: dict[str, str] | None = None
+    ) -> bytes:
+        """Send a request once, and return the reply. Raises: NotDelivered, NoAnswer."""
+        client = await self._connected()
+        seconds = max(RETRY_S, min(ANSWER_S, deadline - time.monotonic()))
+        try:
+            async with asyncio.timeout(seconds):  # also covers a send that a full socket blocks
+                reply = await client.request(subject, payload, timeout=2 * seconds, headers=headers)
+        except nats.errors.NoRespondersError:
+            raise NotDelivered("JetStream is not enabled, or has no leader") from None
+        except (TimeoutError, OSError, nats.errors.Error) as error:
+            refusal = str(client.last_error)  # the server reports a missing permission apart from the request
+            raise NoAnswer(refusal if "permission" in refusal.lower() else str(error) or "no answer") from None
+        return bytes(reply.data)
+
+    @asynccontextmanager
+    async def signal(self, subject: str) -> AsyncIterator[asyncio.Event]:
+        """Provide an event that a message on `subject` sets. Messages can be lost, so wait with a time limit."""
+        event = asyncio.Event()
+
+        async def arrived(_: object) -> None:
+            event.set()
+
+        subscription = None
+        with suppress(nats.errors.Error):
+            subscription = await self._client.subscribe(subject, cb=arrived)
+        try:
+            yield event
+        finally:
+            if subscription is not None:
+                with suppress(nats.errors.Error):
+                    await subscription.unsubscribe()
+
+
+async def _disconnect(client: NatsClient) -> None:
+    with suppress(Exception):  # the connection may be broken already, or may never have been made
+        async with asyncio.timeout(CLOSE_S):
+            await client.close()

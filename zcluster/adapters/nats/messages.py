@@ -1,0 +1,178 @@
+"""The layout of streams and records in JetStream, and the parts of its JSON API that the adapter uses.
+
+    stream "orders"     the JetStream stream `zcluster-orders`. A name that NATS does not allow is replaced by a digest
+    its description     JSON with the stream's real name and its id
+    its subjects        `zcluster.streams.zcluster-orders.any`; and the same with the id in place of `any`, for appends
+                        that must not reach a later stream of that name
+    after each append   the server publishes the headers below `zcluster.appended.zcluster-orders`, which wakes readers
+    a record's key      the header `Zcluster-Key`, percent-encoded
+
+Source: https://docs.nats.io/reference/reference-protocols/nats_api_reference
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from datetime import datetime
+from enum import IntEnum
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from zcluster.streams.records import NO_STREAM, Record, StreamInfo, milliseconds_of, time_of
+
+ALL_SUBJECTS: Final = "zcluster.streams.>"
+NANOSECONDS: Final = 1_000_000_000
+NO_LIMIT: Final = -1
+_PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,200}")
+_KEY: Final = "Zcluster-Key"
+_KEY_LINE: Final = re.compile(rf"\r\n{_KEY}: *=(\S*)\r\n".encode())
+
+
+class Code(IntEnum):
+    """JetStream's codes of the errors that the adapter handles."""
+
+    NO_MESSAGE = 10037
+    MESSAGE_TOO_LARGE = 10054
+    NAME_IN_USE = 10058
+    NO_STREAM = 10059
+    WRONG_LAST_SEQUENCE = 10071
+    NOT_CLUSTERED = 10074
+    HEADERS_TOO_LARGE = 10097
+
+
+OUTAGES: Final = frozenset({10004, 10008, 10009, 10118})
+"""The codes with which a JetStream cluster says that it has no leader, or that the stream's servers are down."""
+LIMITS: Final = frozenset({10002, 10005, 10023, 10027, 10047, 10077, 10113})
+"""The codes for too little storage, too few servers and too many streams."""
+
+
+class Failure(msgspec.Struct):
+    err_code: int = 0
+    description: str = ""
+
+
+class Reply(msgspec.Struct):
+    error: Failure | None = None
+
+    @property
+    def code(self) -> int | None:
+        return None if self.error is None else self.error.err_code
+
+
+class Acknowledgement(Reply):
+    seq: int = 0
+
+
+class Message(msgspec.Struct):
+    seq: int
+    time: datetime
+    hdrs: bytes = b""
+    data: bytes = b""
+
+    def record(self) -> Record:
+        match = _KEY_LINE.search(self.hdrs)
+        return Record(self.seq - 1, match and unquote(match[1]), self.data, time_of(milliseconds_of(self.time)))
+
+
+class MessageReply(Reply):
+    message: Message | None = None
+
+
+class Identity(msgspec.Struct):
+    name: str
+    id: int
+
+
+class State(msgspec.Struct, frozen=True):
+    messages: int = 0
+    bytes: int = 0
+    first_seq: int = 0
+    last_seq: int = 0
+    last_ts: datetime | None = None
+
+
+class Placement(msgspec.Struct):
+    leader: str = ""
+
+
+class Description(Reply):
+    """A stream. `config` stays a dictionary, so that an update keeps the settings that the adapter does not know."""
+
+    config: dict[str, Any] = {}
+    state: State = State()
+    cluster: Placement | None = None
+
+    @property
+    def leaderless(self) -> bool:
+        """Whether a follower has answered, whose state may be out of date."""
+        return self.config.get("num_replicas", 1) > 1 and not (self.cluster and self.cluster.leader)
+
+    def info(self) -> StreamInfo | None:
+        """Return None if zcluster did not create the stream."""
+        try:
+            identity = msgspec.json.decode(self.config.get("description", ""), type=Identity)
+        except msgspec.DecodeError:
+            return None
+        max_bytes = self.config["max_bytes"]
+        return StreamInfo(
+            identity.name,
+            identity.id,
+            first=self.state.first_seq - 1 if self.state.messages else self.state.last_seq,
+            end=self.state.last_seq,
+            size_bytes=self.state.bytes,
+            max_age=self.config["max_age"] / NANOSECONDS or None,
+            max_bytes=None if max_bytes == NO_LIMIT else max_bytes,
+        )
+
+
+class Listing(Reply):
+    total: int = 0
+    streams: list[Description] | None = None
+    missing: list[str] | None = None
+
+
+def nats_name(name: str) -> str:
+    if _PLAIN_NAME.fullmatch(name):
+        return f"zcluster-{name}"
+    return f"zcluster_{hashlib.sha256(name.encode()).hexdigest()}"
+
+
+def subject(name: str, stream_id: int) -> str:
+    return f"zcluster.streams.{nats_name(name)}.{'any' if stream_id == NO_STREAM else stream_id}"
+
+
+def subjects(name: str) -> str:
+    return f"zcluster.streams.{nats_name(name)}.>"
+
+
+def appended_subjects(name: str) -> str:
+    return f"zcluster.appended.{nats_name(name)}.>"
+
+
+def new_config(name: str, stream_id: int, replicas: int) -> dict[str, Any]:
+    return {
+        "name": nats_name(name),
+        "description": msgspec.json.encode(Identity(name, stream_id)).decode(),
+        "subjects": [subject(name, NO_STREAM), subject(name, stream_id)],
+        "storage": "file",
+        "num_replicas": replicas,
+        "republish": {"src": subjects(name), "dest": appended_subjects(name), "headers_only": True},
+    }
+
+
+def append_headers(message_id: str, key: str | None, expect: int | None) -> dict[str, str]:
+    """JetStream stores a message that is sent again with the same id only once, within its duplicate window."""
+    headers = {"Nats-Msg-Id": message_id}
+    if key is not None:
+        headers[_KEY] = f"={quote(key)}"  # the sign keeps an empty key from being dropped
+    if expect is not None:
+        headers["Nats-Expected-Last-Sequence"] = str(expect)
+    return headers
+
+
+def size_on_wire(headers: dict[str, str], value: bytes) -> int:
+    """Return the size that the server compares with its `max_payload`."""
+    return len("NATS/1.0\r\n\r\n") + sum(len(f"{name}: {text}\r\n") for name, text in headers.items()) + len(value)

@@ -1,0 +1,301 @@
+"""The operations on streams, as coroutines for the connection's loop. `StreamBackend` describes their contracts.
+
+Each `deadline` is a time of `time.monotonic`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import uuid
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from zcluster.adapters.nats import messages
+from zcluster.adapters.nats.connection import ANSWER_S, RETRY_S, Connection, NoAnswer, NotDelivered
+from zcluster.adapters.nats.messages import NANOSECONDS, Code, Description, Reply, nats_name
+from zcluster.errors import Compacted, Conflict, Error, InvalidInput, LimitReached, NoQuorum, Timeout, TooLarge, Unknown
+from zcluster.streams.records import (
+    NO_STREAM,
+    Page,
+    Record,
+    RetentionChange,
+    StreamInfo,
+    compacted,
+    milliseconds_of,
+)
+
+R = TypeVar("R", bound=Reply)
+
+PAGE_BYTES: Final = 1 << 20
+PAGE_RECORDS: Final = 512
+READS_IN_FLIGHT: Final = 32
+"""This many of the largest messages still fit into the server's buffer for a client (`max_pending`, 64 MiB)."""
+POLL_S: Final = 1.0
+"""A waiting reader looks again after this long, in case the notice of an append was lost."""
+DUPLICATE_WINDOW_S: Final = 120
+AGE_S_MAX: Final = 9e9
+"""JetStream counts nanoseconds in 63 bits."""
+REPLICAS: Final = 3
+
+
+class JetStream:
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    # -- streams ------------------------------------------------------------------------------------------------------
+    async def info(self, name: str, deadline: float) -> StreamInfo:
+        return _info(name, await self._describe(name, deadline))
+
+    async def streams(self, deadline: float) -> list[StreamInfo]:
+        descriptions: list[Description] = []
+        while True:
+            request = {"subject": messages.ALL_SUBJECTS, "offset": len(descriptions)}
+            listing = _checked(await self._ask("LIST", request, messages.Listing, deadline))
+            if listing.missing:
+                raise Timeout(f"the NATS servers of {', '.join(listing.missing)} do not answer; try again")
+            descriptions += listing.streams or []
+            if not listing.streams or len(descriptions) >= listing.total:
+                return sorted(filter(None, (each.info() for each in descriptions)))
+
+    async def configure(self, name: str, change: RetentionChange, deadline: float) -> StreamInfo:
+        description = await self._ensure(name, deadline)
+        config = dict(description.config)
+        if "max_age" in change:
+            max_age = change["max_age"]
+            config["max_age"] = round(min(max_age or 0, AGE_S_MAX) * NANOSECONDS)
+            config["duplicate_window"] = round(min(max_age or DUPLICATE_WINDOW_S, DUPLICATE_WINDOW_S) * NANOSECONDS)
+        if "max_bytes" in change:
+            config["max_bytes"] = change["max_bytes"] or messages.NO_LIMIT
+        if config != description.config:
+            description = await self._ask(f"UPDATE.{nats_name(name)}", config, Description, deadline, changes=True)
+        return _info(name, _checked(description))
+
+    async def trim(self, name: str, before: int, stream_id: int, deadline: float) -> int:
+        info = _info(name, await self._describe(name, deadline, stream_id))
+        if before > info.end:
+            raise InvalidInput(f"cannot trim stream {name!r} before offset {before}: its next offset is {info.end}")
+        if before <= info.first:  # NATS 2.9 would take a purge below sequence number 1 for a purge of everything
+            return info.first
+        _checked(await self._ask(f"PURGE.{nats_name(name)}", {"seq": before + 1}, Reply, deadline, changes=True))
+        return before
+
+    async def delete(self, name: str, deadline: float) -> bool:
+        if not (await self.info(name, deadline)).exists:
+            return False
+        _checked(await self._ask(f"DELETE.{nats_name(name)}", None, Reply, deadline, changes=True), Code.NO_STREAM)
+        return True
+
+    async def _describe(self, name: str, deadline: float, stream_id: int = NO_STREAM) -> Description:
+        """Raises: Conflict, if `stream_id` is neither NO_STREAM nor the stream's id."""
+        description = _checked(await self._ask(f"INFO.{nats_name(name)}", None, Description, deadline), Code.NO_STREAM)
+        if stream_id not in (NO_STREAM, _info(name, description).id):
+            raise Conflict(f"stream {name!r} has been deleted")
+        return description
+
+    async def _ensure(self, name: str, deadline: float, stream_id: int = NO_STREAM) -> Description:
+        """Describe a stream, after creating it if it is missing."""
+        chosen = self._connection.address.replicas
+        replicas = chosen or REPLICAS
+        while not _info(name, description := await self._describe(name, deadline, stream_id)).exists:
+            config = messages.new_config(name, time.time_ns() // 1000, replicas)
+            created = await self._ask(f"CREATE.{nats_name(name)}", config, Reply, deadline)
+            if created.code == Code.NOT_CLUSTERED and chosen is None:
+                replicas = 1
+            elif _checked(created, Code.NAME_IN_USE).error:  # another client is creating it
+                await self._pause(deadline, "the stream is not ready")
+        return description
+
+    # -- appending ----------------------------------------------------------------------------------------------------
+    async def append(
+        self, name: str, stream_id: int, key: str | None, value: bytes, expect: int | None, deadline: float
+    ) -> int:
+        headers = messages.append_headers(uuid.uuid4().hex, key, expect)
+        size_bytes, size_bytes_max = messages.size_on_wire(headers, value), self._connection.payload_bytes_max
+        if size_bytes > size_bytes_max:  # the server would close the connection
+            raise TooLarge(
+                f"this record takes {size_bytes:,} bytes with its headers, and NATS allows {size_bytes_max:,}; "
+                "raise the server's max_payload"
+            )
+        reply = await self._publish(name, stream_id, value, headers, deadline)
+        if reply.code == Code.WRONG_LAST_SEQUENCE:
+            raise Conflict(f"the next offset of stream {name!r} is not {expect}; nothing was appended")
+        return reply.seq - 1
+
+    async def check_end(self, name: str, stream_id: int, expect: int | None, deadline: float) -> int:
+        """Return the stream's next offset. Raises: Conflict (it is not `expect`, or the stream is another)."""
+        end = _info(name, await self._describe(name, deadline, stream_id)).end
+        if expect not in (None, end):
+            raise Conflict(f"the next offset of stream {name!r} is {end}, not {expect}; nothing was appended")
+        return end
+
+    async def _publish(
+        self, name: str, stream_id: int, value: bytes, headers: dict[str, str], deadline: float
+    ) -> messages.Acknowledgement:
+        """Send a message until it is acknowledged, but only while JetStream would recognize it as a duplicate."""
+        unanswered_at: float | None = None
+        try:
+            while True:
+                sent_at = time.monotonic()
+                try:
+                    data = await self._connection.request(messages.subject(name, stream_id), value, deadline, headers)
+                    reply = msgspec.json.decode(data, type=messages.Acknowledgement)
+                    if reply.code not in messages.OUTAGES and (reply.error or reply.seq):
+                        return _checked(reply, Code.WRONG_LAST_SEQUENCE)
+                except NoAnswer:
+                    unanswered_at = unanswered_at or sent_at
+                except NotDelivered:
+                    pass
+                window_s = (await self._ensure(name, deadline, stream_id)).config["duplicate_window"] / NANOSECONDS
+                await self._pause(deadline, "the stream has no leader", seconds=RETRY_S / 5)
+                if unanswered_at is not None and time.monotonic() + ANSWER_S > unanswered_at + window_s:
+                    raise Timeout("NATS did not answer, and would not recognize the record if it were sent again")
+        except Error as error:
+            if unanswered_at is not None:
+                raise Unknown(f"the record may or may not have been appended to stream {name!r}: {error}") from None
+            if isinstance(error, Timeout):
+                raise NoQuorum(f"{error}; nothing was appended") from None
+            raise
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+    async def fetch(self, name: str, start: int | datetime | None, stream_id: int, wait: float, timeout: float) -> Page:
+        if not wait:
+            return await self._page(name, start, stream_id, time.monotonic() + timeout)
+        async with self._connection.signal(messages.appended_subjects(name)) as appended:
+            page = await self._page(name, start, stream_id, time.monotonic() + timeout)
+            if page.records:
+                return page
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(wait, POLL_S)):
+                    await appended.wait()
+        if not appended.is_set():
+            return page
+        return await self._page(name, start, stream_id, time.monotonic() + timeout)
+
+    async def _page(self, name: str, start: int | datetime | None, stream_id: int, deadline: float) -> Page:
+        while True:
+            description = await self._describe(name, deadline)
+            info = _info(name, description)
+            if stream_id not in (NO_STREAM, info.id):
+                raise compacted(name, start, info.first, info.end, deleted=True)
+            if isinstance(start, datetime):
+                offset = await self._offset_at(info, start, description.state.last_ts, deadline)
+            else:
+                offset = info.first if start is None else start
+            if not info.first <= offset <= info.end:
+                raise compacted(name, start, info.first, info.end)
+            if offset == info.end:
+                return Page(info.id, offset, [], info.end)
+            records = await self._records(name, offset, info.end, deadline)
+            latest = await self.info(name, deadline)
+            if latest.id == info.id and records:
+                return Page(info.id, offset, records, latest.end)
+            if latest.id == info.id and latest.first <= offset:
+                raise await self._gap(latest, offset, deadline)
+            # The stream was trimmed or deleted during the read. The next round reports that, or starts later.
+            await self._pause(deadline, "the stream changes faster than it can be read", seconds=0)
+
+    async def _records(self, name: str, start: int, end: int, deadline: float) -> list[Record]:
+        """Read a page of consecutive records. It ends before the first offset that is missing."""
+        records: list[Record] = []
+        size_bytes, end = 0, min(end, start + PAGE_RECORDS)
+        for first in range(start, end, READS_IN_FLIGHT):
+            offsets = range(first, min(end, first + READS_IN_FLIGHT))
+            reads = [self._next_record(name, offset, deadline) for offset in offsets]
+            for offset, record in zip(offsets, await asyncio.gather(*reads, return_exceptions=True), strict=True):
+                if isinstance(record, BaseException):
+                    raise record
+                if record is None or record.offset != offset:
+                    return records
+                records.append(record)
+                size_bytes += len(record.value)
+            if size_bytes >= PAGE_BYTES or time.monotonic() + ANSWER_S > deadline:
+                break
+        return records
+
+    async def _next_record(self, name: str, offset: int, deadline: float) -> Record | None:
+        """Return the first record at or after an offset."""
+        request = {"seq": offset + 1, "next_by_subj": messages.subjects(name)}
+        reply = await self._ask(f"MSG.GET.{nats_name(name)}", request, messages.MessageReply, deadline)
+        message = _checked(reply, Code.NO_MESSAGE, Code.NO_STREAM).message
+        return None if message is None else message.record()
+
+    async def _gap(self, info: StreamInfo, offset: int, deadline: float) -> Compacted:
+        """Make the error for a message that another program has deleted from the middle of a stream."""
+        record = await self._next_record(info.name, offset, deadline)
+        return compacted(info.name, offset, info.end if record is None else record.offset, info.end)
+
+    async def _offset_at(self, info: StreamInfo, start: datetime, last_time: datetime | None, deadline: float) -> int:
+        """Find the first record that is not older than `start`, by bisection.
+
+        JetStream forgets the times of removed records. So unless an older record proves that all of them were older
+        too, this raises Compacted.
+        """
+        wanted_ms = milliseconds_of(start)
+        if last_time is not None and 0 < milliseconds_of(last_time) < wanted_ms:
+            return info.end
+        low, high = info.first, info.end
+        while low < high:
+            middle = (low + high) // 2
+            record = await self._next_record(info.name, middle, deadline)
+            if record is not None and milliseconds_of(record.time) < wanted_ms:
+                low = record.offset + 1
+            else:
+                high = middle
+        if low == info.first > 0:
+            raise compacted(info.name, start, info.first, info.end)
+        return min(low, info.end)
+
+    # -- requests -----------------------------------------------------------------------------------------------------
+    async def _ask(
+        self, verb: str, request: dict[str, Any] | None, kind: type[R], deadline: float, *, changes: bool = False
+    ) -> R:
+        """Call JetStream's API for streams, and repeat the call during an outage.
+
+        Args:
+            changes: The call changes the stream. It is not repeated if it may have been carried out.
+        Raises: Timeout, Unknown.
+        """
+        payload = b"" if request is None else msgspec.json.encode(request)
+        while True:
+            try:
+                data = await self._connection.request(f"$JS.API.STREAM.{verb}", payload, deadline)
+            except (NotDelivered, NoAnswer) as error:
+                if changes and isinstance(error, NoAnswer):
+                    raise Unknown(f"NATS did not answer ({error}), so the stream may or may not have changed") from None
+                await self._pause(deadline, str(error))
+                continue
+            reply = msgspec.json.decode(data, type=kind)
+            if reply.code not in messages.OUTAGES and not (isinstance(reply, Description) and reply.leaderless):
+                return reply
+            await self._pause(deadline, "JetStream has no leader")
+
+    async def _pause(self, deadline: float, reason: str, seconds: float = RETRY_S) -> None:
+        """Wait before another attempt. Raises: Timeout."""
+        if time.monotonic() + seconds >= deadline:
+            raise Timeout(f"NATS at {self._connection.address.shown} did not serve in time: {reason}")
+        await asyncio.sleep(seconds)
+
+
+def _info(name: str, description: Description) -> StreamInfo:
+    if description.code == Code.NO_STREAM:
+        return StreamInfo(name)
+    info = description.info()
+    if info is None:
+        raise Conflict(f"the JetStream stream {nats_name(name)} was not created by zcluster; use another name")
+    return info
+
+
+def _checked(reply: R, *expected: Code) -> R:
+    """Return a reply, unless it is an error other than those `expected`."""
+    if reply.error is None or reply.code in expected:
+        return reply
+    text = f"NATS refuses: {reply.error.description}"
+    if reply.code in (Code.MESSAGE_TOO_LARGE, Code.HEADERS_TOO_LARGE):
+        raise TooLarge(text)
+    if reply.code in messages.LIMITS:
+        raise LimitReached(f"{text}. Trim or delete streams, or raise the limits of the servers")
+    raise (Conflict if reply.code == Code.NO_STREAM else InvalidInput)(text)
