@@ -1,0 +1,72 @@
+import os
+import signal
+
+from django.db import connection
+from django.dispatch import receiver
+from django.tasks import task
+from django.tasks.signals import task_finished, task_started
+
+import zcluster
+from shop.models import Event
+
+
+@task
+def echo(*args, **kwargs):
+    return args, kwargs
+
+
+@task
+def note(text):
+    Event.objects.create(text=text)
+
+
+@task
+async def count_events(text):
+    return await Event.objects.filter(text=text).acount()
+
+
+@task
+def fail():
+    raise LookupError("no such thing")
+
+
+@task
+def return_a_model():
+    return Event()
+
+
+@task(takes_context=True)
+@zcluster.job(retries=2)
+def succeed_on_attempt(context, attempt):
+    if context.attempt < attempt:
+        raise LookupError("not yet")
+    result = context.task_result
+    return [result.id, result.status, result.task.queue_name, result.task.priority, result.args]
+
+
+@task(takes_context=True)
+def die_once(context):
+    if context.attempt == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+@task
+def enqueue_another():
+    zcluster.current_job().sleep("pause", 0.01)
+    return echo.enqueue("inner").id
+
+
+@task
+def lose_connection():
+    """Use the database, and leave its connection closed behind Django's back, as a database server does."""
+    Event.objects.count()
+    connection.connection.close()
+    return os.getpid()
+
+
+@receiver([task_started, task_finished])
+def note_signal(sender, task_result, **kwargs):
+    if task_result.task.name in ("echo", "fail", "enqueue_another"):
+        Event.objects.create(text=f"{task_result.id} {task_result.status} {sender.__name__}")
+    if task_result.args == ["upset the receiver"]:
+        raise RuntimeError("a broken receiver")

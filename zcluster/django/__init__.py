@@ -1,0 +1,33 @@
+"""A backend for `django.tasks` (Django 6) that stores and runs tasks as durable jobs. See docs/web.md.
+
+    backend   `JobsBackend`, in the web process: enqueueing, and looking up results
+    serving   `serve_tasks`, in the job runner: finding a project's tasks, and running one
+    results   how a task is named as a job, and how a job is shown as a `TaskResult`
+
+Django is imported only when one of the two names below is used.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+
+TYPE_CHECKING = False  # see zcluster/__init__.py
+if TYPE_CHECKING:
+    from zcluster.django.backend import JobsBackend
+    from zcluster.django.serving import serve_tasks
+
+__all__ = ["JobsBackend", "serve_tasks"]
+_MODULES = {"JobsBackend": "backend", "serve_tasks": "serving"}
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        if name not in _MODULES:
+            raise AttributeError(f"module 'zcluster.django' has no attribute {name!r}")
+        try:
+            import_module("django.tasks")
+        except ModuleNotFoundError as error:
+            raise ImportError(
+                f"zcluster.django needs Django 6 or newer, and so Python 3.12 or newer ({error}): pip install django"
+            ) from None
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

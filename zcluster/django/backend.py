@@ -1,0 +1,115 @@
+"""`JobsBackend`: the side of `django.tasks` that enqueues tasks and looks up their results."""
+
+from __future__ import annotations
+
+import os
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from django.core import checks
+from django.tasks import Task, TaskResult
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
+from django.tasks.signals import task_enqueued
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from zcluster.api import DIRECTORY_VARIABLE, NAME_VARIABLE, Client, connect
+from zcluster.django.results import PATH, as_json, job_name, metadata_of, new_result, result_of, update
+from zcluster.errors import InvalidInput, NotRunning, UnknownJob, WrongCluster, WrongType
+from zcluster.jobs.client import Jobs
+from zcluster.jobs.info import JobInfo
+from zcluster.jobs.options import checked_queue
+
+OPTIONS: Final = ("CLUSTER",)
+
+_clients: Final[dict[tuple[object, ...], Client]] = {}
+"""Django makes a backend for each thread and each async request, so the clients are shared by the whole process."""
+
+
+class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
+    """Stores each task as a durable job. Name it as a `BACKEND` in the setting `TASKS`.
+
+    Its only option, `CLUSTER`, is the argument of `zcluster.connect`. The backend connects on first use.
+    """
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def validate_task(self, task: Task) -> None:
+        super().validate_task(task)
+        if problem := _queue_problem(task.queue_name):
+            raise InvalidTask(problem)
+
+    def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
+        """Store the task, whether or not a database transaction is open. The task is durable when this returns."""
+        self.validate_task(task)
+        result = new_result(task, uuid.uuid4().hex, as_json(args), as_json(kwargs))
+        with self._jobs() as jobs:
+            jobs.options(
+                id=result.id,
+                queue=task.queue_name,
+                priority=int(task.priority),
+                at=task.run_after and task.run_after.timestamp(),
+                metadata=metadata_of(task),
+            ).enqueue(job_name(task), *result.args, **result.kwargs)
+        update(result, enqueued_at=timezone.now())
+        task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> TaskResult:
+        """Raises: TaskResultDoesNotExist; ImportError, if the task's function has been removed or renamed."""
+        with self._jobs() as jobs:
+            try:
+                info = jobs.get(result_id).info()
+            except (UnknownJob, InvalidInput, WrongType):  # an id often comes from a URL
+                raise TaskResultDoesNotExist(result_id) from None
+        return result_of(self._task_of(info), info)
+
+    def _task_of(self, info: JobInfo) -> Task:
+        if PATH in info.metadata:
+            task = import_string(info.metadata[PATH])
+            if isinstance(task, Task):
+                return task
+            return self.task_class(func=task, backend=self.alias, queue_name=info.queue)  # from `a = task(b)`
+        with suppress(ImportError):  # a job from a schedule or from `zcluster jobs enqueue` has no metadata
+            if isinstance(task := import_string(info.function.replace(":", ".")), Task):
+                return task
+        raise TaskResultDoesNotExist(info.id)
+
+    def check(self, **kwargs: object) -> list[checks.CheckMessage]:
+        """Check the settings. The cluster need not run, or `migrate` and `collectstatic` would depend on it."""
+        known = ", ".join(OPTIONS)
+        problems = {
+            "E001": [f"{name!r} is not an option; use {known}" for name in self.options if name not in OPTIONS],
+            "E002": [problem for queue in sorted(self.queues, key=str) if (problem := _queue_problem(queue))],
+        }
+        return [
+            checks.Error(f"TASKS[{self.alias!r}]: {text}.", id=f"zcluster.{code}")
+            for code, texts in problems.items()
+            for text in texts
+        ]
+
+    @contextmanager
+    def _jobs(self) -> Iterator[Jobs]:
+        cluster = self.options.get("CLUSTER")
+        key = cluster, os.environ.get(DIRECTORY_VARIABLE), os.environ.get(NAME_VARIABLE)  # tests change these
+        client = _clients.get(key) or _clients.setdefault(key, connect(cluster))
+        try:
+            yield client.jobs
+        except (NotRunning, WrongCluster):  # the next call may find a new cluster of that name
+            if _clients.pop(key, None) is client:
+                client.close()
+            raise
+
+
+def _queue_problem(queue: object) -> str | None:
+    try:
+        checked_queue(queue)
+    except InvalidInput as error:
+        return str(error)
+    return None
