@@ -15,6 +15,7 @@ nav: # in the order of docs/README.md
       - docs/objects.md
       - docs/tasks.md
       - docs/jobs.md
+      - docs/web.md
       - docs/command-line.md
       - docs/faults.md
       - docs/testing.md
