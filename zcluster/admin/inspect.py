@@ -66,8 +66,8 @@ def inspect(access: Access, name: str, progress: Progress = _silent) -> Map:
         if int(other) != replica_id
     ]
     files = read_files(spec.data_directory(name), spec.cluster_id, whole=found["state"] == "down", progress=progress)
-    files["files"] |= found.get("files") or {}
     if found["state"] == "up" and found["responsive"]:
+        files["files"] |= found.get("files", {})
         files["log"] |= {key: found[key] for key in ("first_index", "last_index")}
     vote = files.pop("hard_state")
     if vote is not None:
