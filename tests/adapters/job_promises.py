@@ -69,7 +69,7 @@ def serving(client: zcluster.Client) -> JobRunner:
     return client.jobs.run(sys.modules[__name__])
 
 
-@promise("`jobs.enqueue`, `result`, `get`, `client.aio.jobs`", JOBS)
+@promise("`enqueue`, `result`, `get`, `client.aio.jobs`", JOBS)
 def enqueue(client: zcluster.Client) -> None:
     job = client.jobs.enqueue(following, Order(1))
     assert client.jobs.get(job.id).info().state == "waiting"
