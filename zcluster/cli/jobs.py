@@ -134,6 +134,12 @@ def _moment(epoch_seconds: float | None) -> str:
 
 
 # -- job runners ------------------------------------------------------------------------------------------------------
+def _functions_text(functions: Sequence[str]) -> str:
+    """Name the functions, or count them if the names do not fit on a line."""
+    names = ", ".join(functions)
+    return names if len(names) <= NOTE_CHARACTERS_MAX else plural(len(functions), "job function")
+
+
 @jobs.command("deploy")
 @click.argument("module")
 @env_file_option
@@ -165,7 +171,7 @@ def deploy(app: App, module: str, env_file: Path | None, no_env_file: bool, time
     app.notice(f"   importing {module} …")
     runner = deploy_module(cluster, module, env_file=env_file, timeout=timeout)
     app.emit({"cluster": cluster.name} | {field: runner[field] for field in DEPLOY_FIELDS})
-    app.show(escape(f"Deployed {runner['module']}: {shorten(', '.join(runner['functions']), NOTE_CHARACTERS_MAX)}"))
+    app.say(escape(f"Deployed {runner['module']}: {_functions_text(runner['functions'])}"))
     if previous is not None and previous.directory != runner["directory"]:
         app.say(escape(f"It replaces the deploy from {previous.directory}"))
     if env_file is not None:
@@ -188,7 +194,7 @@ def undeploy(app: App, modules: tuple[str, ...]) -> None:
     app.notice("   waiting for the job runners to hand over …")
     undeployed = undeploy_modules(cluster, modules)
     app.emit({"cluster": cluster.name, "undeployed": undeployed})
-    app.show(escape(f"Undeployed {', '.join(undeployed)}") if undeployed else "Nothing was deployed")
+    app.say(escape(f"Undeployed {', '.join(undeployed)}") if undeployed else "Nothing was deployed")
 
 
 @jobs.command("run")
@@ -224,7 +230,7 @@ def run(app: App, module: str, env_file: Path | None) -> None:
         with cluster.connect() as client, client.jobs.run(imported) as runner:
             with redirect_stdout(output):
                 app.emit({"cluster": cluster.name, "module": imported.__name__, "functions": functions})
-            app.say(escape(f"Running {shorten(', '.join(functions), NOTE_CHARACTERS_MAX)}. Press Ctrl-C to stop"))
+            app.say(escape(f"Running {_functions_text(functions)}. Press Ctrl-C to stop"))
             for earlier, _ in enumerate(signals.until_end(runner)):
                 if earlier:
                     runner.stop(wait=False)
