@@ -46,9 +46,10 @@ def connect(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str]
 
 
 def start(backend: str, directory: Path, stack: ExitStack, client_of: Callable[[str], Any]) -> zcluster.Client:
-    if backend.endswith("+etcd"):
-        pool = client_of(backend.removesuffix("+etcd")).pool.backend.address
-        return zcluster.connect(pool, kv=client_of("etcd").address)
+    if backend == "dask+etcd":
+        return zcluster.connect(client_of("dask").pool.backend.address, kv=client_of("etcd").address)
+    if backend == "ray+etcd":  # the clients of a program share its Ray
+        return zcluster.connect("ray://", kv=client_of("etcd").address)
     if backend == "nats":
         return zcluster.connect(client_of("etcd").address, streams=stack.enter_context(NatsServers(directory)).address)
     if backend == "zcluster":
