@@ -139,11 +139,13 @@ def test_a_failed_comparison_commits_nothing(client, orders):
         assert (group.lag(), total.result(), client.kv.get("billed")) == (0, 10, b"10")
 
 
-def test_a_member_that_was_replaced_cannot_commit(client, store, orders):
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_member_whose_lease_has_ended_cannot_commit(client, store, orders, is_replaced):
     with orders.group("billing") as paused, memory.Client(store).stream("orders").group("billing") as successor:
         late = paused.next()
         store.end(client.kv.backend.held[0].id)
-        successor.next(WATCHDOG_S)
+        if is_replaced:
+            successor.next(WATCHDOG_S)
         with pytest.raises(LeaseExpired), late.transaction() as step:
             step.increment("billed")
         assert client.kv.get("billed") is None

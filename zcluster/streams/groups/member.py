@@ -400,7 +400,7 @@ class Member:
             self._forget([partition])  # a commit may still be on its way
             return
         reason = NOT_COMMITTED if error is None else _reason(error)
-        LOGGER.warning("%s: the batch at offset %d failed: %s", self._keys, delivery.records[0].offset, reason)
+        LOGGER.warning("%s: the batch at offset %d failed: %r", self._keys, delivery.records[0].offset, reason)
         yield from self._store({partition: partition.failed(len(delivery.records), reason, self._options.attempts)})
         if self._options.dead_letters is None or not partition.is_exhausted(self._options.attempts):
             partition.retry_at = self._clock() + partition.backoff_s()
@@ -414,7 +414,7 @@ class Member:
         except NotSupported:  # a crash between the two writes leaves the letter twice, rather than not at all
             yield from self._backend.append(stream, letter, None, CALL_S)
         if (yield from self._apply(transaction, {partition: partition.committed(1)})):
-            message = "%s: the record at offset %d went to %r after %d attempts: %s"
+            message = "%s: the record at offset %d went to %r after %d attempts: %r"
             LOGGER.warning(message, self._keys, record.offset, stream, failed.attempts, failed.error)
 
     # -- fenced writes ------------------------------------------------------------------------------------------------
