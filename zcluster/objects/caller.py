@@ -98,7 +98,7 @@ class Caller:
             outcome = self._await_outcome(stream_id, call_id, records)
         finally:
             self._outcomes.pop(call_id, None)
-        self._maybe_snapshot(outcome.costs)
+        self._maybe_snapshot(outcome)
         return outcome.result()
 
     def _await_outcome(self, stream_id: int, call_id: int, records: list[tuple[int, bytes]]) -> Outcome:
@@ -155,18 +155,18 @@ class Caller:
         return page.end
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
-    def _maybe_snapshot(self, costs: range) -> None:
-        """Store a snapshot if one is due, and the record with these costs crossed a multiple of the interval.
+    def _maybe_snapshot(self, call: Outcome) -> None:
+        """Store a snapshot if one is due, and this call's cost has crossed a multiple of the interval.
 
         Only one record crosses each multiple, so programs rarely work on the same snapshot.
         """
         assert self._head is not None
         interval = _interval(self._head)
-        if costs.start // interval == costs.stop // interval:
+        if call.cost_before // interval == call.cost_after // interval:
             return
         try:
             self._head = head = self._current_head()
-            if costs.stop - head.progress.cost >= _interval(head) // 2:
+            if call.cost_after - head.progress.cost >= _interval(head) // 2:
                 self._store(head)
         except Error as error:  # the call itself has succeeded
             LOGGER.warning("object %r: no snapshot was stored, so its stream grows: %s", self.storage.name, error)

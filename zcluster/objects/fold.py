@@ -24,7 +24,7 @@ from zcluster.objects.formats import Call, Check, Progress, Upgrade, decode_reco
 
 SMALL_WEIGHT: Final = 256
 """A state up to this weight is checked after every call."""
-WEIGHT_PER_CALL: Final = 16
+WEIGHT_PER_CALL: Final = 8
 TRIAL_WEIGHT: Final = 10_000
 """Up to this weight, the first call of each method is examined."""
 CHECKS_KEPT: Final = 1_024
@@ -35,12 +35,17 @@ RULES: Final = (
 )
 
 
-class Outcome(NamedTuple):
-    """The result or the exception of a call. `costs`: the object's `Progress.cost` before and after the call."""
+Result = tuple[Any, Exception | None]
+"""A method's return value, or its exception."""
 
-    value: Any = None
-    error: Exception | None = None
-    costs: range = range(0)
+
+class Outcome(msgspec.Struct, frozen=True):
+    """The result of a call, with the object's `Progress.cost` before and after it."""
+
+    value: Any
+    error: Exception | None
+    cost_before: int = 0
+    cost_after: int = 0
 
     def result(self) -> Any:
         if self.error is not None:
@@ -87,38 +92,32 @@ class Fold:
 
         Raises: Diverged, Conflict or Unpicklable, and stays at this record.
         """
-        entry = self._decode(record)
-        cost = self.progress.cost + len(record) + RECORD_COST
-        if isinstance(entry, Upgrade) and entry.version > self.version:
+        progress = self.progress
+        cost = progress.cost + len(record) + RECORD_COST
+        try:
+            entry = decode_record(record)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            LOGGER.warning("object %r: the record at offset %d is not a call", self.name, progress.offset)
+            entry = None
+        if type(entry) is Call and entry.version == self.version:
+            value, error = self._call(entry)
+            if entry.id in waiting:
+                value, error = self._detached(value, error, entry.method)
+                waiting[entry.id] = Outcome(value, error, progress.cost, cost)
+        elif type(entry) is Upgrade and entry.version > self.version:
             self.superseded_by = entry.version
             return
-        if isinstance(entry, Call) and entry.version == self.version:
-            self.is_stuck = True
-            if entry.check is not None:
-                self._compare(entry.check)
-            method, args, kwargs = self._prepare(entry)
-            self.is_stuck, self.is_torn = False, True
-            self._methods.add(entry.method)
-            outcome = _invoke(method, args, kwargs)
-            if entry.id in waiting:
-                value, error, _ = self._detached(outcome, f"{entry.method} was applied, but its result")
-                waiting[entry.id] = Outcome(value, error, range(self.progress.cost, cost))
         self.is_torn = True
-        self.progress.offset += 1
-        self.progress.cost = cost
-        if self.progress.offset >= self.progress.check_at:
+        progress.offset += 1
+        progress.cost = cost
+        if progress.offset >= progress.check_at:
             self._check()
         self.is_torn = False
 
-    def _decode(self, record: bytes) -> Call | Upgrade | None:
-        try:
-            entry: Call | Upgrade = decode_record(record)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            LOGGER.warning("object %r: the record at offset %d is not a call", self.name, self.progress.offset)
-            return None
-        return entry
-
-    def _prepare(self, call: Call) -> tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]:
+    def _call(self, call: Call) -> Result:
+        self.is_stuck = True
+        if call.check is not None:
+            self._compare(call.check)
         if call.method not in self.definition.methods:
             raise self._unknown_method(call.method)
         try:
@@ -128,7 +127,9 @@ class Fold:
                 f"object {self.name!r}: this program cannot load the arguments of the call of {call.method} at offset "
                 f"{self.progress.offset} ({error!r}); every program needs the classes that the arguments use"
             ) from error
-        return getattr(self.state, call.method), args, kwargs
+        self.is_stuck, self.is_torn = False, True
+        self._methods.add(call.method)
+        return _invoke(getattr(self.state, call.method), args, kwargs)
 
     def _unknown_method(self, method: str) -> Conflict:
         return Conflict(
@@ -182,7 +183,7 @@ class Fold:
         data = values.dump(self.state, f"the state of object {self.name!r}", without=cls)
         class_data = Walk().digest(self.definition.class_data())
         first, second = spares = values.load(data, cls), values.load(data, cls)
-        outcomes = [_invoke(getattr(spare, method), *values.load(arguments)) for spare in spares]
+        (_, error), _ = (_invoke(getattr(spare, method), *values.load(arguments)) for spare in spares)
         if Walk().digest(self.definition.class_data()) != class_data:
             raise Diverged(
                 f"{name} changes an attribute of the class, which is not replicated, so the call was not made; "
@@ -191,14 +192,14 @@ class Fold:
         if digest_of(first) != digest_of(second):
             raise Diverged(f"{name} is not deterministic: two trial runs differed, so the call was not made. {RULES}")
         dump_state(first, f"the call was not made, because the state after {name}")
-        if outcomes[0].error is None:
+        if error is None:
             self._examined.add(method)
 
     def read(self, name: str, look: Callable[[Any], Any]) -> Outcome:
         """Return `look(state)`, which runs the method or gets the attribute `name`. Raises: Diverged."""
         examine = self._weight <= (SMALL_WEIGHT if name in self._examined else TRIAL_WEIGHT)
         before = self._digest() if examine else None
-        outcome = self._detached(_invoke(lambda: _materialized(look(self.state)), (), {}), f"the result of {name}")
+        outcome = Outcome(*self._detached(*_invoke(lambda: _materialized(look(self.state)), (), {}), name))
         if examine and self._digest() != before:
             self.is_torn = True
             raise Diverged(
@@ -208,28 +209,29 @@ class Fold:
         self._examined.add(name)
         return outcome
 
-    def _detached(self, outcome: Outcome, what: str) -> Outcome:
-        """Copy an outcome, so that neither the caller nor later calls can change what the other sees."""
-        if (error := outcome.error) is not None:
+    def _detached(self, value: Any, error: Exception | None, method: str) -> Result:
+        """Copy a result, so that neither the caller nor later calls can change what the other sees."""
+        if error is not None:
             with suppress(Exception):  # many exceptions cannot be copied whole
                 error.args = copy.deepcopy(error.args)
                 vars(error).update(copy.deepcopy(vars(error)))
-            return outcome
-        if type(outcome.value) in ATOMS:
-            return outcome
+        if type(value) in ATOMS:
+            return value, error
         try:
-            return Outcome(copy.deepcopy(_materialized(outcome.value)))
+            return copy.deepcopy(_materialized(value)), None
         except Exception as cause:
-            return Outcome(error=Unpicklable(f"object {self.name!r}: {what} cannot be copied: {cause}"))
+            return None, Unpicklable(
+                f"object {self.name!r}: {method} has run, but its result cannot be copied: {cause}"
+            )
 
 
-def _invoke(method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Outcome:
+def _invoke(method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
     try:
-        return Outcome(method(*args, **kwargs))
+        return method(*args, **kwargs), None
     except MemoryError:  # other copies would not have it
         raise
     except Exception as error:
-        return Outcome(error=error)
+        return None, error
 
 
 def _materialized(value: Any) -> Any:

@@ -12,21 +12,22 @@ generation, with whatever crashed writers left there. A reader that misses a chu
 from __future__ import annotations
 
 import time
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
 from zcluster.client.lookup import random_number
 from zcluster.coordination.queue import path
-from zcluster.coordination.steps import Steps, run
+from zcluster.coordination.steps import run
 from zcluster.errors import Conflict, InvalidInput, LimitReached, TooLarge
 from zcluster.objects.definition import Definition, attributes
 from zcluster.objects.formats import Head, Progress, dump_state
 from zcluster.streams.arguments import checked_name
+from zcluster.streams.backend import StreamBackend
 from zcluster.streams.handle import StreamClient
 from zcluster.streams.records import Page, Record
+from zcluster.transport import liveness
 
-T = TypeVar("T")
 CHUNK_BYTES: Final = 256 << 10
 KEEP_S = 60.0
 """Records stay this long after a snapshot covers them, so that their callers can still learn their results."""
@@ -48,28 +49,33 @@ class Storage:
         self._prefix = path("objects", checked_name(name, "the name of an object"))
         self._stream = checked_name(f"zcluster/objects/{name}", "the name of an object's stream")
         self._head_key = self._prefix + "head"
+        self._backends: dict[int, StreamBackend] = {}
 
-    def _run(self, steps: Steps[T]) -> T:
-        return run(None, steps)
+    @property
+    def _backend(self) -> StreamBackend:
+        """The client's backend, kept because every call needs it. A forked child gets its own."""
+        if (backend := self._backends.get(liveness.forks)) is None:
+            backend = self._backends[liveness.forks] = self.client.stream_backend
+        return backend
 
     # -- records ------------------------------------------------------------------------------------------------------
     def append(self, record: bytes, stream_id: int, known: int) -> tuple[int, list[Record]]:
         """Append a record. Return its offset, and perhaps the records from offset `known` up to it."""
-        backend = self.client.stream_backend
+        backend = self._backend
         if len(record) > backend.record_bytes_max:
             raise TooLarge(
                 f"this call of object {self.name!r} takes {len(record)} bytes, and a record has at most "
                 f"{backend.record_bytes_max} (record_bytes_max); split it into several calls"
             )
         try:
-            return self._run(backend.append_after(self._stream, record, stream_id, known, self.timeout))
+            return run(None, backend.append_after(self._stream, record, stream_id, known, self.timeout))
         except Conflict:
             raise self.deleted() from None
 
     def fetch(self, offset: int, stream_id: int, *, is_there: bool = False) -> Page:
         """Read records. `is_there`: the caller knows that this offset exists, and needs no confirmed end."""
         wait = self.timeout if is_there else 0
-        return self._run(self.client.stream_backend.fetch(self._stream, offset, stream_id, wait, self.timeout))
+        return run(None, self._backend.fetch(self._stream, offset, stream_id, wait, self.timeout))
 
     def deleted(self) -> Conflict:
         return Conflict(
@@ -92,7 +98,7 @@ class Storage:
         Raises: Conflict, if the stream has calls but the snapshot that they build on is gone.
         """
         state = self.dump(definition.new())
-        stream = self._run(self.client.stream_backend.configure(self._stream, {}, self.timeout))
+        stream = run(None, self._backend.configure(self._stream, {}, self.timeout))
         if stream.end == 0:
             self.store(None, stream.id, definition, state, Progress())
         elif self.head() is None:
@@ -143,7 +149,7 @@ class Storage:
             kv.delete_prefix(prefix, timeout=self.timeout)
             return None
         if covered := [offset for stored_at, offset in untrimmed if now - stored_at >= KEEP_S]:
-            self._run(self.client.stream_backend.trim(self._stream, max(covered), stream_id, self.timeout))
+            run(None, self._backend.trim(self._stream, max(covered), stream_id, self.timeout))
         return head
 
     def _put(self, old: Head | None, key: str, value: bytes, *, deletes_old: bool = False) -> bool:
@@ -160,7 +166,7 @@ class Storage:
 
     def delete(self) -> bool:
         """Delete the stream first, so that no call is accepted for a state that is gone."""
-        had_stream = self._run(self.client.stream_backend.delete(self._stream, self.timeout))
+        had_stream = run(None, self._backend.delete(self._stream, self.timeout))
         return bool(self.client.kv.delete_prefix(self._prefix, timeout=self.timeout)) or had_stream
 
 

@@ -257,7 +257,7 @@ def test_copies_that_differ_raise_until_a_new_version_settles_the_matter(open_, 
     here = open_(Careless)
     here.take(list(range(entries)))
     here.locate()
-    for _ in range(1 + entries // 20):
+    for _ in range(1 + entries // 10):
         here.take(0)
     monkeypatch.setattr(Careless, "place", "there")
     there = open_(Careless)
@@ -271,7 +271,7 @@ def test_copies_that_differ_raise_until_a_new_version_settles_the_matter(open_, 
         version = 1
         previous_class = Careless
 
-    assert open_(Careful).count() == 3 + entries // 20
+    assert open_(Careful).count() == 3 + entries // 10
 
 
 def test_an_interrupted_method_leaves_no_half_applied_call(open_):
