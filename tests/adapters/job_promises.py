@@ -9,6 +9,7 @@ import sys
 import time
 import uuid
 from dataclasses import dataclass
+from itertools import pairwise
 
 import pytest
 
@@ -63,6 +64,17 @@ def workflow() -> list[object]:
     first_attempt = run.step("first", lambda: run.attempt)
     run.sleep("rest", 0.05)
     return [first_attempt, run.receive("approval"), run.enqueue("child", double, 21).result()]
+
+
+@zcluster.job(rate="20/s", concurrency=1)
+def paced() -> float:
+    return time.time()
+
+
+@zcluster.job(keep=0.5)
+def reverse(data: bytes) -> bytes:
+    zcluster.current_job().progress(len(data))
+    return data[::-1]
 
 
 def serving(client: zcluster.Client) -> JobRunner:
@@ -134,6 +146,38 @@ def killed(client: zcluster.Client) -> None:
     with serving(client):
         assert client.jobs.enqueue(die_once, key).result(PATIENCE_S) == 2
     assert client.kv.get(key) == b"1"
+
+
+@promise("`rate=…`, `concurrency=…`", JOBS)
+def limits(client: zcluster.Client) -> None:
+    jobs = client.jobs.enqueue_many(paced, [()] * 4)
+    began = time.time()
+    with serving(client):
+        assert max(job.result(PATIENCE_S) for job in jobs) - began >= 3 / 20
+    assert all(first.ended_at <= second.started_at for first, second in pairwise(job.info() for job in jobs))
+
+
+@promise("large values, progress, `keep=…`", JOBS)
+def large_values_are_swept(client: zcluster.Client) -> None:
+    data = os.urandom(100_000)
+    job = client.jobs.enqueue(reverse, data)
+    with client.kv.watch("zcluster/job-data/") as watch, serving(client):
+        changes = iter(lambda: watch.next(PATIENCE_S), None)
+        result_key = next(change.key for change in changes if data[::-1] in (change.value or b""))
+        next(change for change in changes if (change.key, change.value) == (result_key, None))
+    with pytest.raises(zcluster.UnknownJob):
+        job.info()
+
+
+@promise("a second job runner takes over", JOBS)
+def take_over(client: zcluster.Client) -> None:
+    with serving(client) as first, serving(client) as second:
+        assert first.wait_ready(PATIENCE_S) and second.wait_ready(PATIENCE_S)
+        (queue,) = client.jobs.queues()
+        assert sorted(runner.state for runner in queue.runners) == ["active", "standby"]
+        first.drain()
+        assert first.wait(PATIENCE_S)
+        assert client.jobs.enqueue(double, 1).result(PATIENCE_S) == 2
 
 
 @promise("`cron=…`, `every=…`", JOBS)
