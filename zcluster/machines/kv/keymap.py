@@ -29,17 +29,26 @@ MERGE_SLICE: Final = 2_000
 MERGE_SLICE_MIN: Final = 200
 """A third of a millisecond in a map of a million keys. A slice grows with the operations applied since the last one."""
 MERGE_AT_ONCE_MAX: Final = 10_000
+LARGE_VALUE_BYTES: Final = 4 << 10
+RELEASE_SLICE: Final = 64
+"""After each chunk, a view checks this many of the large values that it has passed for newer ones."""
 
 
 class View:
     """The pairs at the moment of a capture. The overlay grows until the view is closed.
 
+    A view is read once. Large values that it has passed are released when they have been overwritten, so a slow
+    checkpoint does not keep the whole state in memory twice.
+
     Args:
         form: Converts a stored value to its form in checkpoints. None leaves it as it is.
     """
 
-    def __init__(self, base: dict[str, bytes], form: Callable[[bytes], bytes] | None) -> None:
+    def __init__(
+        self, base: dict[str, bytes], overlay: dict[str, bytes], form: Callable[[bytes], bytes] | None
+    ) -> None:
         self._base = base
+        self._overlay = overlay
         self._form = form
         self.closed = False
 
@@ -51,14 +60,25 @@ class View:
         chunk: list[str | bytes] = []
         size_bytes = 0
         form = self._form
+        passed: deque[str] = deque()
         for key, value in self._base.items():
             chunk += (key, value if form is None else form(value))
             size_bytes += len(key) + len(value) + 8
             if size_bytes >= CHUNK_BYTES:
                 yield chunk
+                if size_bytes >= LARGE_VALUE_BYTES * (len(chunk) // 2):
+                    passed.extend(key for key in chunk if isinstance(key, str))
+                self._release(passed)
                 chunk, size_bytes = [], 0
         if chunk:
             yield chunk
+
+    def _release(self, passed: deque[str]) -> None:
+        """Replace some passed values by their successors. The overlay hides them, so no reader sees a difference."""
+        for _ in range(min(len(passed), RELEASE_SLICE)):
+            if (newer := self._overlay.get(passed[0])) is not None:
+                self._base[passed[0]] = newer
+            passed.rotate(-1)
 
 
 class KeyMap:
@@ -173,7 +193,7 @@ class KeyMap:
         self.index_new_keys()
         self.base.update(self.overlay)
         self.overlay = {}
-        self._view = View(self.base, form)
+        self._view = View(self.base, self.overlay, form)
         self.target, self._indexed = self.overlay, 0
         return self._view
 
