@@ -79,7 +79,7 @@ class _Transaction(Operations):
         self._check_open()
         size_bytes += self._comparisons_bytes + self._size_bytes + self.otherwise._size_bytes
         most = self._builder.transaction_ops_max
-        if len(self._comparisons) + len(self) + len(self.otherwise) >= most:
+        if len(self._comparisons) + len(self._ops) + len(self.otherwise._ops) >= most:
             raise TooLarge(f"a transaction has at most {most} comparisons and operations: transaction_ops_max")
         if size_bytes > PIPELINE_BYTES_MAX:
             raise TooLarge(f"a transaction has at most {PIPELINE_BYTES_MAX} bytes")
