@@ -108,8 +108,8 @@ completion bash
 help put
 version
 """
-RARE = {"url", "port", "cancelled", "previous", "previous_base64"}
-"""The fields of `dashboard` and `watch`, which never exit, and of `tasks cancel`."""
+RARE = {"url", "port", "previous_base64"}
+"""The fields of `dashboard` and `watch`, which never exit."""
 SHELL = """
 import os, sys
 import zcluster.admin.lifecycle, zcluster.api

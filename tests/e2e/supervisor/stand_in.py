@@ -87,6 +87,8 @@ def replica(spec: ClusterSpec, name: str, router: zmq.Socket) -> None:
         if kind == wire.HELLO:
             known.add(client)
             answer(router, client, wire.LEADER, 0, list(now))
+        elif kind == wire.READ:  # `status` lists the keys of jobs: there are none
+            answer(router, client, wire.RESULT, request, [[[], False]])
         elif kind == wire.CHECKPOINT:
             answer(router, client, wire.RESULT, request, [7])
         else:
