@@ -5,16 +5,20 @@ from __future__ import annotations
 import builtins
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
 from typing import Any, Generic, ParamSpec, TypeVar, overload
 
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.steps import run_async
+from zcluster.errors import Unknown
 from zcluster.jobs import calls, overview
 from zcluster.jobs.calls import Handle
 from zcluster.jobs.client import BaseJob, BaseJobs
 from zcluster.jobs.definition import Function
 from zcluster.jobs.info import JobInfo, QueueInfo
 from zcluster.jobs.records import State
+from zcluster.jobs.request import template_of
+from zcluster.jobs.transitions import add_write
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -65,22 +69,30 @@ class AsyncJobs(BaseJobs[HasKV]):
     async def enqueue(self, function: str, /, *args: Any, **kwargs: Any) -> AsyncJob[Any]: ...
     async def enqueue(self, function: Function | str, /, *args: Any, **kwargs: Any) -> AsyncJob[Any]:
         """See Jobs.enqueue. If the call is cancelled, the job may have been stored."""
-        kv = self._client.kv
-        template = await run_async(kv, calls.template(function, self._options, kv.backend.settings.value_bytes_max))
+        kv, chosen = self._client.kv, self._options
+        if isinstance(function, str):
+            template = await run_async(kv, calls.named_template(function, chosen, kv.backend.settings.value_bytes_max))
+        else:
+            template = template_of(function, chosen, kv.backend.settings.value_bytes_max)
         job = template.make(args, kwargs)
-        await run_async(kv, calls.enqueue(job, self._options.transaction))
-        return AsyncJob(self._client, Handle(job.queue, job.id, self._directory, template.result_signature))
+        if chosen.transaction is not None:
+            add_write(chosen.transaction, job.write)
+        else:
+            try:
+                await calls.store(job, kv)
+            except Unknown as doubt:
+                await run_async(kv, calls.resolve(partial(calls.store, job), job, doubt))
+        return AsyncJob(self._client, Handle(template.queue, job.id, self._directory, template.result_signature))
 
     async def enqueue_many(
         self, function: Callable[..., T] | str, arguments: Iterable[Sequence[Any]], /
     ) -> builtins.list[AsyncJob[T]]:
         """See Jobs.enqueue_many."""
         kv = self._client.kv
-        settings = kv.backend.settings
-        template = await run_async(kv, calls.template(function, self._options, settings.value_bytes_max))
-        jobs, signature = calls.make_all(template, self._options, arguments), template.result_signature
-        await run_async(kv, calls.enqueue_many(jobs, self._options.transaction, settings.transaction_ops_max))
-        return [AsyncJob(self._client, Handle(job.queue, job.id, self._directory, signature)) for job in jobs]
+        handles = await run_async(
+            kv, calls.enqueue_many(function, arguments, self._options, kv.backend.settings, self._directory)
+        )
+        return [AsyncJob(self._client, handle) for handle in handles]
 
     async def get(self, id: str, queue: str | None = None) -> AsyncJob[Any]:
         """See Jobs.get."""

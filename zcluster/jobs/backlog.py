@@ -15,6 +15,8 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+import msgspec
+
 from zcluster.jobs.records import FORMAT, JobRecord, SummaryRecord, id_of, reference
 from zcluster.jobs.schedule import NEVER
 
@@ -25,7 +27,7 @@ RECENT_FAILURES_MAX: Final = 20
 Rank = tuple[int, int, str]
 
 
-class Entry:
+class Entry(msgspec.Struct, eq=False, gc=False):
     """One version of a job.
 
     Attributes:
@@ -36,14 +38,13 @@ class Entry:
         offered: it is in a heap of ready jobs.
     """
 
-    __slots__ = ("current", "delayed", "id", "offered", "record", "timed_out", "value")
-
-    def __init__(self, job_id: str, value: bytes, record: JobRecord) -> None:
-        self.id = job_id
-        self.value = value
-        self.record = record
-        self.current = True
-        self.timed_out = self.delayed = self.offered = False
+    id: str
+    value: bytes
+    record: JobRecord
+    current: bool = True
+    timed_out: bool = False
+    delayed: bool = False
+    offered: bool = False
 
     def __lt__(self, other: Entry) -> bool:
         return False  # versions of one job may have the same rank in a heap

@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
+from zcluster.config import Settings
 from zcluster.coordination.steps import CALL_S, POLL_S, Change, Sleep, Steps, is_outage
 from zcluster.errors import Conflict, Error, InvalidInput, Timeout, Unknown, UnknownJob, WrongType
 from zcluster.jobs import definition, options, records, transitions
@@ -21,13 +23,12 @@ from zcluster.jobs.definition import Function, JobSpec
 from zcluster.jobs.info import JobInfo, failure, job_info
 from zcluster.jobs.overview import listing, live_runners, queue_names, read, waiting_for
 from zcluster.jobs.records import STATES, JobRecord, QueueKeys
-from zcluster.jobs.request import CLOCK, NewJob, Options, Template, check_size
+from zcluster.jobs.request import CLOCK, NewJob, Options, Template, check_size, template_of
 from zcluster.jobs.transitions import Write, add_write
 from zcluster.jobs.values import PLAIN, UNTYPED, Signature, decode_plain, signature_of
 
 PAGE: Final = 2_000
-BATCH_OPERATIONS: Final = 120
-"""The puts of one transaction of `enqueue_many`. etcd takes 128."""
+RESOLVE_S: Final = 5.0
 BATCH_BYTES: Final = 512 << 10
 
 
@@ -38,7 +39,7 @@ class StoredJob(NamedTuple):
     record: JobRecord
 
 
-class Handle(NamedTuple):
+class Handle(msgspec.Struct, frozen=True, gc=False):
     """The identity of a job. `signature` converts its result, and `directory` is its cluster's, if it has one."""
 
     queue: str
@@ -47,21 +48,16 @@ class Handle(NamedTuple):
     signature: Signature | None = None
 
 
-def _commit(*writes: Write) -> Steps[bool]:
-    def commit(kv: Any, timeout: float) -> Any:
-        transaction = kv.transaction()
-        for write in writes:
-            add_write(transaction, write)
-        return transaction.commit(timeout)
-
-    return bool((yield commit))
+def _transact(writes: list[Write], kv: Any, timeout: float) -> Any:
+    transaction = kv.transaction()
+    for write in writes:
+        add_write(transaction, write)
+    return transaction.commit(timeout)
 
 
 # -- enqueueing -------------------------------------------------------------------------------------------------------
-def template(function: Function | str, chosen: Options, value_bytes_max: int) -> Steps[Template]:
-    """Raises: WrongType, InvalidInput."""
-    if not isinstance(function, str):
-        return Template(function, chosen, value_bytes_max)
+def named_template(function: str, chosen: Options, value_bytes_max: int) -> Steps[Template]:
+    """Return the Template for a function's name, with the queue that its definition or a job runner gives."""
     name = options.checked_name("the name of a job function", function)
     known = definition.defined.get(name)
     spec = JobSpec(name) if known is None else definition.required_spec(known)
@@ -73,65 +69,66 @@ def template(function: Function | str, chosen: Options, value_bytes_max: int) ->
     return Template(spec, chosen, value_bytes_max)
 
 
-def enqueue(job: NewJob, transaction: Any) -> Steps[None]:
-    """Store a job unless one with its id exists, or add it to the caller's transaction."""
+def store(job: NewJob, kv: Any, timeout: float = CALL_S) -> Any:
+    """Store a job unless one with its id exists. This is one step, which the facades make directly, for speed."""
     write = job.write
-    if transaction is not None:
-        add_write(transaction, write)
-    elif write.others:
-        yield from _until_known(partial(_commit, write), job)
-    else:
-        yield from _until_known(partial(_swap, write), job)
+    if write.others:
+        return _transact([write], kv, timeout)
+    return kv.cas(write.key, None, write.value, timeout=timeout)
 
 
-def _swap(write: Write) -> Steps[bool]:
-    return bool((yield lambda kv, timeout: kv.cas(write.key, write.expected, write.value, timeout=timeout)))
-
-
-def _until_known(attempt: Callable[[], Steps[bool]], job: NewJob) -> Steps[None]:
-    """Repeat a write that requires the absence of `job` until its outcome is known, for the time of one call."""
-    give_up_at, in_doubt = time.monotonic() + CALL_S, False
-    while True:
+def resolve(step: Callable[[Any, float], Any], job: NewJob, doubt: Unknown) -> Steps[None]:
+    """Repeat a write that stores `job` and had an unknown outcome. Raises: Unknown, if that does not help."""
+    give_up_at = time.monotonic() + RESOLVE_S
+    while (timeout := give_up_at - time.monotonic()) > 0:
         try:
-            yield from attempt()
+            yield lambda kv, _: step(kv, timeout)
             return
         except Error as error:
-            in_doubt = in_doubt or isinstance(error, Unknown)
-            if not in_doubt:
-                raise
-            if time.monotonic() >= give_up_at or not (isinstance(error, Unknown) or is_outage(error)):
-                raise Unknown(
-                    f"job {job.id!r} may or may not have been enqueued: {error}. "
-                    "Look it up with jobs.get(), or enqueue it again with that id"
-                ) from error
+            if not isinstance(error, Unknown) and not is_outage(error):
+                break
         yield Sleep(POLL_S)
+    raise Unknown(
+        f"job {job.id!r} may or may not have been enqueued: {doubt}. "
+        "Look it up with jobs.get(), or enqueue it again with that id"
+    ) from doubt
 
 
-def make_all(made_from: Template, chosen: Options, arguments: Iterable[Sequence[Any]]) -> list[NewJob]:
-    """Check and encode all jobs of `enqueue_many`, so that a bad one stops them all."""
+def enqueue_many(
+    function: Function | str, arguments: Iterable[Sequence[Any]], chosen: Options, settings: Settings, directory: str
+) -> Steps[list[Handle]]:
+    """Check and encode all jobs, so that a bad one stops them all, and then store them."""
     if chosen.id:
         raise InvalidInput("one id cannot name many jobs; enqueue them one by one, or in a transaction")
+    if isinstance(function, str):
+        template = yield from named_template(function, chosen, settings.value_bytes_max)
+    else:
+        template = template_of(function, chosen, settings.value_bytes_max)
     jobs = []
     for args in arguments:
         if not isinstance(args, tuple):
             raise WrongType(f"enqueue_many takes a tuple of arguments for each job, as from zip(), not {args!r:.60}")
-        jobs.append(made_from.make(args, {}))
-    return jobs
-
-
-def enqueue_many(jobs: list[NewJob], transaction: Any, operations_max: int) -> Steps[None]:
-    """Store jobs in order, many in each transaction. An error says how many were stored before it."""
-    if transaction is not None:
+        jobs.append(template.make(args, {}))
+    if chosen.transaction is None:
+        yield from _store_all(jobs, settings.transaction_ops_max if directory else records.ADAPTER_OPERATIONS_MAX)
+    else:
         for job in jobs:
-            _put(transaction, job.write)
-        return
+            _put(chosen.transaction, job.write)
+    return [Handle(template.queue, job.id, directory, template.result_signature) for job in jobs]
+
+
+def _store_all(jobs: list[NewJob], operations_max: int) -> Steps[None]:
+    """Store jobs in order, many in each transaction. An error says how many were stored before it."""
     stored = 0
-    for batch in _batches(jobs, min(BATCH_OPERATIONS, operations_max - 3)):
+    for batch in _batches(jobs, operations_max - 3):
         try:
-            yield from _until_known(partial(_commit_batch, batch), batch[0])
+            try:
+                yield partial(_store_batch, batch)
+            except Unknown as doubt:
+                yield from resolve(partial(_store_batch, batch), batch[0], doubt)
         except Error as error:
-            doubt = f", and the next {len(batch):,} may have been" if isinstance(error, Unknown) else ""
-            error.args = (f"the first {stored:,} of {len(jobs):,} jobs were enqueued{doubt}: {error}",)
+            perhaps = f", and the next {len(batch):,} may have been" if isinstance(error, Unknown) else ""
+            error.args = (f"the first {stored:,} of {len(jobs):,} jobs were enqueued{perhaps}: {error}",)
             raise
         stored += len(batch)
 
@@ -141,7 +138,7 @@ def _batches(jobs: list[NewJob], operations_max: int) -> Iterator[list[NewJob]]:
     operations = size_bytes = 0
     for job in jobs:
         write = job.write
-        job_bytes = len(write.value or b"") + sum(len(value or b"") for _, value in write.others)
+        job_bytes = len(write.value or b"") + (len(write.others[0][1] or b"") if write.others else 0)
         if batch and (operations >= operations_max or size_bytes + job_bytes > BATCH_BYTES):
             yield batch
             batch, operations, size_bytes = [], 0, 0
@@ -152,15 +149,12 @@ def _batches(jobs: list[NewJob], operations_max: int) -> Iterator[list[NewJob]]:
         yield batch
 
 
-def _commit_batch(batch: list[NewJob]) -> Steps[bool]:
-    def commit(kv: Any, timeout: float) -> Any:
-        transaction = kv.transaction()
-        transaction.compare(batch[0].write.key, None)  # the ids are new, so this only guards against a repetition
-        for job in batch:
-            _put(transaction, job.write)
-        return transaction.commit(timeout)
-
-    return bool((yield commit))
+def _store_batch(batch: list[NewJob], kv: Any, timeout: float) -> Any:
+    transaction = kv.transaction()
+    transaction.compare(batch[0].write.key, None)  # the ids are new, so this only guards against a repetition
+    for job in batch:
+        _put(transaction, job.write)
+    return transaction.commit(timeout)
 
 
 def _put(transaction: Any, write: Write) -> None:
@@ -322,7 +316,7 @@ def _update(job: Handle, decide: Callable[[QueueKeys, StoredJob], list[Write] | 
         writes = decide(keys, (yield from _load(job)))
         if isinstance(writes, bool):
             return writes
-        if (yield from _commit(*writes)):
+        if (yield partial(_transact, writes)):
             return True
 
 

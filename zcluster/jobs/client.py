@@ -5,16 +5,19 @@ from __future__ import annotations
 import builtins
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, overload
 
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.steps import run
+from zcluster.errors import Unknown
 from zcluster.jobs import calls, overview
 from zcluster.jobs.calls import Handle
 from zcluster.jobs.definition import Function
 from zcluster.jobs.info import JobInfo, QueueInfo
 from zcluster.jobs.records import State
-from zcluster.jobs.request import EnqueueOptions, Options
+from zcluster.jobs.request import NO_OPTIONS, EnqueueOptions, Options, template_of
+from zcluster.jobs.transitions import add_write
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -41,11 +44,15 @@ class BaseJob(Generic[C]):
     def queue(self) -> str:
         return self._handle.queue
 
+    @property
+    def _identity(self) -> tuple[str, str, str]:
+        return self._handle.directory, self.queue, self.id
+
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, BaseJob) and self._handle[:3] == other._handle[:3]
+        return isinstance(other, BaseJob) and self._identity == other._identity
 
     def __hash__(self) -> int:
-        return hash(self._handle[:3])
+        return hash(self._identity)
 
     def __repr__(self) -> str:
         return f"<zcluster.{type(self).__name__} {self.id!r} in queue {self.queue!r}>"
@@ -58,10 +65,10 @@ class BaseJobs(Generic[C]):
         directory: the cluster's, which tells dead job runners from live ones; empty for an adapter.
     """
 
-    def __init__(self, client: C, directory: str = "", options: Options | None = None) -> None:
+    def __init__(self, client: C, directory: str = "", options: Options = NO_OPTIONS) -> None:
         self._client = client
         self._directory = directory
-        self._options = options or Options()
+        self._options = options
 
     def options(self, **options: Unpack[EnqueueOptions]) -> Self:
         """Return a view whose `enqueue` and `enqueue_many` use these options. None leaves an option as it is.
@@ -124,7 +131,7 @@ class Job(BaseJob["Client"], Generic[T]):
         return run(kv, calls.send(self._handle, name, value, kv.backend.settings.value_bytes_max))
 
     def __reduce__(self) -> tuple[type[Self], tuple[Client, Handle]]:
-        return type(self), (self._client, self._handle._replace(signature=None))
+        return type(self), (self._client, Handle(self.queue, self.id, self._handle.directory))
 
 
 class Jobs(BaseJobs["Client"]):
@@ -146,11 +153,20 @@ class Jobs(BaseJobs["Client"]):
             TooLarge, LimitReached, NoQuorum: the job was not stored.
             Unknown: it may have been stored; the message has its id.
         """
-        kv = self._client.kv
-        template = run(kv, calls.template(function, self._options, kv.backend.settings.value_bytes_max))
+        kv, chosen = self._client.kv, self._options
+        if isinstance(function, str):
+            template = run(kv, calls.named_template(function, chosen, kv.backend.settings.value_bytes_max))
+        else:
+            template = template_of(function, chosen, kv.backend.settings.value_bytes_max)
         job = template.make(args, kwargs)
-        run(kv, calls.enqueue(job, self._options.transaction))
-        return Job(self._client, Handle(job.queue, job.id, self._directory, template.result_signature))
+        if chosen.transaction is not None:
+            add_write(chosen.transaction, job.write)
+        else:
+            try:
+                calls.store(job, kv)
+            except Unknown as doubt:
+                run(kv, calls.resolve(partial(calls.store, job), job, doubt))
+        return Job(self._client, Handle(template.queue, job.id, self._directory, template.result_signature))
 
     def enqueue_many(
         self, function: Callable[..., T] | str, arguments: Iterable[Sequence[Any]], /
@@ -160,13 +176,8 @@ class Jobs(BaseJobs["Client"]):
         All arguments are checked before anything is stored. A later error says how many jobs were enqueued.
         """
         kv = self._client.kv
-        settings = kv.backend.settings
-        template = run(kv, calls.template(function, self._options, settings.value_bytes_max))
-        jobs = calls.make_all(template, self._options, arguments)
-        run(kv, calls.enqueue_many(jobs, self._options.transaction, settings.transaction_ops_max))
-        return [
-            Job(self._client, Handle(job.queue, job.id, self._directory, template.result_signature)) for job in jobs
-        ]
+        handles = run(kv, calls.enqueue_many(function, arguments, self._options, kv.backend.settings, self._directory))
+        return [Job(self._client, handle) for handle in handles]
 
     def get(self, id: str, queue: str | None = None) -> Job[Any]:
         """Return the handle of the job with this id.

@@ -190,15 +190,19 @@ def module_name(name: str) -> str:
 
 def spec_of(function: object) -> JobSpec | None:
     """Return the options of a job function, or None for any other object."""
+    stored = stored_spec(function)
+    return None if stored is None else JobSpec._make((*stored[1:], stored[0] and Schedule(*stored[0])))
+
+
+def stored_spec(function: object) -> tuple[Any, ...] | None:
+    """Return the attribute that `mark_job` has set, if there is one."""
     stored = None
     if type(function) is FunctionType:
         stored = vars(function).get(_SPEC_ATTRIBUTE)
     elif type(function) is not MethodType and callable(function):
         # A wrapper such as `lru_cache` copies the attribute. A static lookup does not wake lazy objects and proxies.
         stored = inspect.getattr_static(function, _SPEC_ATTRIBUTE, None)
-    if not isinstance(stored, tuple):
-        return None
-    return JobSpec._make((*stored[1:], stored[0] and Schedule(*stored[0])))
+    return stored if isinstance(stored, tuple) else None
 
 
 def load_module(name: str) -> ModuleType:

@@ -1,6 +1,6 @@
 """The I/O of a job runner for one queue: the lease, the watch, the transactions and the tasks of its `Scheduler`.
 
-    watch thread ---- changes ---.
+    the watch ------- changes ---.
     task callbacks -- futures ----> inbox --> the loop's thread: plan, commit, start and stop tasks
     JobRunner ------- requests --'
 
@@ -13,12 +13,14 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from functools import partial
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zcluster.client.kv.watch import Change, Reader
 from zcluster.errors import (
     Busy,
     Closed,
@@ -45,12 +47,12 @@ from zcluster.jobs.records import SECOND, Parent, QueueKeys
 from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.scheduler import Batch, Scheduler
 from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Write, add_write
+from zcluster.tasks.client.futures import stop_tasks
 from zcluster.tasks.protocol import REPORT_DEATH, STOPPED_ON_PURPOSE
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
     from zcluster.client.kv.lease import Lease
-    from zcluster.client.kv.watch import Watch
     from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.pool import TaskPool
 
@@ -60,11 +62,16 @@ SLEEP_MAX_S: Final = 1.0
 """The loop looks at its lease and at the time of day this often."""
 RUNNER_POLL_S: Final = 0.2
 ORPHAN_POLL_S: Final = 0.02
+CALLBACKS_MAX: Final = 16
+TASK_POLL_S: Final = 0.004
+TASK_POLL_FOR_S: Final = 0.2
+"""More tasks than CALLBACKS_MAX in one turn are polled, at this interval and for this long."""
 RETRY_S: Final = 0.1
 LIST_TIMEOUT_S: Final = 120.0
 UNSTARTABLE_PAUSE: Final = 5 * SECOND
 WARNING_INTERVAL_S: Final = 30.0
 OUTAGES: Final = (Timeout, NoQuorum, Unknown, Busy, LeaseExpired, NotRunning)
+WATCH_ERRORS: Final = (Compacted, *OUTAGES)
 
 
 class Launcher(NamedTuple):
@@ -72,6 +79,29 @@ class Launcher(NamedTuple):
 
     pool: TaskPool
     task: Callable[[str, bytes], bytes]
+
+
+class InboxWatch(Reader):
+    """A watch that hands its answers to a callback, so that no thread has to wait for it."""
+
+    def __init__(self, kv: KV, prefix: str, revision: int, deliver: Callable[[InboxWatch, object], None]) -> None:
+        super().__init__(kv.backend.new_feed(), prefix, revision)
+        self._deliver = deliver
+        self._is_asking = False
+
+    def receive(self, answer: object) -> None:
+        self._deliver(self, answer)
+
+    def ask(self) -> None:
+        """Request the next answer, unless that has been done."""
+        if not self._is_asking and not self.closed:
+            self._is_asking = True
+            self._ask()
+
+    def changes(self, answer: object) -> Iterator[Change]:
+        """Return the changes of an answer. Raises: its error, which closes the watch."""
+        self._is_asking = False
+        return self._changes if self._open(answer) else iter(())
 
 
 class QueueLoop:
@@ -102,13 +132,14 @@ class QueueLoop:
         self._count_workers = count_workers
         self._inbox: queue.SimpleQueue[tuple[Callable[..., None], tuple[Any, ...]]] = queue.SimpleQueue()
         self._futures: dict[str, TaskFuture[bytes]] = {}
+        self._polled: list[Entry] = []  # the jobs among those whose futures have no callback
         self._lease: Lease | None = None
-        self._watch: Watch | None = None
+        self._watch: InboxWatch | None = None
         self._after_sync: list[Callable[[], None]] = []
         self._idle_waiters: list[threading.Event] = []
         self._commits_at_sync = -1
         self._owned: list[str] = []
-        self._workers_at = self._warn_at = 0.0
+        self._workers_at = self._warn_at = self._poll_until = 0.0
         self._interrupting = self._abandoned = False
 
     # -- requests -----------------------------------------------------------------------------------------------------
@@ -170,12 +201,16 @@ class QueueLoop:
 
     def _receive(self, timeout_s: float) -> None:
         inbox = self._inbox
+        if self._watch is not None:
+            self._watch.ask()
         with suppress(queue.Empty):
-            handle, arguments = inbox.get(timeout=timeout_s)
+            handle, arguments = inbox.get(timeout=min(timeout_s, TASK_POLL_S) if self._polled else timeout_s)
             handle(*arguments)
             for _ in range(inbox.qsize()):
                 handle, arguments = inbox.get_nowait()
                 handle(*arguments)
+        if self._polled:
+            self._poll_tasks()
 
     def _turn(self) -> float:
         """Do what is due, and return the seconds until more is."""
@@ -228,8 +263,8 @@ class QueueLoop:
         if self._watch is None:
             revision = kv.revision()
             scheduler.load(kv.list(scheduler.keys.prefix, timeout=LIST_TIMEOUT_S))
-            self._watch = watch = kv.watch(scheduler.keys.prefix, since=revision)
-            threading.Thread(target=self._follow, args=(watch,), name="zcluster-jobs-watch", daemon=True).start()
+            self._watch = InboxWatch(kv, scheduler.keys.prefix, revision, self._post_changes)
+            self._watch.ask()
         if self._lease is None or not self._lease.alive:
             self._lease = kv.lease(LEASE_S)
         self._commits_at_sync = self.commits
@@ -247,22 +282,23 @@ class QueueLoop:
         for runner_id in self._dead_runners():
             self._kv.delete(self._scheduler.keys.runners + runner_id)
 
-    def _follow(self, watch: Watch) -> None:
-        put, handle = self._inbox.put, self._scheduler.change
-        try:
-            for key, value, _ in watch:
-                put((handle, (key, value)))
-        except Exception as error:
-            put((self._on_watch_lost, (error,)))
+    def _post_changes(self, watch: InboxWatch, answer: object) -> None:
+        self._inbox.put((self._on_changes, (watch, answer)))
 
-    def _on_watch_lost(self, error: Exception) -> None:
-        if not isinstance(error, (Compacted, *OUTAGES)):
-            raise error
-        if not isinstance(error, Compacted):
-            self._warn(f"cannot watch its keys, and keeps trying: {error}")
-            time.sleep(SLEEP_MAX_S)
-        self._watch = None
-        self._scheduler.lose_sync()
+    def _on_changes(self, watch: InboxWatch, answer: object) -> None:
+        try:
+            changes = watch.changes(answer)
+        except WATCH_ERRORS as error:
+            if not isinstance(error, Compacted):
+                self._warn(f"cannot watch its keys, and keeps trying: {error}")
+                time.sleep(SLEEP_MAX_S)
+            self._watch = None
+            self._scheduler.lose_sync()
+            return
+        if self._futures:  # an idle job runner asks after its turn, so that a new job starts sooner
+            watch.ask()
+        for key, value, _ in changes:
+            self._scheduler.change(key, value)
 
     def _commit(self, batch: Batch) -> None:
         scheduler = self._scheduler
@@ -339,11 +375,14 @@ class QueueLoop:
     # -- tasks --------------------------------------------------------------------------------------------------------
     def _act(self) -> None:
         start, stop, recall = self._scheduler.take_actions(time.time_ns())
-        for entry in start:
-            self._start(entry)
-        for entry in start:  # adding a callback sends the waiting tasks, so let them share one message
-            if (future := self._futures.get(entry.id)) is not None:
-                future.add_done_callback(partial(self._post_task_end, entry))
+        for function, entries in groupby(start, lambda entry: entry.record.function):
+            self._start(function, list(entries))
+        submitted = [entry for entry in start if entry.id in self._futures]
+        if len(submitted) > CALLBACKS_MAX:
+            self._polled += submitted[:-1]
+            self._poll_until = time.monotonic() + TASK_POLL_FOR_S
+            del submitted[:-1]
+        self._add_callbacks(submitted)
         if start and self._interrupting:  # `interrupt` may have missed them
             stop = list(self._futures)
         for job_ids, running in ((stop, True), (recall, False)):
@@ -351,14 +390,34 @@ class QueueLoop:
             if futures:  # each cancellation waits for the router
                 threading.Thread(target=_cancel, args=(futures, running), name="zcluster-cancel", daemon=True).start()
 
-    def _start(self, entry: Entry) -> None:
-        pool, task = self._launchers[entry.record.function]
+    def _start(self, function: str, entries: list[Entry]) -> None:
+        pool, task = self._launchers[function]
         try:
-            self._futures[entry.id] = pool.submit_call(task, (entry.id, entry.value), {}, REPORT_DEATH)
+            futures = pool.submit_calls(task, [(entry.id, entry.value) for entry in entries], REPORT_DEATH)
+            for entry, future in zip(entries, futures, strict=True):
+                self._futures[entry.id] = future
         except Closed:
             raise
         except Exception as error:
-            self._scheduler.finished(entry.id, self._unstartable(entry, error))
+            for entry in entries:
+                if entry.id not in self._futures:
+                    self._scheduler.finished(entry.id, self._unstartable(entry, error))
+
+    def _poll_tasks(self) -> None:
+        """Look for the end of tasks that were submitted in bulk. A callback would cost as much as such a task."""
+        polled, self._polled = self._polled, []
+        for entry in polled:
+            if self._futures[entry.id].done():
+                self._on_task_end(entry)
+            else:
+                self._polled.append(entry)
+        if time.monotonic() > self._poll_until:
+            self._add_callbacks(self._polled)
+            self._polled = []
+
+    def _add_callbacks(self, entries: list[Entry]) -> None:
+        for entry in entries:
+            self._futures[entry.id].add_done_callback(partial(self._post_task_end, entry))
 
     def _post_task_end(self, entry: Entry, future: object) -> None:
         self._inbox.put((self._on_task_end, (entry,)))
@@ -397,8 +456,11 @@ class QueueLoop:
         return NotStarted(time.time_ns() + UNSTARTABLE_PAUSE, reason)
 
 
-def _cancel(futures: Iterable[TaskFuture[bytes]], running: bool) -> None:
+def _cancel(futures: list[TaskFuture[bytes]], running: bool) -> None:
     """Cancel tasks, the last one first, so that none moves up to a worker. Dask and Ray can do only some of this."""
-    for future in reversed(list(futures)):
+    if running:
+        with suppress(Error):
+            stop_tasks(futures)  # those of a cluster, with one message
+    for future in reversed(futures):
         with suppress(Error):
             future.cancel(running)

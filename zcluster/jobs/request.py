@@ -7,14 +7,18 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypedDict
+
+import msgspec
+from msgspec.structs import replace
 
 from zcluster.errors import InvalidInput, TooLarge, WrongType
 from zcluster.jobs import options, records
-from zcluster.jobs.definition import Function, JobSpec, required_spec
+from zcluster.jobs.definition import Function, JobSpec, required_spec, stored_spec
 from zcluster.jobs.records import FORMAT, INLINE_BYTES_MAX, RESERVE, JobRecord, Parent, QueueKeys
 from zcluster.jobs.transitions import Write
-from zcluster.jobs.values import PLAIN, UNTYPED, Signature, signature_of
+from zcluster.jobs.values import PLAIN, UNTYPED, signature_of
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -99,17 +103,18 @@ class Clock:
 
     def read(self) -> int:
         with self._lock:
-            self._last = now = max(time.time_ns(), self._last + 1)
+            now = time.time_ns()
+            self._last = now = now if now > self._last else self._last + 1
         return now
 
 
 CLOCK: Final = Clock()
+NO_OPTIONS: Final = Options()
 
 
-class NewJob(NamedTuple):
+class NewJob(msgspec.Struct, frozen=True, gc=False):
     """A job that is ready to be stored. The write requires that no job has its id."""
 
-    queue: str
     id: str
     write: Write
 
@@ -120,52 +125,64 @@ class Template:
     Args:
         function: a job function, or the spec that stands for one which is only known by name.
         value_bytes_max: the store's limit.
+    Attributes:
+        result_signature: converts the result; None if it is unknown. A chosen id may belong to another function's job.
     Raises: WrongType, InvalidInput.
     """
 
     def __init__(self, function: Function | JobSpec, chosen: Options, value_bytes_max: int) -> None:
         if chosen.replace and not chosen.key:
             raise InvalidInput("replace=True needs a key, which says which jobs are replaced")
-        self.signature: Signature = UNTYPED
-        if isinstance(function, JobSpec):
-            self._spec = function
-        else:
-            self._spec, self.signature = required_spec(function), signature_of(function)
+        spec = function if isinstance(function, JobSpec) else required_spec(function)
+        self.queue = chosen.queue or spec.queue
+        self.signature = UNTYPED if isinstance(function, JobSpec) else signature_of(function)
+        self.result_signature = None if self.signature is UNTYPED or chosen.id else self.signature
         self._options = chosen
-        self._keys = QueueKeys(chosen.queue or self._spec.queue)
+        self._keys = QueueKeys(self.queue)
         self._value_bytes_max = value_bytes_max
-
-    @property
-    def result_signature(self) -> Signature | None:
-        """The converter of the result, if it is known. A chosen id may belong to a job of another function."""
-        return None if self.signature is UNTYPED or self._options.id else self.signature
-
-    def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], parent: Parent | None = None) -> NewJob:
-        """Raises: WrongType, TooLarge."""
-        spec, chosen = self._spec, self._options
-        arguments = self.signature.encode_arguments(args, kwargs)
-        check_size(arguments, f"the arguments of {spec.name} have", self._value_bytes_max)
-        now, is_large = CLOCK.read(), len(arguments) > INLINE_BYTES_MAX
-        job_id = chosen.id or f"{now:016x}{CLOCK.process}"
-        record = JobRecord(
+        self._record = JobRecord(
             FORMAT,
             spec.name,
-            created=now,
-            queued=now,
-            arguments=b"" if is_large else arguments,
+            created=0,
+            queued=0,
+            arguments=b"",
             keep=spec.keep,
             priority=spec.priority if chosen.priority is None else chosen.priority,
             key=chosen.key,
             replace=chosen.replace,
             metadata=chosen.metadata,
-            parent=parent,
-            due=time.time_ns() + chosen.delay if chosen.delay else chosen.at,
-            has_data=is_large,
+            due=chosen.at,
             reserve=RESERVE,
         )
-        others = ((self._keys.data(job_id, record).arguments, arguments),) if is_large else ()
-        write = Write(self._keys.jobs + job_id, None, records.encode(record), record, others)
-        return NewJob(self._keys.queue, job_id, write)
+
+    def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], parent: Parent | None = None) -> NewJob:
+        """Raises: WrongType, TooLarge."""
+        chosen = self._options
+        arguments = self.signature.encode_arguments(args, kwargs)
+        now = CLOCK.read()
+        job_id = chosen.id or now.to_bytes(8).hex() + CLOCK.process
+        record = replace(self._record, created=now, queued=now, arguments=arguments)
+        if chosen.delay or parent is not None:
+            record = replace(record, parent=parent, due=time.time_ns() + chosen.delay if chosen.delay else chosen.at)
+        others: tuple[tuple[str, bytes], ...] = ()
+        if len(arguments) > INLINE_BYTES_MAX:
+            check_size(arguments, f"the arguments of {record.function} have", self._value_bytes_max)
+            record = replace(record, arguments=b"", has_data=True)
+            others = ((self._keys.data(job_id, record).arguments, arguments),)
+        return NewJob(job_id, Write(self._keys.jobs + job_id, None, records.encode(record), None, others))
+
+
+def template_of(function: Function, chosen: Options, value_bytes_max: int) -> Template:
+    """Return the Template of a job function, from a cache unless the options belong to a single call."""
+    marker = stored_spec(function)
+    if marker is None or chosen.id or chosen.key or chosen.transaction is not None:
+        return Template(function, chosen, value_bytes_max)
+    return _cached_template(function, marker, chosen, value_bytes_max)
+
+
+@lru_cache(maxsize=256)
+def _cached_template(function: Function, marker: object, chosen: Options, value_bytes_max: int) -> Template:
+    return Template(function, chosen, value_bytes_max)
 
 
 def check_size(data: bytes, subject: str, value_bytes_max: int, header_bytes: int = 0) -> None:

@@ -25,7 +25,7 @@ from zcluster.jobs.exceptions import dump_exception, load_exception
 from zcluster.jobs.info import failure, job_info
 from zcluster.jobs.journal import UNAVAILABLE, Journal, Replaced, Suspend, step_write
 from zcluster.jobs.records import SECOND, Parent, QueueKeys, Wait
-from zcluster.jobs.request import Options, Template
+from zcluster.jobs.request import NO_OPTIONS, template_of
 from zcluster.jobs.transitions import Write, add_write
 from zcluster.jobs.values import NONE, PLAIN, Signature, decode_plain, signature_of
 
@@ -191,11 +191,11 @@ class Run:
 
         Raises: WrongType, TooLarge.
         """
-        template = Template(function, Options(), self._journal.value_bytes_max)
+        template = template_of(function, NO_OPTIONS, self._journal.value_bytes_max)
         stored = self._begin(name, "enqueue")
         if stored is None:
             child = template.make(args, kwargs, Parent(self.queue, self.id, self._journal.record.created, name))
-            stored = records.encode((child.queue, child.id))
+            stored = records.encode((template.queue, child.id))
             self._store(name, "enqueue", stored, child.write)
         queue, child_id = decode_plain(stored)
         return Child(queue, child_id, partial(self._child_result, name, queue, child_id, template.signature))

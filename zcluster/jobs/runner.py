@@ -21,7 +21,7 @@ from zcluster.jobs.execute import Target, make_task
 from zcluster.jobs.journal import LOGGER
 from zcluster.jobs.loop import Launcher, QueueLoop
 from zcluster.jobs.presence import Presence, runner_mark
-from zcluster.jobs.records import FORMAT, SECOND, RunnerRecord
+from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, SECOND, RunnerRecord
 from zcluster.jobs.scheduler import Deployed, Scheduler
 from zcluster.jobs.transitions import Policy
 
@@ -32,8 +32,6 @@ Source = ModuleType | str | Function
 
 START_S: Final = 2.0
 STOP_S: Final = 5.0
-ADAPTER_OPERATIONS_MAX: Final = 124
-"""etcd takes 128 operations in a transaction."""
 
 _started: Final[set[JobRunner]] = set()
 os.register_at_fork(after_in_child=_started.clear)

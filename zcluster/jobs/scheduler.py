@@ -23,8 +23,10 @@ import heapq
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from zcluster.jobs import records, transitions
@@ -93,17 +95,15 @@ class Batch:
             self._bytes += len(value or b"")
 
 
-class LocalRun:
+class LocalRun(msgspec.Struct, gc=False):
     """A claim of this job runner, from its start until its outcome is stored or has become irrelevant."""
 
-    __slots__ = ("function", "outcome", "recalled", "since", "stopped", "weight")
-
-    def __init__(self, function: str, weight: int, since: int) -> None:
-        self.function = function
-        self.weight = weight
-        self.since = since
-        self.outcome: Outcome | None = None
-        self.stopped = self.recalled = False
+    function: str
+    weight: int
+    since: int
+    outcome: Outcome | None = None
+    stopped: bool = False
+    recalled: bool = False
 
 
 class HeldChildren:
@@ -173,7 +173,7 @@ class Scheduler:
         self._parentless: list[Entry] = []
         self._housekeeping_at = 0
         self._summary_is_stale = True
-        self._recall_all = False
+        self._is_housekeeping_due = self._recall_all = False
 
     # -- staying in sync ----------------------------------------------------------------------------------------------
     def register(self) -> bytes:
@@ -319,13 +319,26 @@ class Scheduler:
         self._add_all(batch, self._settle(now))
         self._add_all(batch, self._recover(now))
         self._add_all(batch, self._run_schedules(now))
+        if self._is_housekeeping_due and self.is_senior:
+            self._keep_house(batch, now)
         self._claim(batch, now)
-        if self.is_senior and now >= self._housekeeping_at:
-            self._add_all(batch, self._sweep(batch, now))
-            self._add_all(batch, self._summarize())
-            if not batch.is_full:
-                self._housekeeping_at = now + HOUSEKEEPING_INTERVAL
+        # Housekeeping waits one turn, so that it does not delay a job that finds the job runner idle.
+        self._is_housekeeping_due = now >= self._next_housekeeping()
         return batch if batch.writes else None
+
+    def _keep_house(self, batch: Batch, now: int) -> None:
+        """Summarize and sweep, in a part of the batch: neither these nor the claims may starve the other."""
+        self._add_all(batch, self._summarize())
+        before, share = len(batch.writes), max(1, self._operations_max // 6)
+        self._add_all(batch, islice(self._sweep(batch, now), share))
+        if not batch.is_full and len(batch.writes) - before < share:
+            self._housekeeping_at = now + HOUSEKEEPING_INTERVAL
+
+    def _next_housekeeping(self) -> int:
+        if not self.is_senior:
+            return NEVER
+        has_work = self._summary_is_stale or self._parentless or self.backlog.unowned_signals
+        return max(self._housekeeping_at, 0 if has_work else self.backlog.next_expiry())
 
     def _add_all(self, batch: Batch, writes: Iterator[Write]) -> None:
         while not batch.is_full and (write := next(writes, None)) is not None:
@@ -555,12 +568,9 @@ class Scheduler:
             return NEVER
         if self._touched:
             return now
-        times = [self.backlog.next_due(), self._stuck_at(), *self._refused.values()]
+        times = [self.backlog.next_due(), self._stuck_at(), self._next_housekeeping(), *self._refused.values()]
         times += [until for until in self._paused.values() if until > now]
         times += [stored.next for _, _, stored in self._schedules() if stored is not None and stored.next > now]
-        if self.is_senior:
-            has_work = self._summary_is_stale or self._parentless or self.backlog.unowned_signals
-            times.append(max(self._housekeeping_at, 0 if has_work else self.backlog.next_expiry()))
         return min(times + [held.check_at for held in self._held.values()])
 
     def is_idle(self) -> bool:

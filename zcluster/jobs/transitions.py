@@ -36,6 +36,9 @@ BACKOFF_MAX: Final = 86_400 * SECOND
 """The back-off stops doubling here."""
 SUSPECT_INTERRUPTIONS: Final = 2
 """A job that has lost this many job runners in a row may be the cause. Such jobs run one at a time."""
+_CLAIM_BYTES: Final = 28
+_SLACK_BYTES: Final = 12
+"""A first claim adds about _CLAIM_BYTES to a record, which is not padded again if it is less than this too short."""
 
 
 # -- the outcomes of a run --------------------------------------------------------------------------------------------
@@ -100,7 +103,7 @@ class Stored(Protocol):
     def record(self) -> JobRecord: ...
 
 
-class Write(NamedTuple):
+class Write(msgspec.Struct, frozen=True, gc=False):
     """A compare-and-swap of one key, and the changes that go with it. None stands for an absent key.
 
     Attributes:
@@ -156,7 +159,7 @@ def claim(keys: QueueKeys, job: Stored, runner: str, keep: int, expired: bool, n
         wait=wait,
         first_started=old.first_started or now,
         started=now,
-        reserve=b"",
+        reserve=old.reserve[_CLAIM_BYTES:],
     )
     return _write(keys, job, running)
 
@@ -309,9 +312,10 @@ def _write(
     """Encode a new version of a record. A job that has not ended keeps its size; one that has tells its parent."""
     value = encode(record)
     if record.state not in ENDED:
-        spare = min(len(job.value) - len(value), 255)  # a longer field has a longer header
-        if spare > 0:
-            record = replace(record, reserve=bytes(spare))
+        spare = len(job.value) - len(value)
+        if spare > _SLACK_BYTES:
+            size_bytes = min(len(record.reserve) + spare, 255)  # a longer field has a longer header
+            record = replace(record, reserve=bytes(size_bytes))
             value = encode(record)
     elif record.parent is not None:
         others = [*(others or ()), (_parent_signal(record), b"")]

@@ -17,13 +17,14 @@ from datetime import datetime
 from decimal import Decimal
 from functools import lru_cache
 from pathlib import PurePath
-from types import SimpleNamespace
+from types import SimpleNamespace, UnionType
 from typing import Any, Final
 
 import msgspec
 
 from zcluster.errors import WrongType
 
+SHAPES_MAX: Final = 256
 _ATOMS: Final = frozenset({type(None), bool, int, float, str, bytes})
 _ERRORS: Final = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError, NameError)
 _ADVICE: Final = (
@@ -57,9 +58,17 @@ NONE: Final = _encode(None)
 
 
 class Converter:
-    """Encodes and decodes the values of one annotation. One that msgspec does not support counts as Any."""
+    """Encodes and decodes the values of one annotation. One that msgspec does not support counts as Any.
+
+    Attributes:
+        exact_types: the types whose values all come back unchanged, and so need no check.
+    """
 
     def __init__(self, annotation: Any = Any) -> None:
+        members = typing.get_args(annotation) if typing.get_origin(annotation) in (typing.Union, UnionType) else ()
+        self.exact_types = (
+            _ATOMS if annotation is Any else _ATOMS.intersection(filter(inspect.isclass, members or (annotation,)))
+        )
         try:
             self.decode: Callable[[Any], Any] = msgspec.msgpack.Decoder(annotation, dec_hook=_from_plain).decode
         except _ERRORS:
@@ -69,7 +78,7 @@ class Converter:
         """Raises: WrongType, naming the value as `what`."""
         try:
             data = _encode(value)
-            difference = _difference(value, self.decode(data))
+            difference = type(value) not in self.exact_types and _difference(value, self.decode(data))
         except msgspec.ValidationError as error:
             raise WrongType(f"{what} does not match its annotation: {error}") from None
         except _ERRORS as error:
@@ -130,7 +139,8 @@ class Signature:
         self._positional: list[tuple[str, Converter]] = []
         self._keywords: dict[str, Converter] = {}
         self._other_positional = self._other_keywords = self.result = PLAIN
-        self._valid_counts: set[int] = set()  # of calls without keywords
+        self._valid_shapes: set[tuple[object, ...]] = set()  # the number of positional arguments, and the keywords
+        self._exact_shapes: set[tuple[object, ...]] = set()  # the types of all arguments, and the keywords
         if function is None or self._signature is None:
             return
         self.result = _converter(function, self._signature.return_annotation)
@@ -152,21 +162,35 @@ class Signature:
 
     def encode_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Raises: WrongType, if the function does not take these arguments or one of them cannot be stored."""
-        if self._signature is not None and (kwargs or len(args) not in self._valid_counts):
+        shape = (*map(type, args), *kwargs, *map(type, kwargs.values())) if kwargs else tuple(map(type, args))
+        if shape in self._exact_shapes:
+            try:
+                return _encode((args, kwargs))
+            except _ERRORS:
+                pass  # the path below names the argument
+        self._check_call(args, kwargs)
+        positional, keywords, is_exact = [], {}, True
+        for position, value in enumerate(args):
+            label, converter = self._at(position)
+            positional.append(msgspec.Raw(converter.encode(value, f"argument {label} of {self._name}")))
+            is_exact = is_exact and type(value) in converter.exact_types
+        for name, value in kwargs.items():
+            converter = self._keywords.get(name, self._other_keywords)
+            keywords[name] = msgspec.Raw(converter.encode(value, f"argument {name!r} of {self._name}"))
+            is_exact = is_exact and type(value) in converter.exact_types
+        if is_exact and len(self._exact_shapes) < SHAPES_MAX:
+            self._exact_shapes.add(shape)
+        return _encode((positional, keywords))
+
+    def _check_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        shape = (len(args), *kwargs)
+        if self._signature is not None and shape not in self._valid_shapes:
             try:
                 self._signature.bind(*args, **kwargs)
             except TypeError as error:
                 raise WrongType(f"{self._name}() cannot be called with these arguments: {error}") from None
-            if not kwargs:
-                self._valid_counts.add(len(args))
-        positional, keywords = [], {}
-        for position, value in enumerate(args):
-            label, converter = self._at(position)
-            positional.append(msgspec.Raw(converter.encode(value, f"argument {label} of {self._name}")))
-        for name, value in kwargs.items():
-            converter = self._keywords.get(name, self._other_keywords)
-            keywords[name] = msgspec.Raw(converter.encode(value, f"argument {name!r} of {self._name}"))
-        return _encode((positional, keywords))
+            if len(self._valid_shapes) < SHAPES_MAX:
+                self._valid_shapes.add(shape)
 
     def decode_arguments(self, data: bytes) -> tuple[list[Any], dict[str, Any]]:
         """Raises: WrongType, if the stored arguments do not match the annotations."""

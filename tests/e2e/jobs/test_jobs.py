@@ -144,6 +144,20 @@ def test_a_job_exists_exactly_if_its_transaction_succeeds(client: zcluster.Clien
     assert (client.kv.get("orders"), client.jobs.get("order-1").result(WAIT_S)) == (b"1", bytes(5000))
 
 
+@pytest.mark.parametrize("applied", [False, True])
+def test_an_enqueue_with_an_unknown_outcome_makes_one_job(client, monkeypatch, tmp_path: Path, applied: bool) -> None:
+    def lose_the_answer(*arguments, timeout: float) -> None:
+        monkeypatch.undo()
+        if applied:
+            client.kv.cas(*arguments)
+            until(lambda: notes(tmp_path))
+        raise zcluster.Unknown("the leader died")
+
+    monkeypatch.setattr(client.kv, "cas", lose_the_answer)
+    assert client.jobs.enqueue(shop.mark, tmp_path, "ran").wait(WAIT_S).attempt == 1
+    assert notes(tmp_path) == ["ran"]
+
+
 def test_a_job_waits_for_its_function_and_can_be_cancelled_without_a_job_runner(client: zcluster.Client) -> None:
     missing = client.jobs.enqueue("elsewhere:missing", 1)
     with pytest.raises(zcluster.Timeout, match="has the function elsewhere:missing"):

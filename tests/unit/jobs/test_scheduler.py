@@ -321,6 +321,19 @@ def test_ended_jobs_expire_but_failed_ones_and_their_children_stay(monkeypatch: 
     assert sorted(world.jobs) == ["child", "failed"]
 
 
+def test_a_saturated_job_runner_still_deletes_expired_jobs() -> None:
+    world = World({"f": function(keep=0)})
+    for number in range(600):
+        world.enqueue(f"j{number}")
+    runner = world.add_runner(workers=100, operations_max=30)
+    while len(world.started) < 500:
+        world.now += SECOND // 10
+        runner.turn()
+        for process in world.processes[:3]:
+            world.end(process, Returned(b"1"))
+    assert sum(record.state == "done" for record in world.jobs.values()) < 30
+
+
 def test_a_record_of_a_newer_format_is_left_alone() -> None:
     world = started()
     world.store[KEYS.jobs + "new"] = value = records.encode([records.FORMAT + 1, "f", {}])

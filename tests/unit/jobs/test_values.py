@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import msgspec
 import pydantic
 import pytest
 
@@ -118,6 +119,18 @@ def test_each_kind_of_parameter_is_converted() -> None:
     signature, args, kwargs = Signature(pack), [Box(1), 2, Point(3, 4)], {"colour": Colour.RED, "box2": Path("p")}
     decoded = signature.decode_arguments(signature.encode_arguments(args, kwargs))
     assert repr(decoded) == repr((args, kwargs))
+
+
+def test_a_bad_value_is_refused_after_good_ones_of_its_type() -> None:
+    def resize(width: Annotated[int, msgspec.Meta(gt=0)], height: int) -> None: ...
+
+    signature = Signature(resize)
+    signature.encode_arguments([1, 1], {})
+    with pytest.raises(WrongType, match="argument 'width'"):
+        signature.encode_arguments([0, 1], {})
+    UNTYPED.encode_arguments([1], {})
+    with pytest.raises(WrongType, match="argument 1 of the job cannot be stored"):
+        UNTYPED.encode_arguments([2**64], {})
 
 
 def test_plain_values_from_another_program_are_converted() -> None:

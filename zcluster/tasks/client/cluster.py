@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 from zcluster.config import ClusterSpec
@@ -109,6 +109,25 @@ class ClusterTaskBackend:
             link.wait_for_room()
         link.put(future)
         return future
+
+    def submit_together(
+        self, function: Callable[..., T], arguments: Iterable[tuple[Any, ...]], options: Options, flags: int
+    ) -> Iterator[ClusterFuture[T]]:
+        """Submit a call for each tuple. Those with short plain arguments share one check of the program's state."""
+        link, prepared = self.open(), self._program.prepare(function, options)
+        try:
+            for args in arguments:
+                data = dump_atoms(args)
+                if data is None or link.room <= 0:
+                    link.flush()
+                    yield self.submit(function, args, {}, options, flags)
+                    continue
+                future: ClusterFuture[T] = ClusterFuture(link, prepared, data, None, flags)
+                future.backend, future.arguments = self, function
+                link.put(future, gather=True)
+                yield future
+        finally:
+            link.flush()
 
     def failed_future(self, error: Exception) -> ClusterFuture[Any]:
         future: ClusterFuture[Any] = ClusterFuture(self.open(), NOT_PREPARED, b"", None, 0)

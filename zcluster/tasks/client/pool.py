@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from operator import length_hint
 from types import TracebackType
@@ -106,6 +106,15 @@ class TaskPool(TaskFacade[TaskBackend]):
         # The check is inlined for the usual case, because every submit passes here.
         backend = self._open_backend() if self._closed or self._owner is not None else self.backend
         return backend.submit(function, args, kwargs, self.task_options, flags)
+
+    def submit_calls(
+        self, function: Callable[..., T], arguments: Sequence[tuple[Any, ...]], flags: int = 0
+    ) -> Iterator[TaskFuture[T]]:
+        """Yield the future of a call for each tuple. Unlike in `map`, each is a task, but they may share a message."""
+        backend = self._open_backend()
+        if len(arguments) > 1 and isinstance(backend, ClusterTaskBackend):
+            return backend.submit_together(function, arguments, self.task_options, flags)
+        return (backend.submit(function, args, {}, self.task_options, flags) for args in arguments)
 
     def map(
         self,
