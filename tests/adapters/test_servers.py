@@ -71,7 +71,8 @@ def test_server_of_another_program_keeps_the_promises(backend: str, capfd: pytes
     if reason := missing(backend):
         pytest.skip(reason)
     run(backend)
-    assert PROMISES[-1].call in capfd.readouterr().out
+    last = [promise for promise in PROMISES if backend in promise.backends][-1]
+    assert last.call in capfd.readouterr().out
 
 
 if __name__ == "__main__":
