@@ -18,7 +18,6 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from copy import copy
 from functools import cached_property
 from operator import index
 from types import TracebackType
@@ -180,10 +179,12 @@ class Executor(concurrent.futures.Executor):
     def options(self, **options: Unpack[TaskOptions]) -> Executor:
         """Return a view with other task options: `executor.options(timeout=5, retries=2).submit(...)`.
 
-        See `Client.options`. Shutting down the view does not release the workers.
+        See `Client.options`. The view shares the executor's calls, so its `cancel` and `shutdown` act on all of them.
+        Shutting down the view does not release the workers.
         """
         self._check_open()
-        view = copy(self)
+        view = object.__new__(type(self))  # `copy` would go through `__reduce__`, and open a second executor
+        vars(view).update(vars(self))
         view._pool = self._pool.options(**options)
         view._origin = self._origin or self
         return view
@@ -226,12 +227,15 @@ class Executor(concurrent.futures.Executor):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Wait for the pending calls, unless Ctrl-C ended the block."""
-        if kind is not None and issubclass(kind, KeyboardInterrupt):
-            self._is_shut_down = True
+        if kind is None or not issubclass(kind, KeyboardInterrupt):
+            self.shutdown()
+            return
+        self._is_shut_down = True
+        if self._origin is None:
             self._finalizer.detach()
             self._resources.interrupt()
         else:
-            self.shutdown()
+            self._resources.cancel(running=True)
 
 
 _OWN_SUBMIT = Executor.submit
