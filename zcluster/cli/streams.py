@@ -42,6 +42,7 @@ CHUNK_BYTES: Final = 256 << 10
 BATCH_RECORDS: Final = 4_096
 """One append takes at most this much input and this many lines. A single line may be longer."""
 ERROR_CHARACTERS_MAX: Final = 200
+OBJECTS_PREFIX: Final = "zcluster/objects/"
 
 stream_argument = click.argument("name", metavar="STREAM")
 
@@ -77,6 +78,12 @@ def _existing(app: App, client: Client, name: str) -> tuple[Stream, StreamInfo]:
     if not info.exists:
         _not_found(app, f"no stream {name!r}; list them: {app.command} streams")
     return stream, info
+
+
+def _refuse_object(name: str) -> None:
+    """Raises: click.UsageError, for the stream of a replicated object, whose records and snapshots must fit."""
+    if name.startswith(OBJECTS_PREFIX):
+        raise click.UsageError(f"{name!r} holds the calls of a replicated object; it can only be read or deleted")
 
 
 def _require_group(app: App, stream: Stream, group: str) -> None:
@@ -161,6 +168,7 @@ def append(
     zcluster streams append orders '{"id": 17}' --key ada
     tail -f access.log | zcluster streams append visits
     """
+    _refuse_object(name)
     from_input = values in ((), ("-",))
     if keyed and (key is not None or whole):
         raise click.UsageError("--keyed cannot be combined with --key or --whole")
@@ -352,6 +360,7 @@ def _meta_record(record: Record) -> str:
 @pass_app
 def configure(app: App, name: str, max_age: str | None, max_bytes: str | None, until_consumed: bool | None) -> None:
     """Set a stream's retention, and create the stream if needed. Options that are left out keep their values."""
+    _refuse_object(name)
     change: dict[str, Any] = {} if until_consumed is None else {"until_consumed": until_consumed}
     for field, text, parse in (("max_age", max_age, parse_duration), ("max_bytes", max_bytes, parse_size)):
         if text is not None:
@@ -378,6 +387,7 @@ def configure(app: App, name: str, max_age: str | None, max_bytes: str | None, u
 @pass_app
 def trim(app: App, name: str, position: Position) -> None:
     """Remove the records before a position, even those that a group has not read. The others keep their offsets."""
+    _refuse_object(name)
     with app.connect() as client:
         stream, info = _existing(app, client, name)
         before = _offset_of(stream, info, position)
@@ -428,7 +438,12 @@ def delete(app: App, name: str, group: str | None) -> None:
     """Delete a stream with its records and its groups; exit 9 if it does not exist."""
     with app.connect() as client:
         stream, info = _existing(app, client, name)
-        if group is None:
+        if group is None and name.startswith(OBJECTS_PREFIX):
+            from zcluster import objects
+
+            app.confirm(f"Delete the replicated object {name.removeprefix(OBJECTS_PREFIX)!r} with its state?")
+            objects.delete(client, name.removeprefix(OBJECTS_PREFIX))
+        elif group is None:
             app.confirm(f"Delete stream {name!r} with its {plural(info.end - info.first, 'record')}?")
             stream.delete()
         else:

@@ -172,7 +172,9 @@ def _of_jobs(status: Map) -> Iterator[Sample]:
         yield from _by_label("zcluster_jobs", name, queue["counts"])
         yield from _by_label("zcluster_jobs_ended", name, queue["totals"])
         yield Sample("zcluster_jobs_delayed", (name,), queue["delayed"])
-        yield Sample("zcluster_jobs_undeployed", (name,), sum(queue["undeployed"].values()))
+        # A large queue without a job runner is not counted by function.
+        undeployed = sum(queue["undeployed"].values()) if queue["runners"] else queue["counts"]["waiting"]
+        yield Sample("zcluster_jobs_undeployed", (name,), undeployed)
         yield Sample("zcluster_jobs_oldest_due_seconds", (name,), max(0.0, time.time() - due_at) if due_at else 0.0)
         yield Sample("zcluster_job_runners", (name,), len(queue["runners"]))
 

@@ -115,6 +115,25 @@ def test_groups_are_shown_moved_and_deleted(client: Client, cluster: zcluster.Lo
     z("streams", "delete", "orders", code=9)
 
 
+class Counter:
+    def __init__(self) -> None:
+        self.total = 0
+
+    def add(self) -> int:
+        self.total += 1
+        return self.total
+
+
+def test_an_object_is_deleted_whole_and_never_edited(client: Client) -> None:
+    counter = zcluster.objects.Replicated(client, "counter", Counter)
+    counter.add()
+    zcluster.objects.snapshot(counter)
+    for verb, *arguments in (["append", "x"], ["trim", "--before", "end"], ["configure", "--max-bytes", "1"]):
+        z("streams", verb, "zcluster/objects/counter", *arguments, code=2)
+    z("streams", "delete", "zcluster/objects/counter")
+    assert (client.streams(), client.kv.list("zcluster/objects/")) == ([], {})
+
+
 def test_bench_leaves_no_stream(client: Client) -> None:
     z("bench", "streams", "--value-size", str(RECORD_BYTES_MAX + 1), code=2)
     result = z_json("bench", "streams", "--duration", "200ms", "--warmup", "0s", "--batch", "10", "--rate", "50")
