@@ -72,10 +72,15 @@ def _job_queues(spec: ClusterSpec, leader: str | None) -> list[dict[str, Any]] |
         return None
     first_key = wire.encode([wire.EVENTUAL, 0, [[wire.OP_LIST, JOBS_PREFIX, None, 1]]])
     kind, body = ask(spec, [leader], wire.READ, first_key, timeout_s=JOBS_S).get(leader, (0, b""))
-    if kind != wire.RESULT:
-        return None
-    if wire.decode(body) == [[[], False]]:
-        return []
+    match wire.decode(body) if kind == wire.RESULT else None:
+        case [[[], False]]:
+            return []
+        case [[[str(), bytes()], _]]:
+            return _read_job_queues(spec)
+    return None
+
+
+def _read_job_queues(spec: ClusterSpec) -> list[dict[str, Any]] | None:
     from zcluster import overview
     from zcluster.api import Client
 
