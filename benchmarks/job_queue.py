@@ -37,12 +37,17 @@ class OwnQueue:
         self.command("up")
         self._directory = next(home.rglob("cluster.json")).parent
         self.client = zcluster.connect(self._directory)
-        # Each node has a worker, so a task occupies the third.
-        self._occupation = None if deployed else self.client.submit(time.sleep, 3600)
+        self._occupation = None
+        if not deployed:  # each node has a worker, so a task occupies the third
+            starts = job_probe.Starts(home)
+            self._occupation = self.client.submit(job_probe.probe, starts.path, True)
+            starts.require(1)
 
     def command(self, *words: str) -> None:
         command = [sys.executable, "-m", "zcluster", "--quiet", *words]
-        subprocess.run(command, cwd=HERE, env=self._environment, stdin=subprocess.DEVNULL, check=True)
+        subprocess.run(
+            command, cwd=HERE, env=self._environment, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=True
+        )
 
     def enqueue(self, path: str, hold: bool = False) -> None:
         self.client.jobs.enqueue(probe, path, hold)

@@ -25,27 +25,28 @@ from job_probe import Starts
 from job_queue import OwnQueue
 from peers import queues
 from scorecard import Experiment, Figures, Target, rate
-
-from zcluster.bench.loops import Load, run_load
+from store_load import throughput
 
 OWN, CROWDED, HUEY, CELERY = SYSTEMS = ("zcluster", "zcluster-200k", "huey", "Celery")
 WAITING = 200_000
 BACKLOG_PER_S = {OWN: 10_000, HUEY: 2_500, CELERY: 800}
 """Enough jobs for one second of a measurement."""
-CALLERS, THREADS = 64, 4
+CALLERS, MORE_CALLERS, THREADS = 64, 1_000, 4
 PATIENCE_S = 10.0  # report.py names this limit
 FAIRNESS = (
     "all: 2 workers, every write synced, a fresh system for every measurement; the job only notes its start in a file",
     "zcluster has 3 nodes and stores claims and results; Celery has one Redis and stores no results",
     f"{CROWDED}: with {WAITING:,} jobs in the queue, which are due in the backlog's row and delayed in the others",
-    f"enqueueing: no worker runs; many callers are {CALLERS} coroutines for zcluster and {THREADS} threads for a peer",
+    "enqueueing: no worker runs",
     f"kills: SIGKILL during a job, which then has {PATIENCE_S:.0f} s to start again; peers' workers are restarted",
 )
 
 BACKLOG = "jobs per second from a backlog"
 ONE_CALLER = "enqueues per second, one caller"
 PUTS = "`kv.put` per second, one caller"
-MANY_CALLERS = "enqueues per second, many callers"
+MANY_CALLERS = f"enqueues per second, {CALLERS} coroutines (a peer: {THREADS} threads)"
+MANY_PUTS = f"`kv.put` per second, {CALLERS} coroutines"
+MOST_CALLERS = f"enqueues per second, {MORE_CALLERS:,} coroutines"
 BATCHES = f"enqueues per second, in batches of {job_queue.BATCH}"
 START = "from enqueue to start on an idle worker, ms"
 IDLE = "CPU use of an idle job runner or worker, %"
@@ -56,7 +57,8 @@ TARGETS = (
     Target("backlog, to huey", (BACKLOG, OWN), (BACKLOG, HUEY), 2),
     Target("backlog, to Celery", (BACKLOG, OWN), (BACKLOG, CELERY), 8),
     Target("enqueues by one caller, to puts", (ONE_CALLER, OWN), (PUTS, OWN), 0.8),
-    Target("enqueues by many callers, to huey", (MANY_CALLERS, OWN), (MANY_CALLERS, HUEY), 8),
+    Target(f"enqueues by {CALLERS} callers, to huey", (MANY_CALLERS, OWN), (MANY_CALLERS, HUEY), 8),
+    Target(f"enqueues by {MORE_CALLERS:,} callers, to huey", (MOST_CALLERS, OWN), (MANY_CALLERS, HUEY), 8),
     Target("enqueues in batches, to huey's one caller", (BATCHES, OWN), (ONE_CALLER, HUEY), 8),
     Target("from enqueue to start, to Celery", (START, OWN), (START, CELERY), 1.25, at_most=True),
     Target(PROCESS_KILLED, (PROCESS_KILLED, OWN), None, 0.2, at_most=True),
@@ -64,7 +66,7 @@ TARGETS = (
     *(Target(f"{IDLE}, {name}", (IDLE, name), None, 1, at_most=True) for name in (OWN, CROWDED)),
     *(
         Target(f"{title}, {CROWDED} to {OWN}", (title, CROWDED), (title, OWN), 0.8)
-        for title in (BACKLOG, ONE_CALLER, MANY_CALLERS, BATCHES)
+        for title in (BACKLOG, ONE_CALLER, MANY_CALLERS, MOST_CALLERS, BATCHES)
     ),
     Target(f"{START}, {CROWDED} to {OWN}", (START, CROWDED), (START, OWN), 1.2, at_most=True),
 )
@@ -118,13 +120,13 @@ class Scenario:
         for _ in range(5):  # in short turns, so that a change of the disk's speed affects both
             enqueues.append(rate(lambda: queue.enqueue(path), self.seconds / 10))
             puts.append(rate(lambda: queue.client.kv.put("key", bytes(256)), self.seconds / 10))
-        load = Load(callers=CALLERS, duration_s=self.seconds / 2, warmup_s=0.1)
-        many = run_load("enqueue", load, lambda: queue.client.aio.jobs.enqueue(job_queue.probe, path), {})
-        assert not many.errors, many.errors_by_type
+        aio, seconds = queue.client.aio, self.seconds / 3
         return {
             ONE_CALLER: median(enqueues),
             PUTS: median(puts),
-            MANY_CALLERS: many.throughput_per_s,
+            MANY_CALLERS: throughput(lambda: aio.jobs.enqueue(job_queue.probe, path), CALLERS, seconds),
+            MANY_PUTS: throughput(lambda: aio.kv.put("key", bytes(256)), CALLERS, seconds),
+            MOST_CALLERS: throughput(lambda: aio.jobs.enqueue(job_queue.probe, path), MORE_CALLERS, seconds),
             BATCHES: rate(lambda: queue.fill(path, job_queue.BATCH), self.seconds / 4) * job_queue.BATCH,
         }
 
