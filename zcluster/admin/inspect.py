@@ -258,17 +258,22 @@ POLL_S: Final = 0.1
 def verify(cluster: Access, timeout: float, progress: Progress = _silent) -> dict[str, Any]:
     """See `Cluster.verify`. Nodes that are down, silent or too far behind are left out, and named."""
     verdict = _compare_states(cluster, timeout)
-    files = _check_files(cluster, list(verdict["digests"]), timeout, progress)
-    return {**verdict, "files": files, "intact": not any(one["unrepaired"] or one["lost"] for one in files.values())}
+    checks, unfinished = _check_files(cluster, list(verdict["digests"]), timeout, progress)
+    return verdict | {
+        "missing": verdict["missing"] + unfinished,
+        "files": {name: check for name, check in sorted(checks.items()) if check["files"]},
+        "intact": not any(check["unrepaired"] or check["lost"] for check in checks.values()),
+    }
 
 
-def _check_files(cluster: Access, nodes: list[str], timeout: float, progress: Progress) -> dict[str, Map]:
+def _check_files(cluster: Access, nodes: list[str], timeout: float, progress: Progress) -> tuple[Map, list[str]]:
     """Have each node read its files and repair the damaged ones, until nothing has changed for `timeout` seconds.
 
-    Returns: a `node.files.checks.Check` for each node that has files.
+    Returns: a `node.files.checks.Check` for each node that knows the request, and the nodes that did not finish.
     """
     question, still = wire.encode([secrets.randbits(63)]), cluster.still_answering()
-    checks: dict[str, Map] = {}
+    checks: Map = {}
+    unfinished = list(nodes)
     give_up = time.monotonic() + timeout
     while nodes and (left_s := give_up - time.monotonic()) > 0:
         answers = ask(cluster.spec, nodes, wire.CHECK_FILES, question, timeout_s=left_s, still=still)
@@ -276,11 +281,13 @@ def _check_files(cluster: Access, nodes: list[str], timeout: float, progress: Pr
         if any(check != checks.get(name) for name, check in latest.items()):
             give_up = time.monotonic() + timeout
         checks |= latest
-        nodes = [name for name, check in latest.items() if check["checked"] < check["files"] or check["unrepaired"]]
+        reading = [name for name, check in latest.items() if check["checked"] < check["files"]]
+        unfinished = [name for name in unfinished if name in reading or name not in answers]
+        nodes = [name for name, check in latest.items() if name in reading or check["unrepaired"]]
         if nodes:
             progress(*(sum(check[part] for check in checks.values()) for part in ("checked_bytes", "size_bytes")))
             time.sleep(POLL_S)
-    return {name: check for name, check in sorted(checks.items()) if check["files"]}
+    return checks, unfinished
 
 
 def _compare_states(cluster: Access, timeout: float) -> dict[str, Any]:

@@ -267,12 +267,11 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
     found = verify_cluster(cluster, timeout, partial(_show_reading, app))
     seconds = time.monotonic() - began
     app.clear_transient()
-    unfinished = [name for name, check in found["files"].items() if check["checked"] < check["files"]]
-    missing = [*found["missing"], *unfinished]
+    missing = found["missing"]
     app.outcome = CHECK_FAILED if not (found["equal"] and found["intact"]) else DEGRADED if missing else 0
     app.emit({"cluster": cluster.name, **found, "seconds": round(seconds, 3)})
     rows = [[name, digest, "DIFFERS" if name in found["odd"] else ""] for name, digest in found["digests"].items()]
-    rows += [[name, "-", "not compared"] for name in found["missing"]]
+    rows += [[name, "-", "not compared"] for name in missing if name not in found["digests"]]
     app.show("\n".join(plain_table(("NODE", f"STATE AT ENTRY {found['index']:,}", ""), rows)))
     for name, check in found["files"].items():
         app.show(f"{name}: {_check_text(check)}")

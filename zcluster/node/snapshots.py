@@ -78,6 +78,7 @@ class Checkpoints:
     __slots__ = (
         "_captured",
         "_policy",
+        "_repeats",
         "_retry_at",
         "_size_bytes",
         "_spaced_at",
@@ -98,6 +99,7 @@ class Checkpoints:
         self.due: Nanoseconds = NEVER
         self._policy = policy
         self._captured = 0  # of `bytes_since`, those that the capture holds
+        self._repeats = 0  # checkpoints written again at `index`
         self._size_bytes = policy.recovered_bytes
         self._retry_at: Nanoseconds = 0
         self._spaced_at: Nanoseconds = 0
@@ -116,7 +118,7 @@ class Checkpoints:
         """Ask for another checkpoint, because the kept ones name dropped files of this total size."""
         is_spaced = now >= self._spaced_at + (RELEASE_SPACING - 1) * SPACING_PER_BYTE * self._size_bytes
         if self.capturing is None and now >= self._retry_at and (is_spaced or held_bytes >= self._size_bytes):
-            self.due, self.repeat = now, True
+            self.due, self.repeat = now, self._repeats < 2  # two cannot push out a newer one that was received
 
     def wanted(self, now: Nanoseconds, applied: Index, needed: Index = 0) -> bool:
         """Whether to begin a checkpoint. `needed`: another replica waits for one that covers this index."""
@@ -139,8 +141,9 @@ class Checkpoints:
     def complete(self, meta: SnapshotMeta) -> bool:
         """A checkpoint at `meta` is durable, written here or received. False: there is a newer one."""
         if meta.index <= self.index and self.index:
+            self._repeats += meta.index == self.index
             return False
-        self.index = meta.index
+        self.index, self._repeats = meta.index, 0
         self.bytes_since -= self._captured
         self._captured = 0
         return True

@@ -188,3 +188,23 @@ def test_large_state_waits_for_as_large_a_log_after_a_restart() -> None:
     assert not checkpoints.wanted(1, 8)
     checkpoints.bytes_since = 100
     assert checkpoints.wanted(1, 8)
+
+
+def test_checkpoint_is_repeated_twice_at_most_to_release_files() -> None:
+    checkpoints = Checkpoints(CheckpointPolicy(checkpoint_bytes=1000, checkpoint_interval=0), META.index, 0)
+    repeated = []
+    for now in range(3):
+        checkpoints.release(100, now)
+        repeated.append(checkpoints.repeat)
+        checkpoints.begin(META)
+        checkpoints.complete(META)
+        checkpoints.end(now, META.index, size_bytes=50)
+    assert repeated == [True, True, False]
+
+
+def test_large_checkpoint_is_not_repeated_at_once_for_small_files() -> None:
+    checkpoints = Checkpoints(CheckpointPolicy(checkpoint_bytes=1000, checkpoint_interval=0), 0, 0)
+    checkpoints.end(0, META.index, size_bytes=100_000_000)
+    for seconds, wanted in ((99, False), (100, True)):
+        checkpoints.release(4 << 20, seconds * 10**9)
+        assert checkpoints.wanted(seconds * 10**9, META.index) == wanted
