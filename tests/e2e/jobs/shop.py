@@ -266,5 +266,6 @@ def count(place: Path, number: int, pause_s: float) -> int:
     with alone(place, str(number)):
         with run.transaction("count") as step:
             step.increment(f"counted/{number}")
+            step.increment("total")
         time.sleep(pause_s)
         return number

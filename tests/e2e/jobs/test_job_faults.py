@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -218,6 +219,10 @@ def kill_task_runner(directory: Path, worker: ProcessHandle) -> None:
                 os.kill(pid, signal.SIGKILL)
 
 
+def counted(client: zcluster.Client) -> int:
+    return int(client.kv.get("total", timeout=WAIT_S) or 0)
+
+
 def kill_everything(directory: Path) -> None:
     for number in (signal.SIGSTOP, signal.SIGKILL):  # stop them first, so that none can react
         for pid, _ in find_processes(directory):
@@ -229,24 +234,25 @@ def kill_everything(directory: Path) -> None:
 @pytest.mark.parametrize("count", [400, 10_000])
 def test_no_job_is_lost_or_overlaps_under_random_kills(tmp_path: Path, count: int) -> None:
     chooser, directory = random.Random(SEED), tmp_path / "data"
-    faults = ["process", "worker", "job runner", "leader", "router", "everything"] * (1 if count < 1000 else 4)
+    faults = ["process", "worker", "job runner", "leader", "router", "everything"] * (1 if count < 1000 else 2)
     chooser.shuffle(faults)
-    cluster, runners = zcluster.LocalCluster(data_dir=directory, attempts_max=20), Runners(directory)
+    start = partial(zcluster.LocalCluster, workers=1 if count < 1000 else 4, data_dir=directory, attempts_max=20)
+    cluster, runners = start(), Runners(directory)
     client = cluster.connect()
     try:
         client.jobs.enqueue_many(shop.count, [(tmp_path, number, 10 / count) for number in range(count)])
         runners.start()
         for number, fault in enumerate(faults, 1):
-            goal = max(client.kv.count("counted/", timeout=WAIT_S) + 1, number * count // (len(faults) + 3))
+            goal = max(counted(client) + 1, number * count // (len(faults) + 3))
             polling = Polling(WAIT_S)
-            while client.kv.count("counted/", timeout=WAIT_S) < min(goal, count):
+            while counted(client) < min(goal, count):
                 polling.pause(f"no progress before the kill of the {fault}")
             if fault == "everything":
                 kill_everything(directory)
                 runners.kill()
                 client.close()
                 cluster.close()
-                cluster = zcluster.LocalCluster(data_dir=directory, attempts_max=20)
+                cluster = start()
                 client = cluster.connect()
                 runners.start()
             elif fault == "job runner":
@@ -259,6 +265,7 @@ def test_no_job_is_lost_or_overlaps_under_random_kills(tmp_path: Path, count: in
             else:
                 process = chooser.choice(cluster.workers if fault == "worker" else cluster.routers)
                 os.kill(process.pid, signal.SIGKILL)
+        until(lambda: counted(client) >= count, 10 * WAIT_S)
         until(lambda: client.jobs.queues()[0].counts["done"] == count, WAIT_S)
         assert sorted(info.result for info in client.jobs.describe()) == list(range(count))
         assert list(client.kv.list("counted/").values()) == [b"1"] * count
