@@ -87,7 +87,7 @@ BUGS = {
 }
 
 
-@pytest.mark.deep(keep=["aborted append stays", "checkpoint before its files"])
+@pytest.mark.deep(keep=["aborted append stays"])
 @pytest.mark.parametrize("name", BUGS)
 def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]

@@ -46,6 +46,10 @@ HELD_DELAYS_MAX: Final = 4
 HELD_BYTES_MAX: Final = 256 << 10
 """More than this is not held back from anybody."""
 
+CATCH_UP_BATCHES_MAX: Final = 4
+"""A follower that is served from the disk has so many batches under way, counted in bytes. It holds several copies of
+each while it writes them, and single entries may be larger than a batch."""
+
 CAUGHT_UP_BYTES_MAX: Final = 4 << 20
 CAUGHT_UP_ENTRIES_MAX: Final = 1000
 """A learner that lacks no more than this is ready to vote: it gets the rest within a round trip and one sync. As much
@@ -456,14 +460,25 @@ class Leadership:
                     break
                 request = shared.get(next_index)
                 if request is None:
-                    room = 1 if progress.state == PROBE else inflight_max - len(progress.inflight)
-                    entries = self._log.fetch(next_index, last_index + 1, self._settings.batch_bytes_max, room)
+                    entries = self._next_entries(progress)
                     if entries is None:
                         break
                     shared[next_index] = request = self._request(next_index, commit_index, entries)
                 box.append((replica, request))
                 progress.sent(next_index + len(request.entries) - 1, now)
                 progress.commit_sent = commit_index
+
+    def _next_entries(self, progress: Progress) -> Sequence[Entry] | None:
+        """The entries of a peer's next request; None while they are being loaded, or must wait for its reply."""
+        log, batch_bytes, batches = self._log, self._settings.batch_bytes_max, 1
+        if progress.state == REPLICATE and progress.next_index <= log.stored_index:
+            batches = CATCH_UP_BATCHES_MAX
+            if progress.inflight:
+                acknowledged = max(progress.match_index, log.base_index)
+                batches -= (log.bytes_after(acknowledged) - log.bytes_after(progress.next_index - 1)) // batch_bytes
+            if batches <= 0:
+                return None
+        return log.fetch(progress.next_index, log.last_index + 1, batch_bytes, batches)
 
     def _request(self, next_index: Index, commit_index: Index, entries: Sequence[Entry]) -> AppendRequest | Accept:
         """The request that carries `entries`, which begin at `next_index`."""

@@ -38,7 +38,7 @@ def stored(entries: Sequence[Entry]) -> list[Entry]:
 def commit(solo: Solo, count: int) -> None:
     for _ in range(count):
         solo.propose()
-    solo.acknowledge(2)
+        solo.acknowledge(2)
 
 
 def with_lagging_follower(new_solo: NewSolo, settings: CoreSettings = NO_MEMORY) -> Solo:
@@ -77,6 +77,14 @@ def test_lagging_follower_is_served_from_disk(new_solo: NewSolo) -> None:
     answer(solo, solo.loads[0], on_disk(solo, solo.loads[0]))
     assert list(solo.last(solo.values, to=3).entries) == on_disk(solo, Load(2, 6))
     assert solo.core.log.stored_index == 5
+
+
+def test_follower_catches_up_within_a_window_of_bytes(new_solo: NewSolo) -> None:
+    solo = with_lagging_follower(new_solo, CoreSettings(memory_bytes_max=0, batch_bytes_max=ENTRY_BYTES // 4))
+    for index in (2, 3):
+        answer(solo, solo.loads.pop(), on_disk(solo, Load(index, index + 1)))
+        assert (solo.sent_values(), solo.loads) == ([(3, 1)], [])
+        solo.acknowledge(3, index, incarnation=2)
 
 
 @pytest.mark.parametrize("read", ["nothing", "another term", "another index"])
