@@ -134,7 +134,8 @@ def test_the_steps_of_a_paused_job_runners_run_are_refused(client, runners: Runn
     with client.jobs.run(shop):
         wait_for_note(tmp_path, "begun 2")
         (tmp_path / "go 1").touch()
-        wait_for_note(tmp_path, "refused 1")
+        until(lambda: "refused 1" in notes(tmp_path) or job.info().steps, WAIT_S)
+        assert job.info().steps == []
         paused.send_signal(signal.SIGCONT)
         (tmp_path / "go 2").touch()
         assert job.result(WAIT_S) == 2
