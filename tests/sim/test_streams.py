@@ -53,7 +53,8 @@ class Bug(NamedTuple):
 
 
 def publish_at_once(replica: Replica) -> None:
-    replica._out.capture, replica._held_capture = replica._held_capture, None
+    if replica._held_capture is not None:
+        replica._out.capture, replica._held_capture = replica._held_capture, None
 
 
 def keep_one_too_few(stream: StreamState, now_ms: int, right: Any = StreamState.first_to_keep) -> int:
@@ -79,7 +80,7 @@ BUGS = {
     "retention removes too much": Bug(StreamState, "first_to_keep", keep_one_too_few, (), "retention", 14),
     "trimmed records are skipped": Bug(fetches, "_is_gone", skip_trimmed, (), "stream read"),
     "read without a barrier": Bug(fetches.Fetches, "take", skip_barrier, (CRASH,), "stream read"),
-    "checkpoint before its files": Bug(Replica, "_release_capture", publish_at_once, (CRASH, DISK), "files"),
+    "checkpoint before its files": Bug(Replica, "_release_capture", publish_at_once, (CRASH, DISK), "files", 20),
     "checkpoint loses its files": Bug(FileDirectory, "_named_by_checkpoints", lambda *_: set(), (CRASH,), "files", 14),
     "transfer without files": Bug(FileDirectory, "lacking", lambda *_: [], (CRASH,), "files", 14),
     "damage is not repaired": Bug(Repairs, "note_damage", lambda *_: False, (DISK,), "liveness"),

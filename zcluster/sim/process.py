@@ -471,6 +471,7 @@ class Loop:
                 capture.size_bytes += len(chunk)
                 self._world.after(self._random.randrange(2 * MS), self._capture_step, life, capture)
                 return
+            _check_files_are_durable(life, capture.files)
             capture.writer.finish()
         except StorageError as failed:
             if life.node.disk.errors == life.errors:
@@ -485,6 +486,14 @@ class Loop:
         self._world.trace.add(self._world.now, life.node.id, "checkpoint")
         life.checkpoints.append((capture.meta, error, capture.size_bytes))
         self.poke(life)
+
+
+def _check_files_are_durable(life: Life, files: Iterable[OwnedFile]) -> None:
+    """A checkpoint that names these files is about to be published. Raises: Violation."""
+    node = life.node
+    for path in map(str, map(FileDirectory(node.disk, life.store.directory).path_of, files)):
+        if path not in node.disk.durable and path not in node.damaged_files:
+            raise Violation("files", f"{node.name} publishes a checkpoint before {path} is durable")
 
 
 def _nothing(*_: Any) -> None:
