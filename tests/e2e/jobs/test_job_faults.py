@@ -75,6 +75,14 @@ def runners(cluster: zcluster.LocalCluster, client: zcluster.Client) -> Iterator
     runners.kill()
 
 
+def has_exited(pid: int) -> bool:
+    """An exiting process loses its command line before its locks."""
+    try:
+        return not Path(f"/proc/{pid}/cmdline").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
 def wait_for_note(place: Path, text: str) -> None:
     until(lambda: text in notes(place), WAIT_S)
 
@@ -93,8 +101,11 @@ def test_a_job_runs_again_after_its_process_its_worker_and_its_job_runner(cluste
     for worker in cluster.workers:
         cluster.kill(worker.name)
     until(lambda: len(notes(tmp_path)) >= 3 and notes(tmp_path)[-1] == f"first {job.info().attempt}")
-    attempt = job.info().attempt
+    until(lambda: len(client.jobs.queues()[0].runners) == 2, WAIT_S)
+    attempt, orphan = job.info().attempt, int((tmp_path / "first.pid").read_text())
     first.kill()
+    until(lambda: job.info().attempt > attempt, WAIT_S)
+    assert has_exited(orphan)
     wait_for_note(tmp_path, f"first {attempt + 1}")
 
     (tmp_path / "go").touch()
