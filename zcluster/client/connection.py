@@ -60,6 +60,10 @@ class Connection(ABC):
         self._lookup = Lookup(spec, _monotonic_ns())
         self.session = self._lookup.new_session(frames_in_flight)
 
+    @property
+    def cluster_id(self) -> str:
+        return self._lookup.spec.cluster_id
+
     def _open(self, sockets: Sockets) -> None:
         """Connect to all nodes. If one connection fails, close the others."""
         self._sockets = sockets

@@ -95,7 +95,7 @@ class ReplicaView(Protocol):
     def after_barrier(self, waiter: Waiter, parked: Parked) -> None:
         """Answer a request once a read barrier has confirmed the leadership. Raises: NotLeader, Busy."""
 
-    def read_file(self, waiter: Waiter, file: OwnedFile, answer: Callable[[ReadAt], bytes]) -> None:
+    def read_file(self, waiter: Waiter, file: OwnedFile, answer: Callable[[ReadAt], bytes], remedy: str) -> None:
         """Answer a request from a file of the service (see `files.effects.FileRead`). The duty is done with it.
 
         The client gets the result; or BUSY, if it must ask again; or E_DAMAGED, if no node has an intact copy.

@@ -922,8 +922,8 @@ class Replica:
         self._check_room_for_reads()
         self._reads.arrive(wire.LINEARIZABLE, (waiter, parked))
 
-    def read_file(self, waiter: Waiter, file: OwnedFile, answer: Callable[[ReadAt], bytes]) -> None:
-        self._out.file_reads.append(FileRead(waiter, file, answer))
+    def read_file(self, waiter: Waiter, file: OwnedFile, answer: Callable[[ReadAt], bytes], remedy: str) -> None:
+        self._out.file_reads.append(FileRead(waiter, file, answer, remedy))
 
     @property
     def leading_term(self) -> Term | None:

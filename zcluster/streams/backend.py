@@ -37,6 +37,10 @@ class StreamBackend(ABC):
 
     record_bytes_max: int
 
+    def cluster_id(self) -> str:
+        """Return a value that changes when another system takes this one's place, and may reuse ids and offsets."""
+        return ""
+
     @abstractmethod
     def append(
         self, name: str, records: NewRecords, expect: int | None, timeout: float, stream_id: int = NO_STREAM

@@ -39,6 +39,9 @@ class ClusterStreams(StreamBackend):
         self.store = store
         self.record_bytes_max = store.settings.record_bytes_max
 
+    def cluster_id(self) -> str:
+        return self.store.cluster_id()
+
     def append(
         self, name: str, records: NewRecords, expect: int | None, timeout: float, stream_id: int = NO_STREAM
     ) -> Steps[range]:

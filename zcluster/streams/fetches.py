@@ -29,6 +29,12 @@ from zcluster.streams.state import Head, Segment, StreamState
 from zcluster.types import MS, NEVER, Nanoseconds
 
 PAGE_BYTES: Final = 1 << 20
+TURN_BYTES_MAX: Final = 16 << 20
+"""After sending this much from tails in one turn, the leader tells further readers to ask again.
+
+Otherwise a crowd of readers would delay its heartbeats, and their answers would pile up in its memory.
+"""
+_CROWDED: Final = wire.encode(["many readers are being served"])
 EXPIRY_STEP: Final[Nanoseconds] = 20 * MS
 """Waits end at multiples of this, so that many readers cost few passes over the parked requests."""
 
@@ -63,6 +69,7 @@ class Fetches(LeaderDuty[Streams]):
         self._parked_count = 0
         self._change_count = 0
         self._expire_at: Nanoseconds = NEVER
+        self._sent_bytes = 0  # in this turn
 
     def take(self, replica: ReplicaView, waiter: Waiter, kind: int, body: bytes, now: Nanoseconds) -> Reply | None:
         """See LeaderDuty.take."""
@@ -87,6 +94,7 @@ class Fetches(LeaderDuty[Streams]):
 
     def turn(self, replica: ReplicaView) -> Work | None:
         """Answer the readers of the streams that have changed, and those whose wait is over."""
+        self._sent_bytes = 0
         if not self._parked:
             return None
         if replica.now >= self._expire_at:
@@ -125,9 +133,10 @@ class Fetches(LeaderDuty[Streams]):
             if unchanged and replica.now < request.until:
                 self._park(request)
             elif request.fetch in bodies:
-                replies.append(Reply(request.waiter, wire.RESULT, bodies[request.fetch]))
+                replies.append(self._refusal(request.waiter) or self._result(request.waiter, bodies[request.fetch]))
             elif reply := self._answer(replica, request):
-                bodies[request.fetch] = reply.body
+                if reply.kind == wire.RESULT:
+                    bodies[request.fetch] = reply.body
                 replies.append(reply)
         return replies
 
@@ -144,13 +153,23 @@ class Fetches(LeaderDuty[Streams]):
             segment = stream.segment_holding(head.first if fetch.offset is None else fetch.offset)
         if segment is not None:
             frozen = msgspec.structs.replace(head)
-            replica.read_file(waiter, segment.file, partial(_read_segment, frozen, fetch, segment))
+            remedy = f"give up its records by trimming stream {head.name!r} before offset {segment.end}"
+            replica.read_file(waiter, segment.file, partial(_read_segment, frozen, fetch, segment), remedy)
             return None
+        if fetch.offset != head.end and (refusal := self._refusal(waiter)):
+            return refusal
         page = _page(head, fetch, stream.tail)
         if page.start == head.end and fetch.wait_ms and replica.now < until and replica.leading_term is not None:
             self._park(request)
             return None
-        return Reply(waiter, wire.RESULT, wire.encode(page))
+        return self._result(waiter, wire.encode(page))
+
+    def _refusal(self, waiter: Waiter) -> Reply | None:
+        return Reply(waiter, wire.BUSY, _CROWDED) if self._sent_bytes >= TURN_BYTES_MAX else None
+
+    def _result(self, waiter: Waiter, body: bytes) -> Reply:
+        self._sent_bytes += len(body)
+        return Reply(waiter, wire.RESULT, body)
 
     def _park(self, request: Waiting) -> None:
         name = request.fetch.name

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, Self
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.requests import timeout_ns
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
-from zcluster.errors import Error, Timeout
+from zcluster.errors import Closed, Compacted, Error, Timeout
 from zcluster.streams.arguments import (
     Item,
     checked_expect,
@@ -103,6 +103,7 @@ class BaseReader:
         self._records: deque[Record] = deque()
         self._start = checked_start(start)  # of the next fetch
         self._stream_id = NO_STREAM
+        self._cluster_id: str | None = None  # at the first fetch
         self._end: int | None = None  # the stream's end at the first fetch
         self._closed = False
 
@@ -145,9 +146,27 @@ class BaseReader:
         wait = 0.0 if self._end is None else min(WAIT_S, remaining)
         timeout = min(self._timeout, max(1.0, remaining - wait), WAIT_S if self._follow else math.inf)
         stream = self._stream
-        page = yield from stream.backend.fetch(stream.name, self._start, self._stream_id, wait, timeout)
+        try:
+            page = yield from stream.backend.fetch(stream.name, self._start, self._stream_id, wait, timeout)
+        except Closed:
+            yield from self._check_cluster(timeout)
+            raise
+        yield from self._check_cluster(timeout)
+        self._cluster_id = stream.backend.cluster_id()
         end = page.end if self._end is None else self._end
         records = page.records if self._follow else page.records[: end - page.start]
         if records or not (self._follow and isinstance(self._start, datetime)):  # else the time may lie ahead
             self._records, self._start = deque(records), page.start + len(records)
         self._stream_id, self._end = page.stream_id, end
+
+    def _check_cluster(self, timeout: float) -> Steps[None]:
+        """Raise Compacted in a restored or new cluster, where the same id and offsets may stand for other records."""
+        backend, name = self._stream.backend, self._stream.name
+        if self._cluster_id is not None and self._cluster_id != backend.cluster_id():
+            info = yield from backend.info(name, timeout)
+            raise Compacted(
+                text=f"the cluster was restored or replaced after this reader of stream {name!r} began, so the offsets "
+                f"that it has read may hold other records. Read from offset {info.first} to get all records",
+                first=info.first,
+                end=info.end,
+            )

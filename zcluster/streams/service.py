@@ -21,7 +21,7 @@ from zcluster.streams.operations import Append, AppendAfter, Configure, Fields, 
 from zcluster.streams.records import NO_STREAM
 from zcluster.streams.sections import Totals, checked, read_sections, write_sections
 from zcluster.streams.state import Head, StreamState
-from zcluster.wire import E_BAD_ARGUMENTS, E_CONFLICT, E_LIMIT
+from zcluster.wire import E_BAD_ARGUMENTS, E_CONFLICT, E_LIMIT, encode
 
 TAILS_PER_SEGMENT: Final = 4
 """When all tails together have the size of this many stream segments, the largest one is sealed."""
@@ -71,6 +71,7 @@ class Streams(Service):
         self.change_count = 0
         self._last_id = 0
         self._tails_bytes = 0
+        self._listing: msgspec.Raw | None = None  # the answer to LIST, until the next entry
 
     def transaction_handlers(self) -> Handlers:
         """See Service.transaction_handlers."""
@@ -94,9 +95,13 @@ class Streams(Service):
             operations.LIMITS.code: _handler(Limits, self._set_limits),
         }
 
+    def query_handlers(self) -> Handlers:
+        """See Service.query_handlers."""
+        return super().query_handlers() | {operations.LIST.code: _handler(Fields, self._list_once)}
+
     def begin_entry(self, log_time_ms: int) -> None:
         """See Service.begin_entry."""
-        self.now_ms = log_time_ms
+        self.now_ms, self._listing = log_time_ms, None
 
     # -- operations that a transaction may use ------------------------------------------------------------------------
     def _append(self, append: Append) -> Any:
@@ -210,6 +215,12 @@ class Streams(Service):
 
     def _list(self, _: Fields) -> Any:
         return [self.streams[name].description() for name in sorted(self.streams)]
+
+    def _list_once(self, arguments: Fields) -> msgspec.Raw:
+        """List the streams for a read. Reads between two entries share the work, which takes milliseconds."""
+        if self._listing is None:
+            self._listing = msgspec.Raw(encode(self._list(arguments)))
+        return self._listing
 
     def _expire(self, _: Fields) -> None:
         for name in sorted(self.ageing):

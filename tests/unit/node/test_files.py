@@ -14,7 +14,10 @@ from zcluster import wire
 from zcluster.errors import Corrupt, DamagedBackup
 from zcluster.node.backup import SeedState, from_backup, manifest_of, open_for_backup, rebuild, seed_nodes
 from zcluster.node.files.checks import SCRUB_EVERY
+from zcluster.node.files.effects import FileRead
+from zcluster.node.files.fetch import RETRY_LOST_AFTER
 from zcluster.node.files.local import FREE_BYTES_MIN, LocalFiles
+from zcluster.node.files.repairs import ANSWERS_MAX
 from zcluster.node.snapshots import Checkpoints
 from zcluster.storage.backup_file import open_backup, stream_backup, write_backup
 from zcluster.storage.checkpoint import list_checkpoints
@@ -179,11 +182,35 @@ def test_file_that_no_node_has_is_an_error_until_it_is_put_back_or_trimmed(nodes
     for offset in (0, 4):
         kind, (code, text) = cluster.fetch(offset)
         assert (kind, code) == (wire.FAILED, wire.E_DAMAGED) and "no other node has an intact copy" in text
+        assert text.endswith(f"trimming stream {STREAM!r} before offset {offset + 4}")
     assert cluster.life(leader).files.status()["files"]["lost"] == 2
     flip(cluster, leader, number=1)
     cluster.trim(4)
     assert cluster.read() == range(4, 22)
     cluster.until(lambda: not any(life.files.status()["files"]["damaged"] for life in cluster.cluster.lives()))
+
+
+def test_failed_reads_do_not_multiply_the_searches_for_a_lost_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = filled(nodes=1)
+    flip(cluster, 1)
+    for _ in range(20):
+        assert cluster.fetch(0).kind == wire.FAILED
+        cluster.sleep(200)
+    opened = []
+    open_file = FileDirectory.open
+    monkeypatch.setattr(FileDirectory, "open", lambda self, file: opened.append(file) or open_file(self, file))
+    cluster.sleep(RETRY_LOST_AFTER // MS)
+    assert 1 <= len(opened) <= 2, "one search, and perhaps one background read"
+
+
+def test_crowd_of_readers_of_files_is_told_to_ask_again() -> None:
+    cluster = filled(nodes=1)
+    numbers = range(10_000, 10_000 + 2 * ANSWERS_MAX)
+    for number in numbers:
+        cluster.life(1).files.read(FileRead((b"crowd", number), cluster.named(1)[0], lambda _: wire.encode([]), ""))
+    cluster.sleep(1000)
+    assert [cluster.answers[n].kind for n in numbers] == ANSWERS_MAX * [wire.RESULT] + ANSWERS_MAX * [wire.BUSY]
+    assert cluster.read() == range(22)
 
 
 def test_start_reads_no_file_and_fetches_the_missing_ones(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -113,7 +113,7 @@ class Leader(Backend):
         self.barriers += 1
         self._reply(parked.answer())
 
-    def read_file(self, waiter, file, answer) -> None:
+    def read_file(self, waiter, file, answer, remedy) -> None:
         content = self.contents[file]
         self._reply(Reply(waiter, wire.RESULT, answer(lambda offset, size: content[offset : offset + size])))
 

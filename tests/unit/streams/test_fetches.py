@@ -6,8 +6,10 @@ import pytest
 
 from tests.unit.streams.leader import Leader
 from zcluster import wire
-from zcluster.errors import Busy
-from zcluster.streams.operations import Fetch
+from zcluster.errors import Busy, Closed, Compacted
+from zcluster.machines.kv.state import REPLY_BYTES_MAX
+from zcluster.streams.fetches import PAGE_BYTES, TURN_BYTES_MAX
+from zcluster.streams.operations import LIST, Fetch
 from zcluster.types import NEVER
 
 
@@ -77,3 +79,49 @@ def test_malformed_request_is_refused(body: bytes) -> None:
     leader = Leader()
     number = leader.send(body)
     assert leader.replies[number][0] == wire.E_BAD_ARGUMENTS
+
+
+@pytest.mark.parametrize("parked", [False, True])
+def test_one_turn_sends_a_bounded_amount_to_a_crowd_of_readers(parked: bool) -> None:
+    leader, pages = Leader(), TURN_BYTES_MAX // PAGE_BYTES
+    if not parked:
+        leader.stream().append(bytes(PAGE_BYTES))
+    numbers = [fetch(leader, "s", 0, 0) for _ in range(pages + 5)]
+    if parked:
+        leader.stream().append(bytes(PAGE_BYTES))
+    assert [leader.replies[number] for number in numbers[pages:]] == 5 * [["many readers are being served"]]
+    assert fetch(leader, "s", 1, 1) not in leader.replies, "a reader at the end can still wait"
+    leader.turn()
+    assert leader.replies[fetch(leader, "s", 0, 0)] == leader.replies[numbers[0]]
+
+
+def test_crowd_of_listings_shares_the_work_and_gets_a_bounded_answer() -> None:
+    leader = Leader()
+    for number in range(100):
+        leader.stream(f"{number:0255}").configure()
+    assert leader.service.query([[LIST.code]])[0] is leader.service.query([[LIST.code]])[0]
+    answer = leader.machine.query([[LIST.code]] * 500)
+    assert len(answer) < 1.01 * REPLY_BYTES_MAX and wire.decode(answer)[-1][0] == wire.E_FULL
+    leader.stream().configure()
+    assert len(leader.read([LIST.code], "linearizable", 1)) == 101
+
+
+@pytest.mark.parametrize("waiting", [False, True])
+def test_reader_does_not_go_on_in_a_cluster_that_has_replaced_its_own(
+    waiting: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted(*_: object) -> None:
+        raise Closed("the cluster was removed")
+
+    leader = Leader()
+    leader.stream().append(b"old")
+    reader = leader.stream().read(follow=True)
+    next(reader)
+    leader.stream().append(b"new")
+    monkeypatch.setattr(leader, "cluster_id", lambda: "another")
+    if waiting:
+        monkeypatch.setattr(leader, "ask", interrupted)
+    for _ in range(2):
+        with pytest.raises(Compacted, match="restored or replaced") as caught:
+            next(reader)
+        assert (caught.value.first, caught.value.end) == (0, 2)

@@ -41,6 +41,10 @@ class BaseBackend(ABC):
     place: str = ""
     queued_waiters_max: int | None = None
 
+    def cluster_id(self) -> str:
+        """Return a value that changes when the client has switched to a new cluster in the old one's place."""
+        return ""
+
     @abstractmethod
     def keep_alive(self, lease: HeldLease) -> None:
         """Renew a granted lease in the background, holding it weakly. Call `lease.receive(None)` if it is lost."""

@@ -128,6 +128,9 @@ class ClusterBackend(BaseClusterBackend, Backend):
                 results[i] = self._advise(result, first_version(ops[i][0]))
         return results
 
+    def cluster_id(self) -> str:
+        return self._connected().cluster_id
+
     def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Any:
         return self._connected().ask(kind, body, wait, timeout)
 

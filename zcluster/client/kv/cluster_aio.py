@@ -81,6 +81,9 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
                 results[i] = await asyncio.to_thread(self._advise, result, first_version(ops[i][0]))
         return results
 
+    def cluster_id(self) -> str:
+        return self._connected().cluster_id
+
     def ask(self, kind: int, body: bytes, wait: float, timeout: float) -> Awaitable[Any]:
         return self._connected().ask(kind, body, wait, timeout)
 

@@ -6,6 +6,7 @@ The handlers are in `values`, `expiry`, `listings` and `transactions`. All of th
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 from hashlib import blake2b
 from itertools import compress
 from operator import add, not_
@@ -36,6 +37,7 @@ from zcluster.machines.kv.values import ValueOperations
 from zcluster.machines.service import (
     Capture,
     CheckedFrame,
+    Handler,
     Handlers,
     Routes,
     Section,
@@ -43,6 +45,7 @@ from zcluster.machines.service import (
 )
 from zcluster.machines.snapshot import FirstService
 from zcluster.wire import (
+    E_FULL,
     OP_APPEND,
     OP_CAS,
     OP_COUNT,
@@ -140,8 +143,17 @@ class KvStore(FirstService):
     def add_routes(self, routes: Routes) -> None:
         """See FirstService.add_routes."""
         self._logged |= routes.logged
-        self._queries |= routes.queries
+        self._queries |= {code: partial(self._routed_query, handler) for code, handler in routes.queries.items()}
         self._transactions.steps |= routes.steps
+
+    def _routed_query(self, handler: Handler, op: list[Any]) -> Any:
+        """Pass a read on to another service. A result that is already encoded counts towards the answer's size."""
+        if self._state.reply_bytes >= REPLY_BYTES_MAX:
+            return [E_FULL, "the answer would be too large; ask for less at a time"]
+        result = handler(op)
+        if type(result) is msgspec.Raw:
+            self._state.reply_bytes += len(result)
+        return result
 
     def handlers(self) -> Handlers:
         """See Service.handlers."""

@@ -26,11 +26,13 @@ class FileRead(NamedTuple):
     Attributes:
         answer: Returns the encoded result. It runs in another thread, and again if the file had to be repaired, so it
             must use nothing but its argument and immutable values.
+        remedy: How to do without the file. It ends the error message if no node has an intact copy.
     """
 
     waiter: Waiter
     file: OwnedFile
     answer: Callable[[ReadAt], bytes]
+    remedy: str
 
 
 class UnwrittenFiles:

@@ -12,7 +12,6 @@ Not here: sockets (`connections`), answering requests and writing the files (`re
 
 from __future__ import annotations
 
-import heapq
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
@@ -98,7 +97,8 @@ class Fetcher:
         self._failed = failed
         self._piece_bytes = piece_bytes
         self._queue: deque[OwnedFile] = deque()
-        self._resting: list[tuple[Nanoseconds, OwnedFile]] = []  # a heap
+        self._resting: dict[OwnedFile, Nanoseconds] = {}  # until the next attempt
+        self._wake_at: Nanoseconds = NEVER
         self._arriving: dict[OwnedFile, _Fetch] = {}
         self._in_memory: dict[OwnedFile, None] = {}  # arriving, or being written
 
@@ -125,22 +125,24 @@ class Fetcher:
         """Drop what has arrived of a file, and start again at that time."""
         self._arriving.pop(file, None)
         del self._in_memory[file]
-        heapq.heappush(self._resting, (at, file))
+        self._resting[file], self._wake_at = at, min(self._wake_at, at)
 
     def next_deadline(self) -> Nanoseconds:
         if not self.wanted:
             return NEVER
         if self._queue and self._has_room():
             return 0
-        return min([self._resting[0][0] if self._resting else NEVER, *(one.due for one in self._arriving.values())])
+        return min([self._wake_at, *(one.due for one in self._arriving.values())])
 
     def turn(self, now: Nanoseconds) -> None:
         """Give up on silent peers, and begin the next files."""
         for fetch in [one for one in self._arriving.values() if now >= one.due]:
             fetch.verdicts.add(ABSENT)
             self._ask_next_peer(fetch, now)
-        while self._resting and self._resting[0][0] <= now:
-            self._queue.append(heapq.heappop(self._resting)[1])
+        if now >= self._wake_at:
+            self._queue += [file for file, at in self._resting.items() if at <= now]
+            self._resting = {file: at for file, at in self._resting.items() if at > now}
+            self._wake_at = min(self._resting.values(), default=NEVER)
         begun: set[OwnedFile] = set()
         while self._queue and self._has_room():
             file = self._queue.popleft()

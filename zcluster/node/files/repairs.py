@@ -22,6 +22,8 @@ from zcluster.storage.files import file_name, read_whole
 from zcluster.types import MS, NEVER, Nanoseconds, ReplicaId
 
 READS_MAX: Final = 1_000
+ANSWERS_MAX: Final = 32
+"""Clients' reads are refused while this many are under way, because each answer takes memory until it is sent."""
 READ_WAITS: Final[Nanoseconds] = 1000 * MS
 """A read waits this long for a repair. Then its client is told why, and asks again."""
 TRANSFER_WAITS: Final[Nanoseconds] = 60_000 * MS
@@ -87,7 +89,7 @@ class Repairs:
     # -- readers ------------------------------------------------------------------------------------------------------
     def read(self, read: FileRead) -> None:
         """Answer a client's request."""
-        if self._local.reading + len(self._waiting) >= READS_MAX:
+        if self._local.reading >= ANSWERS_MAX or len(self._waiting) >= READS_MAX:
             self._refuse(read.waiter, "too many reads of files are waiting")
         else:
             self._local.read(read.file, read.answer, partial(self._answer, read))
@@ -211,11 +213,11 @@ class Repairs:
             if file not in self.lost:
                 self.lost.add(file)
                 self._loop.report("file_lost", file=file_name(file))
-            text = (
-                f"{error}, and no other node has an intact copy; put the file back from a copy of the data directory, "
-                "restore a backup, or trim the stream past these records"
-            )
             for read in self._take_waiting(file):
+                text = (
+                    f"{error}, and no other node has an intact copy; put the file back from a copy of the data "
+                    f"directory, restore a backup, or {read.remedy}"
+                )
                 self._send(read.waiter, wire.FAILED, wire.encode([wire.E_DAMAGED, text]))
 
     # -- received checkpoints -----------------------------------------------------------------------------------------
