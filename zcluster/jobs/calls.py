@@ -192,22 +192,29 @@ def find(job_id: str, queue: str | None) -> Steps[str]:
 def select(
     state: str | None, queue: str | None, function: Function | str | None, limit: int | None
 ) -> Steps[list[StoredJob]]:
-    """Return the jobs that match, oldest first. With a limit, each queue is read only until it is reached."""
+    """Return the jobs that match, oldest first. Keys are in the order of ids, so a limit saves no reads."""
     if state is not None and state not in STATES:
         raise InvalidInput(f"state must be one of {', '.join(STATES)}, not {state!r}")
     name = function if function is None or isinstance(function, str) else definition.required_spec(function).name
-    most = math.inf if limit is None else options.checked_integer("limit", limit, 0)
+    if limit is not None:
+        options.checked_integer("limit", limit, 0)
     selected: list[StoredJob] = []
     for queue_name in (yield from _queues(queue)):
-        keys, after, enough = QueueKeys(queue_name), None, len(selected) + most
-        while len(selected) < enough and (page := (yield from listing(keys.jobs, after, PAGE))):
+        keys, after = QueueKeys(queue_name), None
+        while page := (yield from listing(keys.jobs, after, PAGE)):
             for after, value in page.items():
                 record = records.JOB.read(after, value)
                 if state in (None, record.state) and name in (None, record.function):
                     selected.append(StoredJob(queue_name, after[len(keys.jobs) :], value, record))
+            if limit is not None and len(selected) > 2 * limit:
+                selected = _oldest(selected, limit)
             if len(page) < PAGE:
                 break
-    return sorted(selected, key=lambda job: job.record.created)[:limit]
+    return _oldest(selected, limit)
+
+
+def _oldest(jobs: list[StoredJob], limit: int | None) -> list[StoredJob]:
+    return sorted(jobs, key=lambda job: job.record.created)[:limit]
 
 
 def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
@@ -306,7 +313,7 @@ def result(job: Handle, deadline: float) -> Steps[Any]:
     if signature is None:
         function = definition.defined.get(record.function)
         signature = UNTYPED if function is None else signature_of(function)
-    return None if data == records.encode(None) else signature.decode_result(data)
+    return signature.decode_result(data)
 
 
 def _update(job: Handle, decide: Callable[[QueueKeys, StoredJob], list[Write] | bool]) -> Steps[bool]:

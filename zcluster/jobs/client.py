@@ -194,7 +194,7 @@ class Jobs(BaseJobs["Client"]):
         function: Function | str | None = None,
         limit: int | None = None,
     ) -> builtins.list[Job[Any]]:
-        """Return the jobs in this state, or all, oldest first. The queues are read until `limit` jobs match."""
+        """Return the jobs in this state, or all, oldest first. This reads the whole queue; `queues` is cheaper."""
         stored = run(self._client.kv, calls.select(state, queue, function, limit))
         return [Job(self._client, Handle(job.queue, job.id, self._directory)) for job in stored]
 
@@ -221,7 +221,8 @@ class Jobs(BaseJobs["Client"]):
             modules: modules, their names or files, or single job functions. By default, the running script.
             queues: further queues to serve, for jobs that are enqueued with `options(queue=...)`.
             skip_delays: treat every delay, back-off and sleep as over. For tests.
-        Raises: InvalidInput, if a module cannot be imported or has no job function; NotSupported.
+        Raises: InvalidInput, if a module cannot be imported or has no job function; Conflict, if the cluster has no
+            workers; NotSupported.
         """
         from zcluster.jobs.runner import JobRunner
 

@@ -130,7 +130,13 @@ def job(
 
     def mark(function: F) -> F:
         _check_function(function, spec)
-        return mark_job(function, spec._replace(name=spec.name or _default_name(function)))
+        named, earlier = spec._replace(name=spec.name or _default_name(function)), spec_of(function)
+        if earlier is not None and earlier != named and defined.get(earlier.name) is function:
+            raise InvalidInput(
+                f"{function.__name__} is already the job function {earlier.name!r}, and can have only one name and "
+                "one schedule; for another, decorate a second function that calls it"
+            )
+        return mark_job(function, named)
 
     return mark if function is None else mark(function)
 
@@ -244,7 +250,8 @@ def find_jobs(module: ModuleType) -> dict[str, Function]:
     Raises: Conflict, if two of them have the same name.
     """
     functions: dict[str, Function] = {}
-    for function in (*_attributes(module, set()), *hooked_jobs(module).values()):
+    packages = {_package(function.__module__ or "") for function in defined.values()} - {"zcluster", "__main__"}
+    for function in (*_attributes(module, packages | {_package(module.__name__)}, set()), *hooked_jobs(module).values()):
         add_job(functions, function)
     return functions
 
@@ -275,14 +282,17 @@ def required_spec(function: object) -> JobSpec:
     raise WrongType(f"{name} is not a job function; decorate it with @zcluster.job")
 
 
-def _attributes(module: ModuleType, visited: set[str]) -> Iterator[Function]:
-    """Yield the job functions among the attributes of a module, of its classes, and of the modules of its package."""
+def _package(module: str) -> str:
+    return module.partition(".")[0]
+
+
+def _attributes(module: ModuleType, packages: set[str], visited: set[str]) -> Iterator[Function]:
+    """Yield the job functions among the attributes of a module, of its classes, and of its modules of `packages`."""
     visited.add(module.__name__)
-    package = module.__name__.partition(".")[0]
     for value in list(vars(module).values()):
         if type(value) is ModuleType:
-            if value.__name__ not in visited and value.__name__.partition(".")[0] == package:
-                yield from _attributes(value, visited)
+            if value.__name__ not in visited and _package(value.__name__) in packages:
+                yield from _attributes(value, packages, visited)
         elif issubclass(type(value), type):
             members = [member.__func__ for member in vars(value).values() if type(member) is staticmethod]
             yield from filter(spec_of, members)

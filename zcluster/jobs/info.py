@@ -56,7 +56,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A job runner. A standby has no function that an older one lacks. A draining one only finishes its jobs."""
+    """A job runner. Others run all the functions of a standby. A draining one only finishes its jobs."""
 
     id: str
     pid: int

@@ -145,12 +145,11 @@ def _count_records(keys: QueueKeys) -> Steps[SummaryRecord | None]:
 
 
 def _runner_infos(runners: Runners) -> list[RunnerInfo]:
-    infos, taken = [], set[str]()
+    infos, active = [], set(records.owners(runners).values())
     for runner_id, record in runners.items():
         state: Literal["active", "standby", "draining"] = "draining"
         if not record.draining:
-            state = "standby" if taken.issuperset(record.functions) else "active"
-            taken.update(record.functions)
+            state = "active" if runner_id in active else "standby"
         infos.append(
             RunnerInfo(
                 id=runner_id,

@@ -1,7 +1,8 @@
 """Marks that exist exactly as long as their process: the kernel's proof that a job runner or a run is gone.
 
 A mark is a shared lock on one byte of the cluster's directory, at a position that is a hash. The kernel drops it
-when the process dies or the machine restarts, and a copy of the directory has none. No file is involved.
+when the process dies or the machine restarts, and a copy of the directory has none. No file is involved. A forked
+child would share the lock and keep it alive, so it closes its copy.
 
 A run sets its mark and then looks for its job runner's. A successor sees that the job runner's mark is gone, and then
 looks for the run's. So either the run does not start, or the successor waits for its end.
@@ -32,7 +33,9 @@ class Presence:
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        weakref.finalize(self, os.close, descriptor).atexit = False
+        self._close = weakref.finalize(self, os.close, descriptor)
+        self._close.atexit = False
+        _holders.add(self)
 
     @classmethod
     def open(cls, directory: str) -> Presence | None:
@@ -60,3 +63,15 @@ class Presence:
 
     def _control(self, command: int, kind: int, mark: int) -> bytes:
         return fcntl.fcntl(self._descriptor, command, _FLOCK.pack(kind, os.SEEK_SET, mark, 1, 0))
+
+
+_holders: Final[weakref.WeakSet[Presence]] = weakref.WeakSet()
+
+
+def _close_inherited() -> None:
+    for presence in _holders:
+        presence._close()
+        presence._descriptor = -1
+
+
+os.register_at_fork(after_in_child=_close_inherited)

@@ -18,6 +18,7 @@ are nanoseconds since the epoch, and 0 stands for none.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final, Generic, Literal, TypeVar, get_args
 
 import msgspec
@@ -127,10 +128,11 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
     """A job runner, in one of its queues.
 
     Attributes:
-        started: decides among job runners that have the same function; the oldest runs it.
+        started: decides among job runners that have the same function; see `owners`.
         functions: name -> the queue and the priority that the function's definition gives.
         present: it holds a mark that proves it alive; see `presence`.
         serial: differs in each registration, and has a fixed size so that a full store accepts the next one.
+        imported: those of its functions that are defined outside its modules.
     """
 
     format: int
@@ -142,6 +144,25 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
     present: bool
     draining: bool = False
     serial: bytes = b""
+    imported: frozenset[str] = frozenset()
+
+
+def owners(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:
+    """Return the id of the job runner that runs each function. Draining job runners run none.
+
+    The oldest job runner of the module that defines a function runs it. If all only import the function, the newest
+    one does. Either way, a deploy never leaves a function to an older copy in the job runner of another module.
+    """
+    by_age = sorted((record.started, runner_id, record) for runner_id, record in runners.items() if not record.draining)
+    importers: dict[str, str] = {}
+    definers: dict[str, str] = {}
+    for _, runner_id, record in by_age:
+        for function in record.functions:
+            if function in record.imported:
+                importers[function] = runner_id
+            else:
+                definers.setdefault(function, runner_id)
+    return importers | definers
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, overl
 
 import msgspec
 
-from zcluster.errors import Conflict, InvalidInput, NoQuorum, Timeout, TooLarge, Unknown, UnknownJob, WrongType
+from zcluster.errors import Conflict, InvalidInput, LimitReached, NoQuorum, Timeout, TooLarge, Unknown, UnknownJob, WrongType
 from zcluster.jobs import options, records
 from zcluster.jobs.exceptions import dump_exception, load_exception
 from zcluster.jobs.info import failure, job_info
-from zcluster.jobs.journal import UNAVAILABLE, Journal, Replaced, Suspend, step_write
+from zcluster.jobs.journal import LOGGER, UNAVAILABLE, Journal, Replaced, Suspend, step_write
 from zcluster.jobs.records import SECOND, Parent, QueueKeys, Wait
 from zcluster.jobs.request import NO_OPTIONS, template_of
 from zcluster.jobs.transitions import Write, add_write
@@ -39,6 +39,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 TRANSACTION_TIMEOUT_S: Final = 86_400.0
+FULL_STORE_PAUSE_S: Final = 1.0
 PROGRESS_TIMEOUT_S: Final = 1.0
 PROGRESS_PAUSE_S: Final = 10.0
 
@@ -229,6 +230,10 @@ class Run:
                 return
         except (Timeout, NoQuorum, Unknown):
             journal.end(Suspend())  # the next claim fences this transaction, and that run finds out its fate
+        except LimitReached as error:  # a transaction can be sent only once, so the next run builds it again
+            LOGGER.warning("a job is waiting for the store: %s", error)
+            time.sleep(FULL_STORE_PAUSE_S)
+            journal.end(Suspend())
         journal.check_claim()
         if journal.get(journal.data.steps + name) is None:
             raise Conflict(f"a comparison of the transaction {name!r} has failed, so nothing was changed")

@@ -14,7 +14,7 @@ from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
 from zcluster.config import ClusterSpec, Settings, load_spec
-from zcluster.errors import Closed, Error, InvalidInput, NotSupported, WrongType
+from zcluster.errors import Closed, Conflict, Error, InvalidInput, NotSupported, WrongType
 from zcluster.jobs import definition, options, rate
 from zcluster.jobs.definition import Function, JobSpec, required_spec
 from zcluster.jobs.execute import Target, make_task
@@ -34,7 +34,17 @@ START_S: Final = 2.0
 STOP_S: Final = 5.0
 
 _started: Final[set[JobRunner]] = set()
-os.register_at_fork(after_in_child=_started.clear)
+
+
+def _end_inherited() -> None:
+    """In a forked child, count the parent's job runners as ended. The child has none of their threads to wait for."""
+    while _started:
+        runner = _started.pop()
+        runner._ended = threading.Event()  # another thread may have held the lock of the inherited one
+        runner._ended.set()
+
+
+os.register_at_fork(after_in_child=_end_inherited)
 
 
 class Code:
@@ -42,6 +52,7 @@ class Code:
 
     Attributes:
         functions: by name.
+        own: the names of those that a given module defines, or that were given singly.
         hooks: name -> the module whose hook provides that function.
         queues: those of the functions, and those that the modules name.
     Raises: InvalidInput, WrongType, Conflict.
@@ -50,6 +61,7 @@ class Code:
     def __init__(self, sources: Iterable[Source]) -> None:
         self.modules: list[str] = []
         self.functions: dict[str, Function] = {}
+        self.own: set[str] = set()
         self.hooks: dict[str, str] = {}
         self.queues: set[str] = set()
         for source in sources:
@@ -57,6 +69,7 @@ class Code:
                 self._add_module(definition.load_module(source) if isinstance(source, str) else source)
             else:
                 definition.add_job(self.functions, source)
+                self.own.add(required_spec(source).name)
         if not self.functions:
             where = f" in {', '.join(self.modules)}" if self.modules else ""
             raise InvalidInput(f"there is no job function{where}; decorate one with @zcluster.job")
@@ -64,8 +77,10 @@ class Code:
 
     def _add_module(self, module: ModuleType) -> None:
         self.modules.append(definition.module_name(module.__name__))
-        for function in definition.find_jobs(module).values():
+        for name, function in definition.find_jobs(module).items():
             definition.add_job(self.functions, function)
+            if function.__module__ == module.__name__:
+                self.own.add(name)
         self.hooks.update(dict.fromkeys(definition.hooked_jobs(module), module.__name__))
         self.queues.update(map(options.checked_queue, vars(module).get(definition.QUEUES_ATTRIBUTE, ())))
 
@@ -93,6 +108,8 @@ class JobRunner:
         self._client = client
         self._spec: ClusterSpec | None = getattr(client, "spec", None)
         self._workers = 1
+        if self._spec is not None and not self._count_workers():
+            raise Conflict(f"cluster {self._spec.name!r} has no workers, so it cannot run jobs; start it with workers")
         self._requests: queue.SimpleQueue[Literal["stop", "loop ended"]] = queue.SimpleQueue()
         self._ended = threading.Event()
         self._error: BaseException | None = None
@@ -113,6 +130,7 @@ class JobRunner:
             tuple(code.modules),
             {spec.name: (spec.queue, spec.priority) for spec in specs.values()},
             present=self._presence is not None,
+            imported=frozenset(specs.keys() - code.own),
         )
         scheduler = Scheduler(
             name,

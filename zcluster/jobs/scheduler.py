@@ -10,7 +10,7 @@ failed, an outcome is unknown, the lease or the watch was lost), it registers ag
 flight, and once the registration comes back, its copy shows what became of them.
 
 Rules:
-  * Each function is run by the oldest job runner that has it and is not draining. The oldest of all is the *senior*,
+  * Each function is run by one job runner; see `records.owners`. The oldest one that is not draining is the *senior*,
     which also deletes expired jobs, takes back those of vanished job runners, and writes the summary.
   * A run starts only after its claim is stored, and ends only because the job's record no longer names this runner.
   * Limits and keys are computed from the records, so they count the runs of all job runners. A claim that depends on
@@ -247,11 +247,11 @@ class Scheduler:
             self._dead_runners.discard(runner_id)
         else:
             self.runners[runner_id] = record
-        rank = (self._identity.started, self.id)
-        older = [one for name, one in self.runners.items() if not one.draining and (one.started, name) < rank]
-        taken = {function for one in older for function in one.functions}
-        self.owned = [] if self.draining else [function for function in self._functions if function not in taken]
-        self.is_senior = not older and not self.draining
+        runners = self.runners | {self.id: self._identity}
+        owners = records.owners(runners)
+        self.owned = [function for function in self._functions if owners.get(function) == self.id]
+        ages = [(one.started, name) for name, one in runners.items() if not one.draining]
+        self.is_senior = not self.draining and min(ages) == (self._identity.started, self.id)
 
     # -- inputs -------------------------------------------------------------------------------------------------------
     @property

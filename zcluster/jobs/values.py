@@ -13,12 +13,14 @@ import inspect
 import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
-from functools import lru_cache
+from itertools import repeat
 from pathlib import PurePath
 from types import SimpleNamespace, UnionType
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -60,29 +62,39 @@ NONE: Final = _encode(None)
 class Converter:
     """Encodes and decodes the values of one annotation. One that msgspec does not support counts as Any.
 
+    Args:
+        advice: for the error about a value whose type is lost.
     Attributes:
         exact_types: the types whose values all come back unchanged, and so need no check.
     """
 
-    def __init__(self, annotation: Any = Any) -> None:
+    def __init__(self, annotation: Any = Any, advice: str = _ADVICE) -> None:
+        self._advice = advice
         members = typing.get_args(annotation) if typing.get_origin(annotation) in (typing.Union, UnionType) else ()
         self.exact_types = (
             _ATOMS if annotation is Any else _ATOMS.intersection(filter(inspect.isclass, members or (annotation,)))
         )
         try:
             self.decode: Callable[[Any], Any] = msgspec.msgpack.Decoder(annotation, dec_hook=_from_plain).decode
-        except _ERRORS:
-            self.decode = decode_plain
+        except _ERRORS as error:
+            self.decode, self._advice = decode_plain, _unusable(error)
 
     def encode(self, value: object, what: str) -> bytes:
         """Raises: WrongType, naming the value as `what`."""
         try:
             data = _encode(value)
-            difference = type(value) not in self.exact_types and _difference(value, self.decode(data))
+            if type(value) in self.exact_types:
+                return data
+            _check_keys(data)
+            difference = _difference(value, self.decode(data), self._advice)
+        except WrongType as error:
+            raise WrongType(f"{what} cannot be stored: {error}") from None
         except msgspec.ValidationError as error:
             raise WrongType(f"{what} does not match its annotation: {error}") from None
         except _ERRORS as error:
-            raise WrongType(f"{what} cannot be stored: {error}. {_ADVICE}") from None
+            raise WrongType(f"{what} cannot be stored: {error}. {self._advice}") from None
+        except Exception as error:  # from the value's own validators, serializers or `__eq__`
+            raise WrongType(f"{what} cannot be stored: converting it has raised {error!r}") from error
         if difference:
             raise WrongType(f"{what} would come back different: {difference}")
         return data
@@ -91,13 +103,26 @@ class Converter:
 PLAIN: Final = Converter()
 
 
-def _difference(value: Any, copy: Any) -> str:
+def _unusable(error: Exception) -> str:
+    """Return the advice for values whose annotation is ignored."""
+    return f"Its annotation cannot be used ({error}); change that, or pass plain values"
+
+
+def _check_keys(data: bytes) -> None:
+    """Raise WrongType for a value that a program without its annotation could not decode, and so not display."""
+    try:
+        decode_plain(data)
+    except msgspec.DecodeError:
+        raise WrongType("the keys of a dict must not be dataclasses or models; use a list of pairs") from None
+
+
+def _difference(value: Any, copy: Any, advice: str) -> str:
     """Describe the first difference between a value and its decoded copy. Return "" if there is none."""
     kind = type(value)
     if kind is not type(copy):
         if kind is int and type(copy) is float and value == copy:
             return ""
-        return f"a {kind.__name__} becomes a {type(copy).__name__}. {_ADVICE}"
+        return f"a {kind.__name__} becomes a {type(copy).__name__}. {advice}"
     if kind in _ATOMS:
         return ""
     if isinstance(value, datetime) and value.utcoffset() != copy.utcoffset():
@@ -108,7 +133,7 @@ def _difference(value: Any, copy: Any) -> str:
         return "" if is_same else f"{value!r:.80} becomes {copy!r:.80}"
     if len(parts) != len(copied_parts):
         return f"a {kind.__name__} loses some of its items"
-    return next(filter(None, map(_difference, parts, copied_parts)), "")
+    return next(filter(None, map(_difference, parts, copied_parts, repeat(advice))), "")
 
 
 def _parts(value: Any) -> Sequence[Any] | None:
@@ -145,7 +170,7 @@ class Signature:
             return
         self.result = _converter(function, self._signature.return_annotation)
         for name, parameter in self._signature.parameters.items():
-            converter = _converter(function, parameter.annotation)
+            converter = _converter(function, parameter.annotation, is_optional=parameter.default is None)
             if parameter.kind is _Parameter.VAR_POSITIONAL:
                 self._other_positional = converter
             elif parameter.kind is _Parameter.VAR_KEYWORD:
@@ -210,9 +235,9 @@ class Signature:
         return args, kwargs
 
     def decode_result(self, data: bytes) -> Any:
-        """Raises: WrongType, if the stored result does not match the annotation."""
+        """Raises: WrongType, if the stored result does not match the annotation. None always does."""
         try:
-            return self.result.decode(data)
+            return None if data == NONE else self.result.decode(data)
         except msgspec.ValidationError as error:
             raise WrongType(f"the stored result of {self._name} does not match its annotation: {error}") from None
 
@@ -221,11 +246,14 @@ UNTYPED: Final = Signature()
 
 
 def signature_of(function: Callable[..., Any]) -> Signature:
-    """Return the converters of a function. Those of plain functions are cached."""
-    return _cached_signature(function) if inspect.isfunction(function) else Signature(function)
+    """Return the converters of a function. Those of a plain function are cached while it exists."""
+    if not inspect.isfunction(function):
+        return Signature(function)
+    return _signatures.get(function) or _signatures.setdefault(function, Signature(function))
 
 
-_cached_signature: Final = lru_cache(maxsize=1024)(Signature)
+_signatures: Final[WeakKeyDictionary[Callable[..., Any], Signature]] = WeakKeyDictionary()
+"""The keys are weak because the function of a step is often a closure, which may hold much data."""
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
@@ -241,13 +269,16 @@ def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
     return signature.replace(return_annotation=function) if isinstance(function, type) else signature
 
 
-def _converter(function: Callable[..., Any], annotation: object) -> Converter:
+def _converter(function: Callable[..., Any], annotation: object, *, is_optional: bool = False) -> Converter:
     """Resolve one annotation on its own, because another may name a type that only type checkers import."""
     if annotation is _Parameter.empty:
         return PLAIN
     namespace = getattr(inspect.unwrap(getattr(function, "func", function)), "__globals__", {})
     holder = SimpleNamespace(__annotations__={"value": annotation})
     try:
-        return Converter(typing.get_type_hints(holder, namespace, include_extras=True)["value"])
-    except (*_ERRORS, AttributeError, SyntaxError):
-        return PLAIN
+        resolved = typing.get_type_hints(holder, namespace, include_extras=True)["value"]
+    except (*_ERRORS, AttributeError, SyntaxError) as error:
+        return Converter(advice=_unusable(error))
+    with suppress(TypeError):  # an annotation need not be a type
+        resolved = resolved | None if is_optional and resolved is not Any else resolved
+    return Converter(resolved)

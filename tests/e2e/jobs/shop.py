@@ -269,3 +269,35 @@ def count(place: Path, number: int, pause_s: float) -> int:
             step.increment("total")
         time.sleep(pause_s)
         return number
+
+
+@zcluster.job
+def forking(ending: str) -> int:
+    """Return the exit code of a forked child that leaves the function."""
+    if pid := os.fork():
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    if ending == "return":
+        return -1
+    raise SystemExit(7) if ending == "exit" else ValueError("in the child")
+
+
+@zcluster.job
+def daemonizing(place: Path) -> int:
+    """Dies in its first attempt, and leaves a process that outlives its group."""
+    attempt = zcluster.current_job().attempt
+    if attempt == 1:
+        if not os.fork():
+            os.setsid()
+            (place / "detached").touch()
+            wait_for_file(place, "go")
+            os._exit(0)
+        wait_for_file(place, "detached")
+        os._exit(1)
+    return attempt
+
+
+@zcluster.job
+def hoard(size_bytes: int, place: Path) -> None:
+    note(place, "hoard")
+    with zcluster.current_job().transaction("put") as step:
+        step.put("hoard", bytes(size_bytes))

@@ -207,9 +207,22 @@ def test_limits_hold_across_a_restart_and_hold_up_no_other_function(tmp_path: Pa
     assert min(later - earlier for earlier, later in zip(starts, starts[10:], strict=False)) > 0.9
 
 
-def test_a_full_store_refuses_new_jobs_and_runs_the_stored_ones() -> None:
+def test_a_job_runner_is_refused_without_workers() -> None:
+    cluster = zcluster.LocalCluster(nodes=1, workers=0)
+    with cluster, cluster.connect() as client, pytest.raises(zcluster.Conflict, match="no workers"):
+        client.jobs.run(shop.echo)
+
+
+def test_a_full_store_refuses_new_jobs_and_runs_the_stored_ones(tmp_path: Path) -> None:
     cluster = zcluster.LocalCluster(nodes=1, workers=1, quota_bytes=1 << 20)
-    with cluster, cluster.connect() as client, client.jobs.run(shop.echo) as runner:
+    with cluster, cluster.connect() as client, client.jobs.run(shop.echo, shop.hoard) as runner:
+        client.kv.put("filler", bytes(600_000))
+        hoarding = client.jobs.enqueue(shop.hoard, 600_000, tmp_path)
+        until(lambda: len(shop.notes(tmp_path)) > 1 or hoarding.info().ended_at)
+        client.kv.delete("filler")
+        assert (hoarding.wait(WAIT_S).state, hoarding.info().attempt) == ("done", 1)
+        client.kv.delete("hoard")
+
         jobs = client.jobs.options(delay=3600)
         with pytest.raises(zcluster.LimitReached, match=r"the first [\d,]+ of 2,000 jobs were enqueued") as caught:
             jobs.enqueue_many("elsewhere:filler", [(bytes(900),)] * 2000)

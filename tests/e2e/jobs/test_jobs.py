@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import pickle
 import subprocess
 import sys
@@ -17,7 +18,7 @@ import zcluster
 from tests.e2e.jobs import shop
 from tests.e2e.jobs.shop import Order, notes
 from tests.polling import until
-from zcluster.jobs import overview
+from zcluster.jobs import calls, overview
 from zcluster.jobs.runner import JobRunner
 
 WAIT_S = 60
@@ -294,6 +295,57 @@ def test_a_function_that_a_worker_cannot_load_waits_uncharged(client, tmp_path: 
         assert kept.result(WAIT_S) == 1
         until(lambda: "could not be started" in removed.info().waiting_for)
     assert (removed.info().state, removed.info().attempt) == ("waiting", 0)
+
+
+@pytest.mark.parametrize(("ending", "code"), [("return", 0), ("exit", 7), ("raise", 1)])
+def test_a_forked_child_does_not_give_the_job_its_outcome(client: zcluster.Client, ending: str, code: int) -> None:
+    assert client.jobs.enqueue(shop.forking, ending).result(WAIT_S) == code
+
+
+def test_a_daemon_of_a_dead_run_does_not_hold_up_the_next(client: zcluster.Client, tmp_path: Path) -> None:
+    try:
+        assert client.jobs.enqueue(shop.daemonizing, tmp_path).result(WAIT_S) == 2
+    finally:
+        (tmp_path / "go").touch()
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
+def test_a_forked_server_worker_can_enqueue_and_stop_its_parents_job_runner(client, runner: JobRunner) -> None:
+    def serve() -> None:
+        client.jobs.options(id="from a fork").enqueue(shop.echo, 5)
+        runner.stop()
+
+    child = multiprocessing.get_context("fork").Process(target=serve)
+    child.start()
+    child.join(WAIT_S)
+    child.kill()
+    assert (child.exitcode, client.jobs.get("from a fork").result(WAIT_S)) == (0, 5)
+
+
+def test_a_limited_list_has_the_oldest_jobs_whatever_their_ids(client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls, "PAGE", 2)
+    for job_id in "fbeadc":
+        client.jobs.options(id=job_id, queue="listed").enqueue(shop.echo)
+    assert [job.id for job in client.jobs.list(queue="listed", limit=2)] == ["f", "b"]
+    client.kv.delete_prefix("zcluster/jobs/listed/")
+
+
+def test_a_function_is_run_by_the_job_runner_of_its_own_module(client, tmp_path: Path, monkeypatch) -> None:
+    source = "import zcluster\n@zcluster.job(queue='modules')\ndef work(): ...\n"
+    (tmp_path / "defining.py").write_text(source)
+    (tmp_path / "importing.py").write_text("import defining\n")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def active() -> list[str]:
+        return [one.id for one in queue_info(client, "modules").runners if one.state == "active"]
+
+    with client.jobs.run("importing"), client.jobs.run("importing") as newer:
+        until(lambda: active() == [newer.id])
+        with client.jobs.run("defining") as own, client.jobs.run("defining"), client.jobs.run("importing"):
+            until(lambda: len(queue_info(client, "modules").runners) == 5)
+            assert active() == [own.id]
+            assert client.jobs.enqueue("defining:work").result(WAIT_S) is None
+            assert [loop._scheduler.owned for loop in (*newer._loops, *own._loops)] == [[], ["defining:work"]]
 
 
 # -- workflows --------------------------------------------------------------------------------------------------------

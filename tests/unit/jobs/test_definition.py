@@ -121,3 +121,11 @@ def test_a_module_provides_its_own_imported_and_wrapped_functions() -> None:
 def test_a_module_that_cannot_be_imported_is_named() -> None:
     with pytest.raises(zcluster.InvalidInput, match="'no_such_jobs' cannot be imported: ModuleNotFoundError"):
         load_module("no_such_jobs")
+
+
+def test_a_function_takes_only_one_schedule() -> None:
+    function = zcluster.job(cron="@daily")(new_function())
+    with pytest.raises(zcluster.InvalidInput, match="already the job function"):
+        zcluster.job(cron="@hourly")(function)
+    wrapper = functools.wraps(function)(lambda: function())
+    assert spec_of(zcluster.job(name="other", cron="@hourly")(wrapper)).name == "other"

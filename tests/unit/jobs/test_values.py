@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import math
+import weakref
 from collections import OrderedDict
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -19,7 +20,7 @@ import pytest
 
 from zcluster.errors import WrongType
 from zcluster.jobs.exceptions import describe, dump_exception, load_exception
-from zcluster.jobs.values import UNTYPED, Converter, Signature
+from zcluster.jobs.values import NONE, UNTYPED, Converter, Signature, signature_of
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
@@ -36,6 +37,25 @@ class Box:
 
 class BigBox(Box):
     pass
+
+
+@dataclass(frozen=True)
+class Label:
+    text: str
+
+
+@dataclass
+class Checked:
+    size: int
+
+    def __post_init__(self) -> None:
+        assert self.size >= 0
+
+
+def spoiled() -> Checked:
+    value = Checked(1)
+    value.size = -1
+    return value
 
 
 class Point(NamedTuple):
@@ -98,6 +118,9 @@ def circle() -> list[Any]:
         (Box, BigBox(1), "a BigBox becomes a Box"),
         (datetime, NOON.astimezone(ZoneInfo("Asia/Tokyo")), "loses its time zone"),
         (Token, Token(secret="key"), "would come back different"),
+        (dict[Label, int], {Label("a"): 1}, "keys of a dict"),
+        (Checked, spoiled(), "has raised AssertionError"),
+        (Box | Label, Box(1), "annotation cannot be used .*union"),
         (int, "1", "does not match its annotation"),
         (float, 2**53 + 1, "would come back different"),
         (Any, 2**64, "cannot be stored"),
@@ -145,6 +168,29 @@ def test_the_error_names_the_argument() -> None:
         Signature(pack).encode_arguments([Box(1)], {})
     with pytest.raises(WrongType, match="argument 'box' of pack does not match"):
         Signature(pack).encode_arguments([1], {"colour": Colour.RED})
+
+
+def test_an_annotation_that_cannot_be_resolved_is_named() -> None:
+    with pytest.raises(WrongType, match=r"annotation cannot be used .*'Hashable'"):
+        Signature(pack).encode_arguments([Box(1), (1, 2)], {"colour": Colour.RED})
+
+
+def test_none_is_accepted_as_a_default_and_as_a_result() -> None:
+    def find(box: Box = None) -> int: ...
+
+    signature = Signature(find)
+    for args in ([None], [Box(1)]):
+        assert signature.decode_arguments(signature.encode_arguments(args, {})) == (args, {})
+    assert signature.decode_result(NONE) is None
+
+
+def test_the_closure_of_a_step_is_not_kept() -> None:
+    def step() -> None: ...
+
+    assert signature_of(step) is signature_of(step)
+    reference = weakref.ref(step)
+    del step
+    assert reference() is None
 
 
 class Unprintable(Exception):
