@@ -34,7 +34,7 @@ from zcluster.entry import check_arguments
 from zcluster.errors import Error, InvalidInput
 from zcluster.escaping import escape_lines
 from zcluster.jobs.definition import load_module
-from zcluster.jobs.runner import Code, JobRunner
+from zcluster.jobs.runner import Code, JobRunner, require_workers
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
 from zcluster.system.inputs import read_env_file
@@ -150,6 +150,7 @@ def main(arguments: list[str]) -> int:
     deployment = msgspec.json.decode(arguments[2], type=Deployment)
     exit_with_owner()
     try:
+        require_workers(load_spec(directory))
         module, functions = _load(deployment)
     except Exception as error:
         message = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"

@@ -57,12 +57,12 @@ def _transact(writes: list[Write], kv: Any, timeout: float) -> Any:
 
 # -- enqueueing -------------------------------------------------------------------------------------------------------
 def named_template(function: str, chosen: Options, value_bytes_max: int) -> Steps[Template]:
-    """Return the Template for a function's name, with the queue that its definition or a job runner gives."""
+    """Return the Template for a function's name, with the queue and priority of its definition or a job runner."""
     name = options.checked_name("the name of a job function", function)
     known = definition.defined.get(name)
     spec = JobSpec(name) if known is None else definition.required_spec(known)
-    if known is None and not chosen.queue:
-        for queue in (yield from queue_names()):
+    if known is None and (not chosen.queue or chosen.priority is None):
+        for queue in (yield from _queues(chosen.queue or None)):
             for runner in (yield from live_runners(QueueKeys(queue), "")).values():
                 if name in runner.functions:
                     spec = JobSpec(name, *runner.functions[name])

@@ -251,7 +251,10 @@ def find_jobs(module: ModuleType) -> dict[str, Function]:
     """
     functions: dict[str, Function] = {}
     packages = {_package(function.__module__ or "") for function in defined.values()} - {"zcluster", "__main__"}
-    for function in (*_attributes(module, packages | {_package(module.__name__)}, set()), *hooked_jobs(module).values()):
+    for function in (
+        *_attributes(module, packages | {_package(module.__name__)}, set()),
+        *hooked_jobs(module).values(),
+    ):
         add_job(functions, function)
     return functions
 

@@ -30,7 +30,10 @@ def describe(error: BaseException, *, skipped_frames: int | None = None, final: 
         frames = error.__traceback__
         for _ in range(skipped_frames):
             frames = frames and frames.tb_next
-        text = "".join(traceback.format_exception(kind, error, frames))
+        try:
+            text = "".join(traceback.format_exception(kind, error, frames))
+        except Exception:  # such as from a `__getattr__` that raises KeyError
+            text = "".join(["Traceback (most recent call last):\n", *traceback.format_tb(frames), summary, "\n"])
     if len(summary) > ERROR_LENGTH_MAX:
         text, summary = text or summary, summary[: ERROR_LENGTH_MAX - 3] + "..."
     if len(text) > TRACEBACK_LENGTH_MAX:

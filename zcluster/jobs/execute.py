@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import msgspec
 
-from zcluster.errors import StorageError, TooLarge, WrongType
+from zcluster.errors import StorageError
 from zcluster.jobs import rate, records
 from zcluster.jobs.definition import Function, hooked_jobs, required_spec
 from zcluster.jobs.exceptions import describe
@@ -171,7 +171,7 @@ class JobTask:
             data = self._signature.result.encode(result, what)
             if len(data) > INLINE_BYTES_MAX:
                 journal.check_size(data, f"{what} has")
-        except (WrongType, TooLarge) as error:
+        except Exception as error:  # if it left the task, the job would count as not started, and run again
             return describe(error, final=True)
         return Returned(data, journal.has_data)
 

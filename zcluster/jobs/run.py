@@ -19,7 +19,17 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, overl
 
 import msgspec
 
-from zcluster.errors import Conflict, InvalidInput, LimitReached, NoQuorum, Timeout, TooLarge, Unknown, UnknownJob, WrongType
+from zcluster.errors import (
+    Conflict,
+    InvalidInput,
+    LimitReached,
+    NoQuorum,
+    Timeout,
+    TooLarge,
+    Unknown,
+    UnknownJob,
+    WrongType,
+)
 from zcluster.jobs import options, records
 from zcluster.jobs.exceptions import dump_exception, load_exception
 from zcluster.jobs.info import failure, job_info

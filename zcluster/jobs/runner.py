@@ -108,8 +108,8 @@ class JobRunner:
         self._client = client
         self._spec: ClusterSpec | None = getattr(client, "spec", None)
         self._workers = 1
-        if self._spec is not None and not self._count_workers():
-            raise Conflict(f"cluster {self._spec.name!r} has no workers, so it cannot run jobs; start it with workers")
+        if self._spec is not None:
+            require_workers(self._spec)
         self._requests: queue.SimpleQueue[Literal["stop", "loop ended"]] = queue.SimpleQueue()
         self._ended = threading.Event()
         self._error: BaseException | None = None
@@ -276,6 +276,12 @@ class JobRunner:
 
     def __repr__(self) -> str:
         return f"<zcluster.JobRunner {self.id} of {', '.join(self.queues)}{' (ended)' if self._ended.is_set() else ''}>"
+
+
+def require_workers(spec: ClusterSpec) -> None:
+    """Raises: Conflict, if the cluster has no workers. Jobs that were claimed there would never start."""
+    if not load_spec(spec.path).settings.workers:
+        raise Conflict(f"cluster {spec.name!r} has no workers, so it cannot run jobs; start it with workers")
 
 
 def _deployed(spec: JobSpec, queue_name: str) -> Deployed:

@@ -18,7 +18,7 @@ import zcluster
 from tests.e2e.jobs import shop
 from tests.e2e.jobs.shop import Order, notes
 from tests.polling import until
-from zcluster.jobs import calls, overview
+from zcluster.jobs import calls, definition, overview
 from zcluster.jobs.runner import JobRunner
 
 WAIT_S = 60
@@ -331,7 +331,7 @@ def test_a_limited_list_has_the_oldest_jobs_whatever_their_ids(client, monkeypat
 
 
 def test_a_function_is_run_by_the_job_runner_of_its_own_module(client, tmp_path: Path, monkeypatch) -> None:
-    source = "import zcluster\n@zcluster.job(queue='modules')\ndef work(): ...\n"
+    source = "import zcluster\n@zcluster.job(queue='modules', priority=3)\ndef work(): ...\n"
     (tmp_path / "defining.py").write_text(source)
     (tmp_path / "importing.py").write_text("import defining\n")
     monkeypatch.syspath_prepend(tmp_path)
@@ -344,7 +344,9 @@ def test_a_function_is_run_by_the_job_runner_of_its_own_module(client, tmp_path:
         with client.jobs.run("defining") as own, client.jobs.run("defining"), client.jobs.run("importing"):
             until(lambda: len(queue_info(client, "modules").runners) == 5)
             assert active() == [own.id]
-            assert client.jobs.enqueue("defining:work").result(WAIT_S) is None
+            monkeypatch.delitem(definition.defined, "defining:work")  # as in a program that has not imported it
+            info = client.jobs.options(queue="modules").enqueue("defining:work").wait(WAIT_S)
+            assert (info.state, info.priority) == ("done", 3)
             assert [loop._scheduler.owned for loop in (*newer._loops, *own._loops)] == [[], ["defining:work"]]
 
 

@@ -127,5 +127,5 @@ def test_a_function_takes_only_one_schedule() -> None:
     function = zcluster.job(cron="@daily")(new_function())
     with pytest.raises(zcluster.InvalidInput, match="already the job function"):
         zcluster.job(cron="@hourly")(function)
-    wrapper = functools.wraps(function)(lambda: function())
+    wrapper = functools.wraps(function)(lambda: function(2))
     assert spec_of(zcluster.job(name="other", cron="@hourly")(wrapper)).name == "other"

@@ -198,7 +198,13 @@ class Unprintable(Exception):
         raise RuntimeError
 
 
+class Response(Exception):
+    def __getattr__(self, name: str) -> object:
+        raise KeyError(name)
+
+
 def test_any_exception_can_be_described_and_replayed() -> None:
+    assert describe(Response("no"), skipped_frames=0).traceback.endswith("Response: no\n")
     assert describe(Unprintable()).error.startswith("Unprintable: <")
     replayed = load_exception(dump_exception(FileNotFoundError(2, "No such file", "a.txt")))
     assert (type(replayed), replayed.filename) == (FileNotFoundError, "a.txt")
