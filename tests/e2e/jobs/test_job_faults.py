@@ -228,6 +228,7 @@ def test_a_full_store_refuses_new_jobs_and_runs_the_stored_ones(tmp_path: Path) 
             jobs.enqueue_many("elsewhere:filler", [(bytes(900),)] * 2000)
         stored = len(client.jobs.list("waiting"))
         assert f"first {stored:,} of" in str(caught.value)
+        client.kv.put("filler", bytes(300_000))  # leaves room for about 300 jobs
         enqueued = []
         with pytest.raises(zcluster.LimitReached, match="quota"):
             while True:
