@@ -19,10 +19,7 @@ import pytest
 import zcluster
 from tests.depth import SEED, deep
 from tests.polling import until
-from zcluster.coordination.steps import run
 from zcluster.objects import Replicated
-from zcluster.streams.groups.admin import read_state
-from zcluster.streams.groups.layout import Keys
 
 pytestmark = pytest.mark.slow
 
@@ -167,12 +164,8 @@ def test_a_member_that_was_paused_and_replaced_cannot_commit(cluster, client):
 def test_a_batch_may_take_many_leases_while_other_members_come_and_go(client, leases):
     stream, ttl = client.stream(f"slow-{leases}"), 2
     with stream.group("g", partitions=2, ttl=ttl) as slow, stream.group("g") as other:
-        while len(set(run(client.kv, read_state(Keys(stream.name, "g"))).holders) - {None}) < 2:
-            for member in (slow, other):
-                with pytest.raises(zcluster.Timeout):
-                    member.next(0.1)
         stream.append_all([b"", b""])
-        batch, ends_at = slow.next(WATCHDOG_S), time.monotonic() + leases * ttl
+        batch, ends_at = slow.next(WATCHDOG_S), time.monotonic() + leases * ttl  # `slow` holds both partitions
         while time.monotonic() < ends_at:
             with other:
                 other.next(WATCHDOG_S).commit()

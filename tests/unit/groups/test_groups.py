@@ -25,7 +25,7 @@ from zcluster.errors import (
     Unknown,
     WrongType,
 )
-from zcluster.streams.groups import member, partition
+from zcluster.streams.groups import balance, member, partition
 from zcluster.streams.groups.admin import all_groups
 from zcluster.streams.groups.info import Blocked
 
@@ -231,6 +231,51 @@ def test_an_outage_that_outlasts_the_lease_is_not_held_against_a_record(client, 
         client.kv.backend.held[0].ended = True  # the cluster has been down, and so has kept it
         batch = group.next(WATCHDOG_S)
         assert (len(batch), batch.attempt) == (10, 1)
+
+
+def test_a_slow_batch_holds_up_no_other_partition_of_its_member(store, orders, monkeypatch):
+    monkeypatch.setattr(member, "SLOW_S", 0.02)
+    with orders.group("billing", partitions=4) as slow, memory.Client(store).stream("orders").group("billing") as other:
+        batch = slow.next()
+        while other.lag() > len(batch):
+            (relieved := other.next(WATCHDOG_S)).commit()
+            assert relieved.attempt == 1
+        batch.commit()
+        assert other.lag() == 0
+
+
+def test_a_slow_batch_of_an_async_member_holds_up_no_other_partition(store, orders, monkeypatch):
+    monkeypatch.setattr(member, "SLOW_S", 0.02)
+
+    async def main():
+        slow, other = (memory.AsyncClient(store).stream("orders").group("billing", partitions=2) for _ in range(2))
+        async with slow, other:
+            batch = await slow.next()
+            await (await other.next(WATCHDOG_S)).commit()
+            await batch.commit()
+
+    asyncio.run(main())
+    assert orders.group("billing").lag() == 0
+
+
+def test_a_partition_is_not_taken_once_the_slow_batch_has_ended(store, orders, monkeypatch):
+    monkeypatch.setattr(member, "SLOW_S", 0.02)
+    take, batches = member.Member._take, []
+
+    def take_too_late(self, state, numbers, behind=None):
+        if behind is not None and len(batches) == 1:
+            batches[0].commit()
+            batches.append(slow.next(WATCHDOG_S))
+        return take(self, state, numbers, behind)
+
+    monkeypatch.setattr(member.Member, "_take", take_too_late)
+    monkeypatch.setattr(balance, "shares", lambda partitions, held: held if len(held) > 1 else dict.fromkeys(held, 2))
+    with orders.group("billing", partitions=2) as slow, memory.Client(store).stream("orders").group("billing") as other:
+        batches.append(slow.next())
+        while len(batches) == 1:
+            with suppress(Timeout):
+                other.next(0.01)
+        batches[1].commit()
 
 
 def test_retention_that_passes_the_group_raises_until_a_seek(orders):

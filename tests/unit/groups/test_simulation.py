@@ -19,7 +19,7 @@ from zcluster.coordination.steps import Sleep, run
 from zcluster.errors import Conflict, Error, NoQuorum, Timeout, Unknown
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.layout import Keys
-from zcluster.streams.groups.member import Member, Options
+from zcluster.streams.groups.member import SLOW_S, Member, Options
 from zcluster.streams.records import NewRecords
 
 pytestmark = pytest.mark.slow
@@ -56,6 +56,10 @@ class Consumer:
         while delivery := (yield from member.next_batch(math.inf, lambda: self.leaving)):
             values = {record.value for record in delivery.records}
             world.deliveries.update(record.offset for record in delivery.records)
+            if world.random.random() < world.slow_rate:
+                yield Sleep(SLOW_S * 1.01)
+                yield from member.report_if_slow()
+                yield Sleep(world.random.random())
             yield Sleep(world.random.random() / 20)
             if KILLS in values:
                 return
@@ -85,7 +89,7 @@ class World:
         self.client = memory.Client(self.store, Streams)
         self.options = Options(None, attempts, "dead", batch_size=self.random.choice([1, 4, 50]), ttl=1)
         self.now = 0.0
-        self.fault_rate = 0.0
+        self.fault_rate = self.slow_rate = 0.0
         self.consumers: list[Consumer] = []
         self.timers: list[tuple[float, object]] = []
         self.deliveries: Counter[int] = Counter()
@@ -197,7 +201,7 @@ def check_history(world: World) -> None:
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(15)))
 def test_each_record_is_processed_once_and_keys_stay_in_order_under_faults(seed, monkeypatch):
     world = World(seed, monkeypatch, attempts=1_000)  # so that faults alone send no record to the dead letters
-    world.fault_rate = 0.1
+    world.fault_rate, world.slow_rate = 0.1, 0.05
     log = world.store.log("input")
 
     def step() -> bool:
@@ -250,6 +254,20 @@ def test_members_reach_even_shares_and_then_keep_them(seed, monkeypatch):
         assert len(set(before)) == min(members, partitions)
         world.run_until(lambda settled_at=settled_at, before=before: world.now > settled_at + 3 or holders() != before)
         assert holders() == before
+
+
+@pytest.mark.parametrize("seed", range(SEED, SEED + deep(6)))
+def test_slow_batches_make_no_record_come_twice(seed, monkeypatch):
+    world = World(seed, monkeypatch)
+    world.repartition(6)
+    world.slow_rate = 0.3
+    for _ in range(RECORDS):
+        world.append(GOOD)
+
+    world.run_until(world.is_finished, members=3)
+
+    check_history(world)
+    assert set(world.deliveries.values()) == {1}
 
 
 def test_partitions_do_not_wait_for_a_member_that_is_busy(monkeypatch):

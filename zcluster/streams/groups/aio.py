@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from types import TracebackType
@@ -17,6 +18,7 @@ from zcluster.errors import Closed
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
+from zcluster.streams.groups.member import Member
 
 T = TypeVar("T")
 
@@ -49,6 +51,7 @@ class AsyncGroup(BaseGroup):
     def _reset(self) -> None:
         super()._reset()
         self._lock = asyncio.Lock()
+        self._watcher: asyncio.Task[None] | None = None
 
     async def _run(self, steps: Steps[T], deadline: float = math.inf) -> T:
         async with self._lock:
@@ -74,6 +77,8 @@ class AsyncGroup(BaseGroup):
         if delivery is None:
             await self.close()
             return None
+        if self._watcher is None or self._watcher.done():
+            self._watcher = asyncio.create_task(_watch_batches(weakref.ref(self), self._stream.client.kv, member))
         return AsyncBatch(self, member, delivery)
 
     async def seek(self, target: admin.SeekTarget) -> int:
@@ -100,6 +105,9 @@ class AsyncGroup(BaseGroup):
     async def _close(self, error: BaseException | None) -> None:
         member = self._own_member()
         self.stop()
+        watcher, self._watcher = self._watcher, None
+        if watcher is not None:
+            watcher.cancel()
         with suppress(Closed):
             await self._run(member.leave(error), time.monotonic() + self._options.ttl)
 
@@ -112,3 +120,9 @@ class AsyncGroup(BaseGroup):
     ) -> None:
         if not isinstance(error, GeneratorExit):  # a coroutine that is being destroyed cannot await
             await self._close(error)
+
+
+async def _watch_batches(group: weakref.ref[AsyncGroup], kv: object, member: Member) -> None:
+    """Report the member's slow batches, until this task is cancelled or the group is dropped."""
+    while group() is not None:
+        await asyncio.sleep(await run_async(kv, member.report_if_slow()))

@@ -6,6 +6,8 @@ batch for any time, so two rules keep partitions from waiting for it:
 
   * Each request is answered once. A member that has stopped asking gets nothing more.
   * A partition that stays free for `GRACE_S` goes to any member, whatever its share.
+
+The partitions that a busy member already holds are not this module's concern; see `layout.SlowBatch`.
 """
 
 from __future__ import annotations

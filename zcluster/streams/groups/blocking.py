@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
@@ -17,6 +18,7 @@ from zcluster.errors import Closed
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, checked_target
 from zcluster.streams.groups.info import GroupInfo
+from zcluster.streams.groups.member import Member
 
 T = TypeVar("T")
 
@@ -65,6 +67,7 @@ class Group(BaseGroup):
         super()._reset()
         self._lock = threading.RLock()
         self._is_running = False
+        self._watcher_stop: threading.Event | None = None
 
     def _run(self, steps: Steps[T], deadline: float = math.inf) -> T:
         """Carry out a recipe of the member."""
@@ -99,6 +102,10 @@ class Group(BaseGroup):
         if delivery is None:
             self.close()
             return None
+        if self._watcher_stop is None:
+            self._watcher_stop = threading.Event()
+            arguments = (weakref.ref(self), self._stream.client.kv, member, self._watcher_stop)
+            threading.Thread(target=_watch_batches, args=arguments, name="zcluster-group", daemon=True).start()
         return Batch(self, member, delivery)
 
     def seek(self, target: admin.SeekTarget) -> int:
@@ -136,6 +143,9 @@ class Group(BaseGroup):
         self.stop()
         with self._lock, suppress(Closed):
             if not self._is_running:  # a signal handler may have interrupted a recipe
+                if self._watcher_stop is not None:
+                    self._watcher_stop.set()
+                    self._watcher_stop = None
                 self._run(member.leave(error), time.monotonic() + self._options.ttl)
 
     def __enter__(self) -> Self:
@@ -147,3 +157,9 @@ class Group(BaseGroup):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._close(error)
+
+
+def _watch_batches(group: weakref.ref[Group], kv: object, member: Member, stop: threading.Event) -> None:
+    """Report the member's slow batches, until its group is closed or dropped."""
+    while group() is not None and not stop.is_set():
+        stop.wait(run(kv, member.report_if_slow()))

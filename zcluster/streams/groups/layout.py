@@ -4,6 +4,7 @@
                                   position/N     Position of partition N
                                   holder/N       Holder of partition N, bound to that member's lease
                                   member/ID      Presence of a member, bound to its lease
+                                  slow/ID        the member's latest SlowBatch, bound to its lease
                                   joined         the id of the member that joined last
 
 A position counts only if it has the generation of the settings, so one write moves all partitions. Comparing `joined`
@@ -90,6 +91,21 @@ class Presence(msgspec.Struct, frozen=True):
     requests: int = 0
 
 
+class SlowBatch(msgspec.Struct, frozen=True):
+    """A member's notice that one batch keeps it from its other partitions, which other members may therefore take.
+
+    The notice counts while the keys of the batch's partition have these values. Any outcome of the batch changes one of
+    them, so the notice is never withdrawn, and is harmless if it arrives late.
+    """
+
+    partition: int
+    holder: bytes
+    position: bytes | None
+
+    def fence(self, keys: Keys) -> dict[str, bytes | None]:
+        return {keys.holder(self.partition): self.holder, keys.position(self.partition): self.position}
+
+
 encode: Final = msgspec.json.Encoder().encode
 
 
@@ -120,6 +136,9 @@ class Keys:
 
     def member(self, member_id: int) -> str:
         return f"{self.prefix}member/{member_id}"
+
+    def slow(self, member_id: int) -> str:
+        return f"{self.prefix}slow/{member_id}"
 
     def __str__(self) -> str:
         return f"group {self.group!r} of stream {self.stream!r}"
@@ -162,6 +181,14 @@ class GroupState:
         prefix = self.keys.prefix + "member/"
         ids = [key.removeprefix(prefix) for key in self.values if key.startswith(prefix)]
         return {int(id_): member for id_ in ids if id_.isdecimal() and (member := self._decode(prefix + id_, Presence))}
+
+    def slow_batch(self, member_id: int) -> SlowBatch | None:
+        """The slow batch that this member is still working on, if any."""
+        batch = self._decode(self.keys.slow(member_id), SlowBatch)
+        return batch if batch is not None and self.matches(batch.fence(self.keys)) else None
+
+    def matches(self, fence: Mapping[str, bytes | None]) -> bool:
+        return all(self.values.get(key) == value for key, value in fence.items())
 
     @cached_property
     def holders(self) -> list[int | None]:

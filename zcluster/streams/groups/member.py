@@ -3,7 +3,8 @@
     join --> refresh --> fetch --> hand out a batch --> commit, or count a failure --> ... --> leave
                 ^  twice a second, between batches: balance, notice a seek, move past other partitions' records
 
-A member has at most one batch outstanding, and does nothing in the background but keep its lease alive.
+A member has at most one batch outstanding. In the background it only keeps its lease alive and reports a slow batch,
+so that its other partitions need not wait.
 """
 
 from __future__ import annotations
@@ -36,12 +37,24 @@ from zcluster.errors import (
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.balance import Balancer
-from zcluster.streams.groups.layout import GroupState, Holder, Keys, Position, Presence, Settings, encode, split
+from zcluster.streams.groups.layout import (
+    GroupState,
+    Holder,
+    Keys,
+    Position,
+    Presence,
+    Settings,
+    SlowBatch,
+    encode,
+    split,
+)
 from zcluster.streams.groups.partition import Partition
 from zcluster.streams.handle import StreamClient
 from zcluster.streams.records import NewRecords, Record, compacted
 
 REFRESH_S: Final = 0.5
+SLOW_S: Final = 1.0
+"""Above REFRESH_S, so that a member learns after a slow batch which partitions it has left."""
 PARTITIONS_AT_ONCE: Final = 16
 """Partitions in one transaction; etcd allows 128 operations."""
 ERROR_CHARACTERS_MAX: Final = 300
@@ -65,6 +78,8 @@ class Delivery:
     Attributes:
         attempt: 1, plus the failed attempts of its records.
         target: The partition's position once the batch is committed.
+        slow_at: The time at which the batch counts as slow, or infinity once it has been reported.
+        notice: The report, made while the partition's keys were known.
         error: The last exception in the batch's transaction or commit.
         lost: A commit has shown that the member lost the partition.
     """
@@ -73,6 +88,8 @@ class Delivery:
     records: list[Record]
     attempt: int
     target: Position
+    slow_at: float
+    notice: SlowBatch
     error: BaseException | None = None
     committed: bool = False
     lost: bool = False
@@ -108,6 +125,7 @@ class Member:
         self._held: dict[int, Partition] = {}  # the partition that was served last comes last
         self._serial = 0
         self._has_moved = False
+        self._was_slow = False  # since the last refresh
         self._refresh_at = -math.inf
         self._outstanding: Delivery | None = None
 
@@ -181,7 +199,9 @@ class Member:
             return None
         self._held[partition.number] = self._held.pop(partition.number)
         attempt = 1 if trying is None else trying.attempts
-        self._outstanding = Delivery(partition, records, attempt, partition.committed(len(records)))
+        target = partition.committed(len(records))
+        notice = SlowBatch(partition.number, partition.holder, partition.stored)
+        self._outstanding = Delivery(partition, records, attempt, target, self._clock() + SLOW_S, notice)
         return self._outstanding
 
     def _fetch(self, deadline: float) -> Steps[None]:
@@ -221,6 +241,34 @@ class Member:
                 end=error.end,
             ) from None
 
+    # -- slow batches -------------------------------------------------------------------------------------------------
+    def report_if_slow(self) -> Steps[float]:
+        """Tell the other members if the outstanding batch is slow. Return the seconds until the next look.
+
+        May run beside the other recipes.
+        """
+        delivery, lease = self._outstanding, self._lease
+        if delivery is None or lease is None:
+            return SLOW_S
+        if (remaining := delivery.slow_at - self._clock()) > 0:
+            return min(remaining, SLOW_S)
+        self._was_slow = True
+        key, notice = self._keys.slow(lease.id), encode(delivery.notice)
+        with suppress(Error):  # the next look tries again
+            yield lambda kv, seconds: kv.put(key, notice, lease=lease, timeout=seconds)
+            delivery.slow_at = math.inf
+        return SLOW_S
+
+    def _relieve_slow_members(self, state: GroupState) -> Steps[bool]:
+        """Take the partitions that wait behind another member's slow batch. Return False if `state` is outdated."""
+        for member_id in state.members.keys() - {self._lease.id}:
+            if (batch := state.slow_batch(member_id)) is not None:
+                held = {number for number, holder in enumerate(state.holders) if holder == member_id}
+                if waiting := sorted(held - {batch.partition}):
+                    yield from self._take(state, waiting, batch)
+                    return False
+        return True
+
     # -- membership ---------------------------------------------------------------------------------------------------
     def _renew_lease(self) -> Steps[None]:
         if (expired := self._lease) is not None:  # after an outage the cluster still has it
@@ -242,6 +290,8 @@ class Member:
             return False
         for held in self._held.values():
             held.cursor = max(held.cursor, state.offsets[held.number])
+        if not self._was_slow and not (yield from self._relieve_slow_members(state)):
+            return False
         requests = {member_id: member.requests for member_id, member in state.members.items()}
         plan = self._balancer.plan(me, requests, state.holders, self._clock())
         forgotten = [number for number, holder in enumerate(state.holders) if holder == me and number not in self._held]
@@ -253,6 +303,9 @@ class Member:
         )
         if plan.ask:
             yield from self._announce(replace(state.members[me], requests=requests[me] + 1))
+        if forgotten:  # this member's notice of a slow batch may have counted until it took them again
+            return False
+        self._was_slow = False
         self._refresh_at = self._clock() + REFRESH_S
         return True
 
@@ -274,12 +327,14 @@ class Member:
             transaction.put(self._keys.joined, encode(self._lease.id))
         yield lambda kv, seconds: transaction.commit(seconds)
 
-    def _take(self, state: GroupState, numbers: list[int]) -> Steps[bool]:
-        """Become the holder of these partitions. Return False if another member was faster."""
+    def _take(self, state: GroupState, numbers: list[int], behind: SlowBatch | None = None) -> Steps[bool]:
+        """Become the holder of these partitions. Return False if another member was faster, or `behind` has ended."""
         for start in range(0, len(numbers), PARTITIONS_AT_ONCE):
             self._serial += 1
             holder = encode(Holder(self._lease.id, self._serial))
             transaction = self._fenced(())
+            for key, value in behind.fence(self._keys).items() if behind else ():
+                transaction.compare(key, value)
             positions = {}
             for number in numbers[start : start + PARTITIONS_AT_ONCE]:
                 for key in (self._keys.holder(number), self._keys.position(number)):
@@ -434,7 +489,7 @@ class Member:
         return transaction
 
     def _is_intact(self, partition: Partition, state: GroupState) -> bool:
-        return all(state.values.get(key) == value for key, value in self._fence([partition]).items())
+        return state.matches(self._fence([partition]))
 
     def _put_position(self, transaction: Any, partition: Partition, position: Position) -> PipelineResult[int]:
         keys = self._keys
@@ -480,10 +535,10 @@ class Member:
 
 
 def _partition(state: GroupState, number: int, holder: bytes) -> Partition:
-    """Make the holder's view of a partition that is free, or already its own."""
+    """Make the holder's view of a partition that is free, already its own, or waiting behind a slow batch."""
     position = replace(state.positions[number], offset=state.offsets[number])
     stored = state.values.get(state.keys.position(number))
-    return Partition(number, holder, position, stored, was_mine=state.holders[number] is not None)
+    return Partition(number, holder, position, stored, has_holder=state.holders[number] is not None)
 
 
 def _reason(error: BaseException) -> str:

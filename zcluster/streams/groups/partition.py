@@ -34,8 +34,10 @@ class Partition:
         retry_at: The monotonic time before which a failed record is not tried again.
     """
 
-    def __init__(self, number: int, holder: bytes, position: Position, stored: bytes | None, *, was_mine: bool) -> None:
-        """Prepare taking a partition at `position`. `was_mine`: this member is still its holder in the store."""
+    def __init__(
+        self, number: int, holder: bytes, position: Position, stored: bytes | None, *, has_holder: bool
+    ) -> None:
+        """Prepare taking a partition at `position`. `has_holder`: the member that took it last is still alive."""
         self.number = number
         self.holder = holder
         self.stored = stored
@@ -43,9 +45,9 @@ class Partition:
         self.pending: list[Record] = []
         self.retry_at = 0.0
         # A holder that died outside of the suspects may have been working on the partition's next batch.
-        self._orphaned = position.held and not was_mine and not position.attempts
+        self._orphaned = position.held and not has_holder and not position.attempts
         if position.running:
-            position = _excused(position) if was_mine else replace(position, running=False, error=DIED)
+            position = _excused(position) if has_holder else replace(position, running=False, error=DIED)
         self.position = position
 
     def accept(self, page: Page, records: list[Record]) -> None:
