@@ -19,10 +19,10 @@ from typing import Any
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import is_outage
-from zcluster.errors import Closed, Compacted, Error, Unknown
+from zcluster.errors import Closed, Compacted, Error, NoQuorum, NotSupported, Timeout, Unknown
 from zcluster.objects import versions
 from zcluster.objects.definition import Definition
-from zcluster.objects.fold import Fold, Outcome
+from zcluster.objects.fold import Fold, Outcome, running
 from zcluster.objects.formats import Call, Head, dump_arguments, encode_record
 from zcluster.objects.storage import Storage
 from zcluster.transport import liveness
@@ -45,10 +45,16 @@ class Caller:
         self._fold: Fold | None = None
         self._ids = itertools.count(random_number() >> 1)
         self._outcomes: dict[int, Outcome | None] = {}  # of the calls that threads wait for, by id
+        self._called: set[str] = set()  # the methods that this program has written
         self._forks = liveness.forks
 
     def open(self) -> int:
         """Load the copy if needed, and return the id of the object's stream."""
+        if running.method is not None:
+            raise NotSupported(
+                f"the replicated method {running.method} uses a handle of object {self.storage.name!r}, and every copy "
+                "would repeat that at another time. Call the method's own object as `self`, and others from outside"
+            )
         if self._forks != liveness.forks:
             self._reset()
         with self._lock:
@@ -82,17 +88,14 @@ class Caller:
     def write(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Append a call, and return its result or raise its exception."""
         arguments = dump_arguments(method, args, kwargs)
-        stream_id = self.open()
-        if self._is_stuck():
-            self.catch_up()  # raises the reason again, before this call is stored
-        call_id = next(self._ids)
         try:
-            with self._lock:
-                fold = self._copy()
-                fold.rehearse(method, arguments)
-                known = fold.progress.offset
-                record = encode_record(Call(self.definition.version, call_id, method, arguments, fold.unpublished))
-                self._outcomes[call_id] = None
+            stream_id = self.open()
+            call_id = next(self._ids)
+            record, known = self._prepare(call_id, method, arguments)
+        except Timeout as error:
+            raise NoQuorum(f"the call of {method} was not made: {error}") from error
+        try:
+            self._outcomes[call_id] = None
             offset, missed = self.storage.append(record, stream_id, known)
             records = [*((earlier.offset, earlier.value) for earlier in missed), (offset, record)]
             outcome = self._await_outcome(stream_id, call_id, records)
@@ -100,6 +103,21 @@ class Caller:
             self._outcomes.pop(call_id, None)
         self._maybe_snapshot(outcome)
         return outcome.result()
+
+    def _prepare(self, call_id: int, method: str, arguments: bytes) -> tuple[bytes, int]:
+        """Return a call's record, and the copy's offset.
+
+        The first call of a method catches up, so that its trial and its checksum concern the current state. Otherwise
+        programs that make one call each would only ever compare the snapshot. A stuck copy raises its error again.
+        """
+        if method not in self._called or self._is_stuck():
+            self.catch_up()
+            self._called.add(method)
+        with self._lock:
+            fold = self._copy()
+            fold.rehearse(method, arguments)
+            call = Call(self.definition.version, call_id, method, arguments, fold.unpublished)
+            return encode_record(call), fold.progress.offset
 
     def _await_outcome(self, stream_id: int, call_id: int, records: list[tuple[int, bytes]]) -> Outcome:
         """Apply the stream up to a call that has been appended. `records` ends with the call's own."""

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import inspect
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from zcluster.errors import InvalidInput, WrongType
+from zcluster.objects.digest import ATOMS
 
 F = TypeVar("F", bound=Callable[..., Any])
 _READS_MARK: Final = "_zcluster_reads"
-READING_OPERATORS: Final = ("__len__", "__bool__", "__contains__", "__iter__", "__reversed__", "__getitem__")
+READING_OPERATORS: Final = (
+    *("__len__", "__bool__", "__contains__", "__iter__", "__reversed__", "__getitem__"),
+    *("__eq__", "__str__"),
+)
 WRITING_OPERATORS: Final = ("__setitem__", "__delitem__", "__call__")
 
 
@@ -48,12 +53,13 @@ class Definition:
         self.version = _version(cls)
         self.methods: dict[str, bool] = {}
         for name in dir(cls):
-            method = inspect.getattr_static(cls, name, None)
-            is_method = (callable(method) and not isinstance(method, type)) or isinstance(method, classmethod)
             is_public = not name.startswith("_") or name in READING_OPERATORS + WRITING_OPERATORS
-            if is_method and is_public and name != "migrate":
-                self.methods[name] = name in READING_OPERATORS or hasattr(getattr(cls, name), _READS_MARK)
-                self._check_method(name, getattr(cls, name))
+            if not is_public or name == "migrate":
+                continue
+            method = getattr(cls, name, None)
+            if callable(method) and not isinstance(method, type) and method is not getattr(object, name, None):
+                self.methods[name] = name in READING_OPERATORS or hasattr(method, _READS_MARK)
+                self._check_method(name, method)
 
     def _check_method(self, name: str, method: object) -> None:
         if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
@@ -72,9 +78,9 @@ class Definition:
         return self.cls()
 
     def class_data(self) -> list[object]:
-        """The mutable containers among the class's own attributes, which are not part of any state."""
-        values = (value for base in self.cls.__mro__ for name, value in vars(base).items() if not name.startswith("__"))
-        return [value for value in values if isinstance(value, list | dict | set)]
+        """The numbers, strings and containers among the class's own attributes, which are not part of any state."""
+        values = (value for base in self.cls.__mro__ for name, value in vars(base).items() if not name.endswith("__"))
+        return [value for value in values if type(value) in ATOMS or isinstance(value, list | dict | set | deque)]
 
     def declared_previous(self, version: int) -> Definition | None:
         """The class of this older version in the chain of `previous_class` attributes."""

@@ -59,6 +59,10 @@ class Walk:
         self._seen[id(value)] = digest, value
         return digest
 
+    def sets(self) -> list[set[Any]]:
+        """The mutable sets that the walk has passed."""
+        return [value for _, value in self._seen.values() if type(value) is set]
+
     def _digest_new(self, value: Any) -> Digest:
         kind = type(value)
         if kind is dict:

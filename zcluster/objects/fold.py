@@ -8,6 +8,7 @@ compares it with its own.
 from __future__ import annotations
 
 import copy
+import threading
 from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
 from contextlib import suppress
 from types import MappingProxyType
@@ -37,6 +38,16 @@ RULES: Final = (
 
 Result = tuple[Any, Exception | None]
 """A method's return value, or its exception."""
+ITSELF: Final = object()
+"""Stands for the result of a call that returns `self`. A copy would swallow the calls that are chained to it."""
+
+
+class _Running(threading.local):
+    method: str | None = None
+
+
+running: Final = _Running()
+"""The name of the replicated method that this thread is in, unless it only reads."""
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -102,7 +113,7 @@ class Fold:
         if type(entry) is Call and entry.version == self.version:
             value, error = self._call(entry)
             if entry.id in waiting:
-                value, error = self._detached(value, error, entry.method)
+                value, error = (ITSELF, None) if value is self.state else self._detached(value, error, entry.method)
                 waiting[entry.id] = Outcome(value, error, progress.cost, cost)
         elif type(entry) is Upgrade and entry.version > self.version:
             self.superseded_by = entry.version
@@ -115,21 +126,28 @@ class Fold:
         self.is_torn = False
 
     def _call(self, call: Call) -> Result:
-        self.is_stuck = True
+        try:
+            args, kwargs = self._arguments(call)
+        except Exception:  # set only here, because other threads read the flag without the lock
+            self.is_stuck = True
+            raise
+        self.is_stuck, self.is_torn = False, True
+        self._methods.add(call.method)
+        return _run_method(self.state, call.method, args, kwargs)
+
+    def _arguments(self, call: Call) -> Any:
+        """Check that this copy can apply a call, and load its positional and keyword arguments."""
         if call.check is not None:
             self._compare(call.check)
         if call.method not in self.definition.methods:
             raise self._unknown_method(call.method)
         try:
-            args, kwargs = values.load(call.arguments)
+            return values.load(call.arguments)
         except Exception as error:
             raise Unpicklable(
                 f"object {self.name!r}: this program cannot load the arguments of the call of {call.method} at offset "
                 f"{self.progress.offset} ({error!r}); every program needs the classes that the arguments use"
             ) from error
-        self.is_stuck, self.is_torn = False, True
-        self._methods.add(call.method)
-        return _invoke(getattr(self.state, call.method), args, kwargs)
 
     def _unknown_method(self, method: str) -> Conflict:
         return Conflict(
@@ -182,8 +200,10 @@ class Fold:
         cls, name = self.definition.cls, f"{self.definition.name}.{method}"
         data = values.dump(self.state, f"the state of object {self.name!r}", without=cls)
         class_data = Walk().digest(self.definition.class_data())
-        first, second = spares = values.load(data, cls), values.load(data, cls)
-        (_, error), _ = (_invoke(getattr(spare, method), *values.load(arguments)) for spare in spares)
+        first, second, second_arguments = values.load(data, cls), values.load(data, cls), values.load(arguments)
+        _reorder_sets((second, second_arguments))
+        _, error = _run_method(first, method, *values.load(arguments))
+        _run_method(second, method, *second_arguments)
         if Walk().digest(self.definition.class_data()) != class_data:
             raise Diverged(
                 f"{name} changes an attribute of the class, which is not replicated, so the call was not made; "
@@ -199,7 +219,7 @@ class Fold:
         """Return `look(state)`, which runs the method or gets the attribute `name`. Raises: Diverged."""
         examine = self._weight <= (SMALL_WEIGHT if name in self._examined else TRIAL_WEIGHT)
         before = self._digest() if examine else None
-        outcome = Outcome(*self._detached(*_invoke(lambda: _materialized(look(self.state)), (), {}), name))
+        outcome = Outcome(*self._detached(*_invoke(look, self.state, (self.state,), {}), name))
         if examine and self._digest() != before:
             self.is_torn = True
             raise Diverged(
@@ -218,16 +238,40 @@ class Fold:
         if type(value) in ATOMS:
             return value, error
         try:
-            return copy.deepcopy(_materialized(value)), None
+            return copy.deepcopy(value), None
         except Exception as cause:
             return None, Unpicklable(
                 f"object {self.name!r}: {method} has run, but its result cannot be copied: {cause}"
             )
 
 
-def _invoke(method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
+def _reorder_sets(value: object) -> None:
+    """Enlarge the hash table of each set in a value. That changes the set's order, as another process's hashes do."""
+    walk = Walk()
+    walk.digest(value)
+    for members in filter(None, walk.sets()):
+        first = next(iter(members))
+        padding = [object() for _ in range(8 * len(members))]
+        members.update(padding)
+        for filler in padding:  # `difference_update` would shrink the table again
+            members.remove(filler)
+        if next(iter(members)) is first:
+            members.add(members.pop())  # the next `pop` begins behind this member
+
+
+def _run_method(state: object, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
+    running.method = name
     try:
-        return method(*args, **kwargs), None
+        return _invoke(getattr(state, name), state, args, kwargs)
+    finally:
+        running.method = None
+
+
+def _invoke(method: Callable[..., Any], state: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
+    """Run a method to its end. A lazy result may still change the state, so every copy evaluates it."""
+    try:
+        value = method(*args, **kwargs)
+        return value if type(value) in ATOMS or value is state else _materialized(value), None
     except MemoryError:  # other copies would not have it
         raise
     except Exception as error:

@@ -6,8 +6,10 @@ The handle has no public names of its own, so that none can collide with those o
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable
-from operator import attrgetter, methodcaller
+from operator import methodcaller
+from types import ModuleType
 from typing import Any, Final, TypeVar, cast
 
 from zcluster.client.lookup import random_number
@@ -16,6 +18,7 @@ from zcluster.coordination.arguments import check_client
 from zcluster.errors import WrongType
 from zcluster.objects.caller import Caller
 from zcluster.objects.definition import Definition
+from zcluster.objects.fold import ITSELF
 from zcluster.objects.storage import Storage
 from zcluster.streams.handle import StreamClient
 
@@ -74,7 +77,7 @@ class _Handle:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(f"{name!r} is private to the copies of a replicated object")
-        return self._caller.read(name, attrgetter(name))
+        return self._caller.read(name, functools.partial(_attribute, name))
 
     def __setattr__(self, name: str, value: object) -> None:
         raise AttributeError(f"a replicated object changes only by its methods; add one that sets {name!r}")
@@ -90,10 +93,22 @@ class _Handle:
         return f"<Replicated {self._caller.definition.name} {self._caller.storage.name!r}>"
 
 
+def _attribute(name: str, state: object) -> Any:
+    value = getattr(state, name)
+    owner = getattr(value, "__self__", None) if inspect.isroutine(value) else None
+    if owner is not None and not isinstance(owner, type | ModuleType):
+        raise WrongType(
+            f"{name} is not a replicated method of {type(state).__qualname__}, so calling it would change only a copy; "
+            "define a method in the class that calls it"
+        )
+    return value
+
+
 def _new_handle(token: int, client: StreamClient, name: str, cls: type, timeout: float) -> _Handle:
     definition = Definition(cls)
     methods = {method: _forwarder(cls, method, only_reads) for method, only_reads in definition.methods.items()}
-    handle_type = type(f"Replicated{cls.__name__}", (_Handle,), {**methods, "__doc__": cls.__doc__})
+    namespace = {**methods, "__doc__": cls.__doc__, "__hash__": object.__hash__}
+    handle_type = type(f"Replicated{cls.__name__}", (_Handle,), namespace)
     handle: _Handle = handle_type(Caller(Storage(client, name, timeout), definition), token)
     return handle
 
@@ -103,7 +118,8 @@ def _forwarder(cls: type, method: str, only_reads: bool) -> Callable[..., Any]:
         return handle._caller.read(method, methodcaller(method, *args, **kwargs))
 
     def write(handle: _Handle, /, *args: Any, **kwargs: Any) -> Any:
-        return handle._caller.write(method, args, kwargs)
+        result = handle._caller.write(method, args, kwargs)
+        return handle if result is ITSELF else result
 
     return functools.update_wrapper(read if only_reads else write, getattr(cls, method), ("__name__", "__doc__"), ())
 

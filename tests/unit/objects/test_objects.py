@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 import os
 import random
 import threading
@@ -15,7 +16,17 @@ import pytest
 from tests.depth import SEED, deep
 from tests.unit.groups import memory
 from zcluster import objects
-from zcluster.errors import Conflict, InvalidInput, NoQuorum, Timeout, TooLarge, Unknown, Unpicklable, WrongType
+from zcluster.errors import (
+    Conflict,
+    InvalidInput,
+    NoQuorum,
+    NotSupported,
+    Timeout,
+    TooLarge,
+    Unknown,
+    Unpicklable,
+    WrongType,
+)
 from zcluster.objects import Diverged, Replicated, caller, reads, storage
 from zcluster.objects.digest import digest_of
 
@@ -78,9 +89,9 @@ def test_a_read_catches_up_over_several_pages(store, open_):
     assert (writer.take("ada"), writer.take("bob"), reader.count()) == (1, 2, 2)
 
 
-def test_the_only_writer_reads_nothing_back(store, open_):
+def test_the_only_writer_reads_only_before_its_first_call(store, open_):
     tickets = open_()
-    assert ([tickets.take(name) for name in "abc"], store.fetches) == ([1, 2, 3], 0)
+    assert ([tickets.take(name) for name in "abc"], store.fetches) == ([1, 2, 3], 1)
 
 
 @pytest.mark.slow
@@ -182,6 +193,80 @@ def test_slots_and_references_to_the_object_survive_a_snapshot(open_):
     assert open_(Ring).is_closed()
 
 
+def test_no_way_of_calling_changes_only_a_copy(open_):
+    class Fluent(Tickets):
+        take_ada = functools.partialmethod(Tickets.take, "ada")
+
+        def __init__(self):
+            super().__init__()
+            self.append = self.names.append
+
+        def add(self, name):
+            self.take(name)
+            return self
+
+        def take_all(self, names):
+            return map(self.take, names)
+
+        @functools.singledispatchmethod
+        def take_any(self, name):
+            return self.take(name)
+
+    fluent = open_(Fluent)
+    fluent.take_ada()
+    fluent.take_any("bob")
+    fluent.add("cy").add("di")
+    assert list(fluent.take_all(["eve"])) == [5]
+    with pytest.raises(WrongType, match="only a copy"):
+        fluent.append("lost")
+    assert fluent.names == open_(Fluent).names == ["ada", "bob", "cy", "di", "eve"]
+
+
+def test_a_handle_compares_and_prints_as_its_class_says(open_):
+    @dataclasses.dataclass
+    class Point:
+        x: int = 0
+
+        def __str__(self):
+            return f"at {self.x}"
+
+    point = open_(Point)
+    assert (point == Point(), point != Point(), point == Point(1), str(point)) == (True, False, False, "at 0")
+    assert point in {point}
+
+
+def test_a_method_cannot_call_another_object_which_each_copy_would_repeat(store, open_):
+    audit = Replicated(memory.Client(store), "audit", Tickets)
+
+    class Audited(Tickets):
+        def note(self):
+            audit.take("noted")
+
+    with pytest.raises(NotSupported, match="method note"):
+        open_(Audited).note()
+    assert (open_(Audited).count(), audit.count()) == (0, 0)
+
+
+def test_a_lock_is_refused_unless_the_class_leaves_it_out_of_its_state(open_):
+    class Locked(Tickets):
+        def __init__(self):
+            super().__init__()
+            self.lock = threading.RLock()
+
+    class Portable(Locked):
+        def __getstate__(self):
+            return {"names": self.names}
+
+        def __setstate__(self, state):
+            vars(self).update(state, lock=threading.RLock())
+
+    with pytest.raises(Unpicklable, match="RLock"):
+        open_(Locked)
+    (portable := open_(Portable)).take("ada")
+    objects.snapshot(portable)
+    assert open_(Portable).take("bob") == 2
+
+
 def test_the_state_cannot_be_assigned(open_):
     with pytest.raises(AttributeError, match="only by its methods"):
         open_().names = []
@@ -213,6 +298,11 @@ def test_classes_that_cannot_be_replicated_are_refused(store, open_):
 class Careless(Tickets):
     shared = collections.Counter()  # noqa: RUF012
     place = "here"
+    serial = 0
+
+    def number(self):
+        Careless.serial += 1
+        return Careless.serial
 
     def roll(self):
         self.names.append(random.random())
@@ -235,13 +325,40 @@ class Careless(Tickets):
 
 
 @pytest.mark.parametrize(
-    ("method", "error"), [("roll", Diverged), ("stamp", Diverged), ("tally", Diverged), ("lock", Unpicklable)]
+    ("method", "error"),
+    [("roll", Diverged), ("stamp", Diverged), ("tally", Diverged), ("number", Diverged), ("lock", Unpicklable)],
 )
 def test_an_obvious_mistake_is_refused_and_leaves_the_object_working(open_, method, error):
     careless = open_(Careless)
     with pytest.raises(error, match=f"Careless.{method}"):
         getattr(careless, method)()
     assert (careless.take("ada"), open_(Careless).count()) == (1, 1)
+
+
+def test_relying_on_the_order_of_a_set_is_refused_and_sorting_it_is_not(open_):
+    class Seats:
+        def __init__(self):
+            self.free = {f"seat {number}" for number in range(30)}
+            self.queue = []
+
+        def line_up(self):
+            self.queue = list(self.free)
+
+        def take(self):
+            return self.free.pop()
+
+        def admit(self, guests):
+            self.queue += guests
+
+        def line_up_sorted(self):
+            self.queue = sorted(self.free)
+
+    seats = open_(Seats)
+    for call in (seats.line_up, seats.take, lambda: seats.admit(seats.free)):
+        with pytest.raises(Diverged, match="not made"):
+            call()
+    seats.line_up_sorted()
+    assert len(open_(Seats).queue) == 30
 
 
 def test_a_read_that_changes_the_state_is_undone(open_):
@@ -272,6 +389,15 @@ def test_copies_that_differ_raise_until_a_new_version_settles_the_matter(open_, 
         previous_class = Careless
 
     assert open_(Careful).count() == 3 + entries // 10
+
+
+def test_programs_that_make_one_call_each_notice_that_their_copies_differ(store, open_, monkeypatch):
+    """As with `set.pop()` under different hash seeds, trial runs in one program agree."""
+    with pytest.raises(Diverged, match=r"Careless\.locate"):
+        for place in "abc":
+            monkeypatch.setattr(Careless, "place", place)
+            open_(Careless).locate()
+    assert len(store.logs[STREAM].records) == 2
 
 
 def test_an_interrupted_method_leaves_no_half_applied_call(open_):
@@ -338,22 +464,24 @@ def test_a_large_snapshot_replaces_the_calls_once_they_are_old(store, open_, mon
 
 def test_a_call_that_a_snapshot_has_overtaken_is_unknown(store, open_, monkeypatch):
     slow, fast = open_(), open_()
+    slow.take("cy")
     fast.take("bob")
     fetch = backend_of(slow).fetch
 
     def overtaken(*request):
         objects.snapshot(fast)
-        store.logs[STREAM].first = 2
+        store.logs[STREAM].first = 3
         return fetch(*request)
 
     monkeypatch.setattr(backend_of(slow), "fetch", overtaken)
     with pytest.raises(Unknown, match="overtaken"):
         slow.take("ada")
-    assert slow.names == ["bob", "ada"]
+    assert slow.names == ["cy", "bob", "ada"]
 
 
-def test_a_stored_call_never_raises_an_error_that_invites_a_retry(open_, monkeypatch):
+def test_only_a_call_that_was_not_stored_raises_an_error_that_invites_a_retry(open_, monkeypatch):
     tickets = open_()
+    tickets.take("cy")
     open_().take("bob")
 
     def time_out(*request):
@@ -362,6 +490,8 @@ def test_a_stored_call_never_raises_an_error_that_invites_a_retry(open_, monkeyp
     monkeypatch.setattr(backend_of(tickets), "fetch", time_out)
     with pytest.raises(Unknown, match="do not repeat"):
         tickets.take("ada")
+    with pytest.raises(NoQuorum, match="not made"):
+        tickets.everything()
 
 
 def test_records_that_no_snapshot_covers_are_never_skipped(store, open_):
