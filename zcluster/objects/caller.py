@@ -49,7 +49,7 @@ class Caller:
         self._forks = liveness.forks
 
     def open(self) -> int:
-        """Load the copy if needed, and return the id of the object's stream."""
+        """Load the copy at the first use, and return the id of the object's stream."""
         if running.method is not None:
             raise NotSupported(
                 f"the replicated method {running.method} uses a handle of object {self.storage.name!r}, and every copy "
@@ -57,10 +57,11 @@ class Caller:
             )
         if self._forks != liveness.forks:
             self._reset()
-        with self._lock:
-            self._copy()
-            assert self._head is not None
-            return self._head.stream_id
+        if self._head is None:
+            with self._lock:
+                self._copy()
+        assert self._head is not None
+        return self._head.stream_id
 
     def _copy(self) -> Fold:
         """Needs the lock. Raises: Conflict, if this program's class is outdated."""
@@ -116,7 +117,7 @@ class Caller:
         with self._lock:
             fold = self._copy()
             fold.rehearse(method, arguments)
-            call = Call(self.definition.version, call_id, method, arguments, fold.unpublished)
+            call = Call(self.definition.version, call_id, method, arguments, fold.unpublished, self.storage.origin)
             return encode_record(call), fold.progress.offset
 
     def _await_outcome(self, stream_id: int, call_id: int, records: list[tuple[int, bytes]]) -> Outcome:

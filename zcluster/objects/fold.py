@@ -80,6 +80,8 @@ class Fold:
         is_stuck: The next record cannot be applied.
         is_torn: A method was interrupted, or changed the state in a read. The copy must be loaded again.
         unpublished: The latest check, until a record has carried it.
+        origin: If set, only the checks of calls with this origin count. A call that is the first to reach a restored
+            cluster carries the checksum of a history that is gone.
     """
 
     def __init__(self, name: str, definition: Definition, version: int, state: Any, progress: Progress) -> None:
@@ -91,6 +93,7 @@ class Fold:
         self.superseded_by = 0
         self.is_stuck = self.is_torn = False
         self.unpublished: Check | None = None
+        self.origin: int | None = None
         self._checks: dict[int, _OwnCheck] = {}
         self._methods: set[str] = set()
         self._agreed_at = progress.offset
@@ -137,7 +140,7 @@ class Fold:
 
     def _arguments(self, call: Call) -> Any:
         """Check that this copy can apply a call, and load its positional and keyword arguments."""
-        if call.check is not None:
+        if call.check is not None and self.origin in (call.origin, None):
             self._compare(call.check)
         if call.method not in self.definition.methods:
             raise self._unknown_method(call.method)

@@ -26,6 +26,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=0):
         id: Lets the caller recognize its own record.
         arguments: The pickled pair of positional and keyword arguments.
         check: The caller's latest check, unless another record has carried it.
+        origin: Identifies the cluster from which the caller's copy was loaded. See `Storage.origin`.
     """
 
     version: int
@@ -33,6 +34,7 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=0):
     method: str
     arguments: bytes
     check: Check | None = None
+    origin: int = 0
 
 
 class Upgrade(msgspec.Struct, frozen=True, array_like=True, tag=1):

@@ -16,10 +16,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from zcluster.checksum import crc32
 from zcluster.client.lookup import random_number
 from zcluster.coordination.queue import path
 from zcluster.coordination.steps import run
-from zcluster.errors import Conflict, InvalidInput, LimitReached, TooLarge
+from zcluster.errors import Conflict, InvalidInput, LimitReached, TooLarge, Unknown
 from zcluster.objects.definition import Definition, attributes
 from zcluster.objects.formats import Head, Progress, dump_state
 from zcluster.streams.arguments import checked_name
@@ -40,7 +41,12 @@ class Snapshot(NamedTuple):
 
 
 class Storage:
-    """Thread-safe. Every request may take `timeout` seconds."""
+    """Thread-safe. Every request may take `timeout` seconds.
+
+    Attributes:
+        origin: A checksum of the id of the cluster that answered first. A restored cluster has another id, and may
+            have other records at the same offsets, so this storage refuses to work with it.
+    """
 
     def __init__(self, client: StreamClient, name: str, timeout: float) -> None:
         self.client = client
@@ -50,6 +56,9 @@ class Storage:
         self._stream = checked_name(f"zcluster/objects/{name}", "the name of an object's stream")
         self._head_key = self._prefix + "head"
         self._backends: dict[int, StreamBackend] = {}
+        self._cluster_id: str | None = None
+        self._is_replaced = False
+        self.origin = 0
 
     @property
     def _backend(self) -> StreamBackend:
@@ -57,6 +66,18 @@ class Storage:
         if (backend := self._backends.get(liveness.forks)) is None:
             backend = self._backends[liveness.forks] = self.client.stream_backend
         return backend
+
+    def _check_cluster(self) -> None:
+        """Call after each answer. Raises: Conflict, if it came from another cluster than the first."""
+        cluster_id = self._backend.cluster_id()
+        if self._cluster_id is None:
+            self._cluster_id, self.origin = cluster_id, crc32(cluster_id.encode())
+        elif cluster_id != self._cluster_id:
+            self._is_replaced = True
+            raise Conflict(
+                f"the cluster was restored or replaced after this handle of object {self.name!r} was made, so calls "
+                "that it has seen may be gone; make a new handle"
+            )
 
     # -- records ------------------------------------------------------------------------------------------------------
     def append(self, record: bytes, stream_id: int, known: int) -> tuple[int, list[Record]]:
@@ -67,15 +88,25 @@ class Storage:
                 f"this call of object {self.name!r} takes {len(record)} bytes, and a record has at most "
                 f"{backend.record_bytes_max} (record_bytes_max); split it into several calls"
             )
+        if self._is_replaced:
+            self._check_cluster()
         try:
-            return run(None, backend.append_after(self._stream, record, stream_id, known, self.timeout))
+            appended = run(None, backend.append_after(self._stream, record, stream_id, known, self.timeout))
         except Conflict:
+            self._check_cluster()
             raise self.deleted() from None
+        try:
+            self._check_cluster()
+        except Conflict as error:
+            raise Unknown(f"the call is stored, so do not repeat it; but its result is unknown: {error}") from None
+        return appended
 
     def fetch(self, offset: int, stream_id: int, *, is_there: bool = False) -> Page:
         """Read records. `is_there`: the caller knows that this offset exists, and needs no confirmed end."""
         wait = self.timeout if is_there else 0
-        return run(None, self._backend.fetch(self._stream, offset, stream_id, wait, self.timeout))
+        page = run(None, self._backend.fetch(self._stream, offset, stream_id, wait, self.timeout))
+        self._check_cluster()
+        return page
 
     def deleted(self) -> Conflict:
         return Conflict(
@@ -85,7 +116,9 @@ class Storage:
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
     def head(self) -> Head | None:
-        if (stored := self.client.kv.get(self._head_key, timeout=self.timeout)) is None:
+        stored = self.client.kv.get(self._head_key, timeout=self.timeout)
+        self._check_cluster()
+        if stored is None:
             return None
         try:
             return msgspec.json.decode(stored, type=Head)

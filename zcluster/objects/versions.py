@@ -43,7 +43,9 @@ def load(storage: Storage, definition: Definition, stream_id: int | None) -> tup
             head = snapshot.head
             _check_same_class(storage.name, definition, head)
             state = _state(storage.name, definition, snapshot)
-            return head, Fold(storage.name, definition, head.version, state, head.progress)
+            fold = Fold(storage.name, definition, head.version, state, head.progress)
+            fold.origin = storage.origin
+            return head, fold
 
 
 def outdated(name: str, definition: Definition, version: int) -> Conflict:

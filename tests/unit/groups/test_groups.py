@@ -278,6 +278,17 @@ def test_a_partition_is_not_taken_once_the_slow_batch_has_ended(store, orders, m
         batches[1].commit()
 
 
+def test_a_batch_from_before_a_restore_does_not_commit_the_records_that_took_its_offsets(store, orders, monkeypatch):
+    with orders.group("billing") as group:
+        stale = group.next()
+        del store.logs["orders"].records[1:]
+        monkeypatch.setattr(memory.SeparateStreams, "cluster_id", lambda self: "restored")
+        orders.append(b"new")
+        with pytest.raises(LeaseExpired):
+            stale.commit()
+        assert [record.value for record in group.next(WATCHDOG_S)] == [b"0", b"new"]
+
+
 def test_retention_that_passes_the_group_raises_until_a_seek(orders):
     with orders.group("billing", partitions=2) as group:
         orders.trim(before=6)

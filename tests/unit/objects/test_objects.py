@@ -512,6 +512,22 @@ def test_a_deleted_object_leaves_nothing_and_its_handles_do_not_write_to_its_suc
     assert new.count() == 0
 
 
+def test_a_handle_from_before_a_restore_stops_and_disturbs_no_other(store, open_, monkeypatch):
+    stale = open_()
+    stale.take("ada")
+    stale.take("lost")
+    del store.logs[STREAM].records[1:]
+    monkeypatch.setattr(memory.SeparateStreams, "cluster_id", lambda self: "restored")
+    fresh = open_()
+    fresh.take("bob")
+    with pytest.raises(Unknown, match="do not repeat"):
+        stale.take("cy")
+    for call in (stale.count, lambda: stale.take("never stored")):
+        with pytest.raises(Conflict, match="restored"):
+            call()
+    assert fresh.names == ["ada", "bob", "cy"]
+
+
 # -- versions ---------------------------------------------------------------------------------------------------------
 class Sum:
     def __init__(self):

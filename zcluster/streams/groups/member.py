@@ -183,6 +183,9 @@ class Member:
         if (ready := self._ready()) is None or ready.position.tries:  # retries must not starve the other partitions
             yield from self._fetch(deadline)
         while self._lease.alive and (partition := self._ready()) is not None:
+            if self._is_from_before_restore(partition):
+                self._forget(self._held.values())
+                break
             if self._options.dead_letters is None or not partition.is_exhausted(self._options.attempts):
                 return (yield from self._hand_out(partition))
             yield from self._dead_letter(partition, self._options.dead_letters)
@@ -340,7 +343,7 @@ class Member:
                 for key in (self._keys.holder(number), self._keys.position(number)):
                     transaction.compare(key, state.values.get(key))
                 transaction.put(self._keys.holder(number), holder, lease=self._lease)
-                partition = _partition(state, number, holder)
+                partition = self._partition(state, number, holder)
                 positions[partition] = partition.current()
             if not (yield from self._apply(transaction, positions)):
                 return False
@@ -360,7 +363,7 @@ class Member:
         self._adopt(state)
         for number, holder in enumerate(state.holders):
             if holder == lease.id and number not in self._held:
-                self._held[number] = _partition(state, number, state.values[self._keys.holder(number)])
+                self._held[number] = self._partition(state, number, state.values[self._keys.holder(number)])
         yield from self._release(list(self._held.values()))
 
     def leave(self, error: BaseException | None) -> Steps[None]:
@@ -418,6 +421,9 @@ class Member:
             applied = bool((yield lambda kv, seconds: commit.transaction.commit(timeout)))
         if not applied:
             yield from self._explain_refusal(delivery)
+        if self._is_from_before_restore(delivery.partition):
+            message = "%s: a commit has reached a restored cluster; if the backup ends before offset %d, seek back"
+            LOGGER.warning(message, self._keys, delivery.target.offset)
         delivery.committed = True
         delivery.partition.move_to(delivery.target, encode(delivery.target))
         if self._outstanding is delivery:
@@ -442,7 +448,7 @@ class Member:
         delivery.lost = True
         return LeaseExpired(
             f"this member has lost partition {delivery.partition.number} of {self._keys}: its lease ran out, or the "
-            "group was moved or deleted. This commit changed nothing; go on with the next batch"
+            "group was moved, deleted or restored. This commit changed nothing; go on with the next batch"
         )
 
     def _settle(self) -> Steps[None]:
@@ -489,7 +495,7 @@ class Member:
         return transaction
 
     def _is_intact(self, partition: Partition, state: GroupState) -> bool:
-        return state.matches(self._fence([partition]))
+        return state.matches(self._fence([partition])) and not self._is_from_before_restore(partition)
 
     def _put_position(self, transaction: Any, partition: Partition, position: Position) -> PipelineResult[int]:
         keys = self._keys
@@ -524,21 +530,26 @@ class Member:
         return succeeded
 
     def _holds(self, partition: Partition) -> bool:
-        return self._held.get(partition.number) is partition
+        return self._held.get(partition.number) is partition and not self._is_from_before_restore(partition)
+
+    def _is_from_before_restore(self, partition: Partition) -> bool:
+        """A restored cluster may have the partition's keys unchanged, but other records at the buffered offsets."""
+        return partition.cluster_id != self._backend.cluster_id()
 
     def _forget(self, partitions: Iterable[Partition]) -> None:
         """Drop these partitions from memory. The next refresh takes again those that the store still lists as ours."""
         for partition in list(partitions):
-            if self._holds(partition):
+            if self._held.get(partition.number) is partition:
                 del self._held[partition.number]
         self._refresh_at = -math.inf
 
-
-def _partition(state: GroupState, number: int, holder: bytes) -> Partition:
-    """Make the holder's view of a partition that is free, already its own, or waiting behind a slow batch."""
-    position = replace(state.positions[number], offset=state.offsets[number])
-    stored = state.values.get(state.keys.position(number))
-    return Partition(number, holder, position, stored, has_holder=state.holders[number] is not None)
+    def _partition(self, state: GroupState, number: int, holder: bytes) -> Partition:
+        """Make the holder's view of a partition that is free, already its own, or waiting behind a slow batch."""
+        position = replace(state.positions[number], offset=state.offsets[number])
+        stored = state.values.get(state.keys.position(number))
+        partition = Partition(number, holder, position, stored, has_holder=state.holders[number] is not None)
+        partition.cluster_id = self._backend.cluster_id()
+        return partition
 
 
 def _reason(error: BaseException) -> str:

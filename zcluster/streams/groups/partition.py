@@ -31,6 +31,7 @@ class Partition:
         stored: The value of its position key, or None if there is none.
         cursor: The offset of the next fetch.
         pending: The partition's uncommitted records below `cursor`.
+        cluster_id: The cluster in which the member took the partition.
         retry_at: The monotonic time before which a failed record is not tried again.
     """
 
@@ -43,6 +44,7 @@ class Partition:
         self.stored = stored
         self.cursor = position.offset
         self.pending: list[Record] = []
+        self.cluster_id = ""
         self.retry_at = 0.0
         # A holder that died outside of the suspects may have been working on the partition's next batch.
         self._orphaned = position.held and not has_holder and not position.attempts
