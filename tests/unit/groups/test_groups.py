@@ -270,7 +270,10 @@ def test_a_partition_is_not_taken_once_the_slow_batch_has_ended(store, orders, m
 
     monkeypatch.setattr(member.Member, "_take", take_too_late)
     monkeypatch.setattr(balance, "shares", lambda partitions, held: held if len(held) > 1 else dict.fromkeys(held, 2))
-    with orders.group("billing", partitions=2) as slow, memory.Client(store).stream("orders").group("billing") as other:
+    slow = orders.group("billing", partitions=2, batch_size=1)
+    with slow, memory.Client(store).stream("orders").group("billing") as other:
+        for _ in range(2):  # from here on, only a commit changes a position
+            slow.next().commit()
         batches.append(slow.next())
         while len(batches) == 1:
             with suppress(Timeout):
