@@ -9,6 +9,7 @@ orders  billing  18,190  12   4           2
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 import shlex
@@ -16,6 +17,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from io import BufferedIOBase
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
@@ -146,6 +148,7 @@ def _group_problems(group: Map, command: str) -> Iterator[str]:
 @click.option("--key", metavar="KEY", help="The key of every record.")
 @click.option("--keyed", is_flag=True, help="Each line or VALUE is a key, a tab, and the value.")
 @click.option("--whole", is_flag=True, help="Append all of standard input as one record.")
+@click.option("--raw", is_flag=True, help="Split the input at newlines, and keep every other byte.")
 @click.option("--expect", type=click.IntRange(0), metavar="OFFSET", help="Exit 6 unless the records start at OFFSET.")
 @timeout_option
 @pass_app
@@ -156,13 +159,15 @@ def append(
     key: str | None,
     keyed: bool,
     whole: bool,
+    raw: bool,
     expect: int | None,
     timeout: float,
 ) -> None:
     """Append each VALUE as a record, all of them or none. The first append creates the stream.
 
-    Without a VALUE, or with `-`, each line of standard input becomes a record, without its newline. Lines are appended
-    as they arrive, so the input may be endless. After an error, the message says how many were appended.
+    Without a VALUE, or with `-`, each line of standard input becomes a record, without its LF or CRLF and without a
+    byte-order mark. Lines are appended as they arrive, so the input may be endless. After an error, the message says
+    how many were appended.
 
     \b
     zcluster streams append orders '{"id": 17}' --key ada
@@ -180,7 +185,7 @@ def append(
         stream = client.stream(name)
         batches: Iterator[list[bytes]]
         if from_input and not whole:
-            batches = line_batches(_standard_input(), stream.backend.record_bytes_max + keyed)
+            batches = line_batches(_standard_input(), stream.backend.record_bytes_max + keyed, raw=raw)
         else:
             batches = iter([[value_bytes("-")] if whole else [os.fsencode(value) for value in values]])
         appender = Appender(stream, key, keyed, expect, timeout)
@@ -189,11 +194,9 @@ def append(
                 appender.append(batch)
                 app.transient(f"   {plural(appender.count, 'record')} appended …")
         except BaseException:
-            if appender.count:
+            if progress := appender.progress_text():
                 app.clear_transient()
-                app.tell(
-                    f"the first {plural(appender.count, 'line')} had been appended, up to offset {appender.last}\n"
-                )
+                app.tell(progress)
             raise
     app.emit({"stream": name, "count": appender.count, "first": appender.first, "last": appender.last})
     offsets = f", offset {appender.last}" if appender.count == 1 else f", offsets {appender.first} to {appender.last}"
@@ -209,19 +212,38 @@ class Appender:
         self._keyed = keyed
         self._expect = expect
         self._timeout = timeout
+        self._in_doubt = 0  # lines that were sent, and neither acknowledged nor refused
         self.count = 0
         self.first: int | None = None
         self.last: int | None = None
 
     def append(self, lines: Sequence[bytes]) -> None:
         """Append all of the lines or none. Raises: InvalidInput, and the errors of `Stream.append_all`."""
+        from zcluster.errors import Error, Unknown
+
         numbered = enumerate(lines, self.count + 1)
         records = [_split_key(line, number) if self._keyed else (self._key, line) for number, line in numbered]
         expect = None if self._expect is None else self._expect + self.count
-        offsets = self._stream.append_all(records, expect=expect, timeout=self._timeout)
-        self.count += len(offsets)
+        self._in_doubt = len(records)
+        try:
+            offsets = self._stream.append_all(records, expect=expect, timeout=self._timeout)
+        except Error as error:
+            self._in_doubt = len(records) if isinstance(error, Unknown) else 0
+            raise
         self.first = offsets[0] if self.first is None else self.first
-        self.last = offsets[-1]
+        self.count, self.last, self._in_doubt = self.count + len(offsets), offsets[-1], 0
+
+    def progress_text(self) -> str:
+        """Say how far an append came that has failed or was interrupted."""
+        text = ""
+        if self.count:
+            text = f"the first {plural(self.count, 'line')} had been appended, up to offset {self.last}\n"
+        if self._in_doubt:
+            text += (
+                f"the {'next' if self.count else 'first'} {plural(self._in_doubt, 'line')} may have been appended; "
+                "check the stream's end before you send more\n"
+            )
+        return text
 
 
 def _split_key(line: bytes, number: int) -> tuple[str | None, bytes]:
@@ -243,12 +265,16 @@ def _standard_input() -> BufferedIOBase:
     return sys.stdin.buffer
 
 
-def line_batches(source: BufferedIOBase, line_bytes_max: int) -> Iterator[list[bytes]]:
-    """Yield the lines that have arrived, without waiting for more. Raises: TooLarge, after all earlier lines."""
-    from zcluster.errors import TooLarge
+def line_batches(source: BufferedIOBase, line_bytes_max: int, *, raw: bool = False) -> Iterator[list[bytes]]:
+    """Yield the lines that have arrived, without waiting for more. `raw`: the input is not taken for text.
+
+    Raises: TooLarge, after all earlier lines. InvalidInput, for text that cannot be split at LF.
+    """
+    from zcluster.errors import InvalidInput, TooLarge
 
     rest, count = b"", 0
-    while chunk := source.read1(CHUNK_BYTES):
+    chunks = iter(partial(source.read1, CHUNK_BYTES), b"")
+    for chunk in chunks if raw else _with_plain_newlines(_without_byte_order_mark(chunks)):
         lines = (rest + chunk).split(b"\n")
         too_long = next((i for i, line in enumerate(lines) if len(line) > line_bytes_max), None)
         rest = lines.pop()
@@ -257,8 +283,37 @@ def line_batches(source: BufferedIOBase, line_bytes_max: int) -> Iterator[list[b
         if too_long is not None:
             raise TooLarge(f"line {count + too_long + 1} is longer than record_bytes_max allows")
         count += len(lines)
+    if not raw and not count and b"\r" in rest.rstrip(b"\r"):
+        raise InvalidInput("the input's lines end with CR alone; convert it with `tr '\\r' '\\n'`, or pass --raw")
     if rest:
         yield [rest]
+
+
+def _without_byte_order_mark(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    from zcluster.errors import InvalidInput
+
+    start = b""
+    for chunk in chunks:
+        start += chunk
+        if len(start) >= len(codecs.BOM_UTF32) or b"\n" in start:
+            break
+    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)):
+        raise InvalidInput(
+            "the input begins like UTF-16 or UTF-32 text, whose lines would be cut within a character; convert it "
+            "with `iconv -f UTF-16 -t UTF-8`, or keep its bytes with --whole or --raw"
+        )
+    yield start.removeprefix(codecs.BOM_UTF8)
+    yield from chunks
+
+
+def _with_plain_newlines(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Replace CRLF with LF, also where a chunk ends between the two."""
+    held_back = b""
+    for chunk in chunks:
+        text = (held_back + chunk).replace(b"\r\n", b"\n")
+        held_back = b"\r" if text.endswith(b"\r") else b""
+        yield text.removesuffix(held_back)
+    yield held_back
 
 
 # -- read -------------------------------------------------------------------------------------------------------------
@@ -306,7 +361,8 @@ def read(
             start = None if position == "start" else position
         try:
             with stream.read(start, follow=follow, timeout=timeout or 10) as reader:
-                _print_records(app, islice(_follow(reader, timeout) if follow else reader, limit), meta)
+                records = _follow(reader, timeout) if follow else reader
+                _print_records(app, islice(records, limit and min(limit, sys.maxsize)), meta)
         except KeyboardInterrupt:  # the usual end; a reader of objects gets no error among them
             sys.exit(INTERRUPTED)
 

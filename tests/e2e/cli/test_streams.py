@@ -43,7 +43,7 @@ def piped(data: bytes, *arguments: str) -> Result:
 
 def test_what_is_piped_in_is_read_back_exactly(client: Client) -> None:
     lines = b"first\n\n\xff\x1b[2J\r\n"
-    assert piped(lines, "append", "log").exit_code == 0
+    assert piped(lines, "append", "log", "--raw").exit_code == 0
     assert piped(b"two\nlines", "append", "log", "--whole", "--key", "ada").exit_code == 0
     assert piped(b"bob\ta\tb\n", "append", "log", "--keyed", "--expect", "4").exit_code == 0
     assert z_json("streams", "append", "log", "-1", "x")["last"] == 6
@@ -52,7 +52,7 @@ def test_what_is_piped_in_is_read_back_exactly(client: Client) -> None:
     assert piped(b"", "read", "log", "--limit", "3").stdout_bytes == lines
     printed = [json.loads(line) for line in z("streams", "read", "log", "--from", "3", "--json").stdout.splitlines()]
     assert [(r["offset"], r["key"], r["value"]) for r in printed[:2]] == [(3, "ada", "two\nlines"), (4, "bob", "a\tb")]
-    assert z("streams", "read", "log", "--last", "2").stdout == "-1\nx\n"
+    assert z("streams", "read", "log", "--last", "2", "--limit", "9" * 20).stdout == "-1\nx\n"
     assert z("streams", "read", "log", "--from", "1h", "--meta").stdout.count("\n") == 7
     assert z("streams", "read", "log", "--from", "end").stdout == ""
     z("streams", "read", "log", "--from", "end", "--follow", "--timeout", "10ms", code=7)

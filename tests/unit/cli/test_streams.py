@@ -5,22 +5,55 @@ from __future__ import annotations
 import io
 import os
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import click
 import pytest
 
 from zcluster.cli import streams
-from zcluster.cli.streams import line_batches, parse_position
-from zcluster.errors import TooLarge
+from zcluster.cli.streams import Appender, line_batches, parse_position
+from zcluster.errors import InvalidInput, NoQuorum, TooLarge, Unknown
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 3, 1000])
-def test_only_the_newline_is_removed_from_a_line(chunk_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_newline_is_removed_from_a_raw_line(chunk_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "CHUNK_BYTES", chunk_bytes)
     monkeypatch.setattr(streams, "BATCH_RECORDS", 2)
-    batches = list(line_batches(io.BytesIO(b"a\n\n b\r\n\xff\0\nlast"), 4))
+    batches = list(line_batches(io.BytesIO(b"a\n\n b\r\n\xff\0\nlast"), 4, raw=True))
     assert [line for batch in batches for line in batch] == [b"a", b"", b" b\r", b"\xff\0", b"last"]
     assert {len(batch) for batch in batches} <= {1, 2}
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 2, 1000])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+@pytest.mark.parametrize("text", ["ü\n\na\rbc\n", "ü\r\n\r\na\rbc\r\n", "ü\r\n\na\rbc"])
+def test_text_gives_the_same_lines_however_it_was_saved(
+    text: str, encoding: str, chunk_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(streams, "CHUNK_BYTES", chunk_bytes)
+    batches = line_batches(io.BytesIO(text.encode(encoding)), 4)
+    assert [line for batch in batches for line in batch] == ["ü".encode(), b"", b"a\rbc"]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
+def test_wide_text_is_refused(encoding: str) -> None:
+    with pytest.raises(InvalidInput, match="iconv"):
+        next(line_batches(io.BytesIO("\ufeffa\n".encode(encoding)), 100))
+
+
+def test_lines_that_end_with_cr_alone_are_not_taken_for_one() -> None:
+    with pytest.raises(InvalidInput, match="CR alone"):
+        next(line_batches(io.BytesIO(b"a\rb\r"), 100))
+
+
+@pytest.mark.parametrize(("error", "in_doubt"), [(KeyboardInterrupt, True), (Unknown, True), (NoQuorum, False)])
+def test_lines_whose_append_has_no_answer_are_named(error: type[BaseException], in_doubt: bool) -> None:
+    appender = Appender(Mock(append_all=Mock(side_effect=[range(2), error])), None, False, None, 10)
+    appender.append([b"a", b"b"])
+    with pytest.raises(error):
+        appender.append([b"c", b"d", b"e"])
+    assert "the first 2 lines had been appended" in appender.progress_text()
+    assert ("the next 3 lines may have been" in appender.progress_text()) == in_doubt
 
 
 def test_lines_are_yielded_while_the_pipe_stays_open() -> None:
