@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, unquote
 
 from zcluster.adapters.hosts import host_and_port
 from zcluster.errors import InvalidInput
@@ -64,15 +64,16 @@ def parse(text: str) -> EtcdAddress:
     >>> parse("etcd://one:1,two").targets
     ('one:1', 'two:2379')
     """
-    parts = urlsplit(text)
-    login, _, hosts = parts.netloc.rpartition("@")
+    rest, _, query = text.partition("://")[2].partition("?")  # `urlsplit` refuses an IPv6 host in a list of hosts
+    location, _, path = rest.partition("/")
+    login, _, hosts = location.rpartition("@")
     name, _, password = login.partition(":")
     targets = tuple(host_and_port(host.strip(), PORT, EXAMPLE) for host in hosts.split(",") if host.strip())
     if not targets:
         raise InvalidInput(f"an etcd cluster needs an address, such as {EXAMPLE}: zcluster starts none")
-    if parts.path.strip("/"):
-        raise InvalidInput(f"etcd has no {parts.path!r}; an address is like {EXAMPLE}")
-    files = dict(parse_qsl(parts.query, keep_blank_values=True))
+    if path.strip("/"):
+        raise InvalidInput(f"etcd has no {'/' + path!r}; an address is like {EXAMPLE}")
+    files = dict(parse_qsl(query, keep_blank_values=True))
     if unknown := sorted(set(files) - set(_FILES)):
         raise InvalidInput(f"an etcd address takes {', '.join(_FILES)} (files for TLS), not {', '.join(unknown)}")
     if ("cert" in files) != ("key" in files):
