@@ -537,9 +537,15 @@ class Leadership:
         if message.match_index > last_index:
             return repaired  # impossible
         moved = progress.accepted(message.match_index, now)
+        self._note_remainder(progress, last_index)
+        return moved or repaired
+
+    def _note_remainder(self, progress: Progress, last_index: Index) -> None:
+        """After an acknowledgement: send what the peer lacks. Once it lacks nothing, no log is kept for it."""
         if progress.next_index <= last_index:
             self.replication_due = True
-        return moved or repaired
+        elif progress.match_index == last_index:
+            progress.restored_index = 0
 
     def handle_snapshot_status(self, replica: ReplicaId, ok: bool, now: Nanoseconds) -> None:
         """The checkpoint was sent, or not. If it was, entries follow once the follower has acknowledged it, which it

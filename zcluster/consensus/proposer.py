@@ -190,8 +190,7 @@ class Proposer(Leadership):
                 self._beyond[sender] = left
         if message.missing and progress.state == REPLICATE and through == progress.match_index:
             progress.become_probe(through + 1, now)
-        if progress.next_index <= last_index:
-            self.replication_due = True
+        self._note_remainder(progress, last_index)
         return moved or ended
 
     def _quorum(self, voters: int) -> int:
