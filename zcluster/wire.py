@@ -54,7 +54,7 @@ UNWATCH: Final = 12  # body: [[number, its last request], ...]: these watches ar
 FETCH: Final = 13  # body and RESULT: `streams.operations.Fetch` and `Fetched`; since cluster version 5
 FAULTS: Final = 16  # body: an order for the replica's network (transport.faults); RESULT: the rules in force
 VERIFY: Final = 20  # body: [index of a mark]; RESULT [index, digest of the state there, or nil: none was made]
-CHECK_FILES: Final = 21  # body: [a number that names the check]; starts it, or asks again; RESULT `node.files.Check`
+CHECK_FILES: Final = 21  # body: [a number that names the check]; starts it or polls; RESULT `node.files.checks.Check`
 
 METRICS: Final = b"metrics"
 """The body of a STATUS request that also asks for metrics (`node.meter`). Older nodes ignore it."""

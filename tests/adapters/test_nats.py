@@ -20,6 +20,7 @@ from tests.adapters.nats_servers import NatsServers
 from tests.adapters.relay import Relay
 from tests.adapters.stream_promises import PATIENCE_S, fresh_stream, offsets
 from tests.adapters.test_etcd_access import certify
+from tests.polling import until
 from zcluster.adapters.nats.address import parse
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(missing("nats")), reason=missing("nats") or "")]
@@ -160,7 +161,8 @@ def test_append_whose_answer_is_lost_is_stored_once(cluster: Path, servers: Nats
         stream = fresh_stream(client, 1)
         relay.passing.clear()
         appending = thread.submit(stream.append, b"once", timeout=PATIENCE_S)
-        assert relay.holding.wait(PATIENCE_S)
+        with zcluster.connect(cluster, streams=servers.address) as direct:  # the record is stored, its answer held
+            until(lambda: direct.stream(stream.name).info().end == 2)
         relay.break_connections()
         assert appending.result() == 1
         assert stream.info().end == 2

@@ -53,6 +53,7 @@ heal
 pause n3
 status
 resume n3
+wait
 kill leader
 status
 inspect n1

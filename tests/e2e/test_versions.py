@@ -27,7 +27,8 @@ OLDER = str(Path(__file__).with_name("older_node.py"))
 def test_stored_data_open_whole_and_go_on(version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZCLUSTER_HOME", str(tmp_path))
     with tarfile.open(DATA / f"version-{version}.tar.gz") as archive:
-        archive.extractall(tmp_path, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added the filters
+        archive.extractall(tmp_path)
     name = f"version-{version}"
     expected = {f"k{i:02}": b"%d" % i for i in range(1, 20)}
     expected |= {"k01": b"one", "bytes": bytes(range(256)), "log": b"one;two;", "n": b"41"}
