@@ -29,7 +29,7 @@ Waiter = tuple[bytes, int]
 """The address of an answer: (client, its request number)."""
 
 ENTRY_BYTES_SOFT_MAX: Final = 1 << 20  # an entry is closed when its frames exceed this; one frame may be larger
-BACKLOG_BYTES_MAX: Final = 64 << 20
+BACKLOG_BYTES_MAX: Final = 16 << 20  # further frames get `Busy`, so they wait in their clients and not here
 BACKLOG_FRAMES_MAX: Final = 100_000
 IN_FLIGHT_MAX: Final = 4  # entries of frames; few and large beats many and small: later frames share the next one
 READS_WAITING_MAX: Final = 100_000
