@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -64,3 +66,17 @@ def test_large_state_is_overwritten_within_twice_its_size(engine: str) -> None:
         cluster.kill("all")
         cluster.start()
         check_peaks(cluster, keys)
+
+
+@pytest.mark.deep
+def test_flood_of_writes_waits_in_its_clients() -> None:
+    value = os.urandom(VALUE_BYTES)
+
+    async def flood(cluster: zcluster.LocalCluster) -> None:
+        with cluster.connect() as client:
+            puts = (client.aio.kv.put(f"k{number % 4}", value, timeout=PATIENCE_S) for number in range(1_000))
+            await asyncio.gather(*puts)
+
+    with zcluster.LocalCluster(workers=0) as cluster, ThreadPoolExecutor(4) as threads:
+        list(threads.map(asyncio.run, [flood(cluster) for _ in range(4)]))
+        check_peaks(cluster, 4)
