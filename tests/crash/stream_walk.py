@@ -19,7 +19,7 @@ from tests.crash.walk import Progress, Tally, silent
 from zcluster.errors import Corrupt, StorageError
 from zcluster.owned_files import FileSet, OwnedFile
 from zcluster.sim.crash_points import Bounds, count_crash_states, crash_states
-from zcluster.sim.recording_disk import Image, RecordingDisk
+from zcluster.sim.recording_disk import Create, Image, RecordingDisk, Rename, SyncDirectory
 from zcluster.storage import files
 from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints
 from zcluster.storage.files import FileDirectory, read_whole, reader_of
@@ -30,6 +30,17 @@ class NodeDisk(RecordingDisk):
     """A `RecordingDisk` with what a simulated node expects of its disk."""
 
     errors = 0
+
+    @property
+    def durable(self) -> set[str]:
+        """The paths of the files that exist, and have not been created or renamed since their directory's last sync."""
+        unsynced: set[Path] = set()
+        for operation in self.trace:
+            if isinstance(operation, Create | Rename):
+                unsynced.add(operation.target if isinstance(operation, Rename) else operation.path)
+            elif isinstance(operation, SyncDirectory):
+                unsynced = {path for path in unsynced if path.parent != operation.path}
+        return {str(path) for path in self._names.keys() - unsynced}
 
 
 class Promise(NamedTuple):
