@@ -232,7 +232,7 @@ def test_streams_pass_through_a_pipe_and_a_forced_recovery(tmp_path: Path) -> No
         flip(lost, 0)
         assert z_json("recover", "--force-new", "n1", "--yes")["lost_files"] == [lost.name]
         with zcluster.connect() as feed.client:
-            with pytest.raises(zcluster.StorageError, match="trim the stream"):
+            with pytest.raises(zcluster.StorageError, match="trimming stream 'feed' before offset 4"):
                 feed.check()
             feed.first = feed.client.stream("feed").trim(4)
             assert feed.check() == feed.end
