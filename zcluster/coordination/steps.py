@@ -11,7 +11,6 @@ An exception during a step, including cancellation and Ctrl-C, is raised in the 
 
 from __future__ import annotations
 
-import asyncio
 import math
 import threading
 import time
@@ -172,6 +171,8 @@ async def run_async(kv: Any, steps: Steps[T], deadline: float = math.inf) -> T:
 
 
 async def _perform_async(kv: Any, step: Step, deadline: float) -> Any:
+    import asyncio  # only here, so that blocking callers do not load it
+
     if isinstance(step, Change):
         try:
             await _watch_async(kv, step)

@@ -6,18 +6,18 @@ from collections.abc import Coroutine, Generator, Iterable
 from contextlib import suppress
 from datetime import datetime
 from types import EllipsisType
-from typing import Any, Generic, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.coordination.steps import run_async
 from zcluster.errors import NotSupported
 from zcluster.streams.arguments import Item, checked_retention
-from zcluster.streams.groups.admin import delete_orphans, stream_groups
-from zcluster.streams.groups.aio import AsyncGroup
-from zcluster.streams.groups.info import GroupInfo
-from zcluster.streams.groups.member import Options
 from zcluster.streams.handle import BaseReader, BaseStream
 from zcluster.streams.records import NO_STREAM, Page, Record, StreamInfo
+
+if TYPE_CHECKING:
+    from zcluster.streams.groups.aio import AsyncGroup
+    from zcluster.streams.groups.info import GroupInfo
 
 T = TypeVar("T")
 
@@ -128,6 +128,8 @@ class AsyncStream(BaseStream):
 
     async def delete(self, *, timeout: float = 10) -> bool:
         """See Stream.delete."""
+        from zcluster.streams.groups.admin import delete_orphans
+
         existed = await run_async(None, self.backend.delete(self.name, timeout))
         with suppress(NotSupported):
             await run_async(self.client.kv, delete_orphans(self.backend, self.name))
@@ -144,10 +146,15 @@ class AsyncStream(BaseStream):
         ttl: float = 10,
     ) -> AsyncGroup:
         """See Stream.group."""
+        from zcluster.streams.groups.aio import AsyncGroup
+        from zcluster.streams.groups.member import Options
+
         return AsyncGroup(self, name, Options(partitions, attempts, dead_letters, batch_size, ttl))
 
     async def groups(self) -> list[GroupInfo]:
         """See Stream.groups."""
+        from zcluster.streams.groups.admin import stream_groups
+
         return await run_async(self.client.kv, stream_groups(self.backend, self.name))
 
 

@@ -6,18 +6,18 @@ from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
 from types import EllipsisType
-from typing import Self, overload
+from typing import TYPE_CHECKING, Self, overload
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.coordination.steps import run
 from zcluster.errors import NotSupported
 from zcluster.streams.arguments import Item, checked_retention
-from zcluster.streams.groups.admin import delete_orphans, stream_groups
-from zcluster.streams.groups.blocking import Group
-from zcluster.streams.groups.info import GroupInfo
-from zcluster.streams.groups.member import Options
 from zcluster.streams.handle import BaseReader, BaseStream
 from zcluster.streams.records import NO_STREAM, Page, Record, StreamInfo
+
+if TYPE_CHECKING:
+    from zcluster.streams.groups.blocking import Group
+    from zcluster.streams.groups.info import GroupInfo
 
 
 class Stream(BaseStream):
@@ -156,6 +156,8 @@ class Stream(BaseStream):
 
         The next append creates a new stream, whose offsets start at 0. Readers of the old one get Compacted.
         """
+        from zcluster.streams.groups.admin import delete_orphans
+
         existed = run(None, self.backend.delete(self.name, timeout))
         with suppress(NotSupported):  # a client without a store has no groups
             run(self.client.kv, delete_orphans(self.backend, self.name))
@@ -180,10 +182,15 @@ class Stream(BaseStream):
             batch_size: The most records in a batch.
             ttl: The seconds after this program's death until other members get its partitions.
         """
+        from zcluster.streams.groups.blocking import Group
+        from zcluster.streams.groups.member import Options
+
         return Group(self, name, Options(partitions, attempts, dead_letters, batch_size, ttl))
 
     def groups(self) -> list[GroupInfo]:
         """Describe the stream's consumer groups, in the order of their names."""
+        from zcluster.streams.groups.admin import stream_groups
+
         return run(self.client.kv, stream_groups(self.backend, self.name))
 
 
