@@ -261,7 +261,7 @@ class Cluster(Access):
             self.control.call("restart", targets=[name], timeout_s=timeout, timeout=timeout + 10)
             if name in self.nodes:
                 self._wait_restarted(name)
-                if self.status()["quorum"]:
+                if look(self, measured=False)["quorum"]:
                     self.wait_leader(30)
             progress(name, time.monotonic() - began)
         return names
@@ -273,7 +273,7 @@ class Cluster(Access):
         while time.monotonic() < give_up:
             with suppress(Timeout):
                 return self.wait(node, timeout=RESTART_LOOK_S)
-            for found in self.status()["nodes"]:
+            for found in look(self, measured=False)["nodes"]:
                 if found["name"] == node and found["failure"] and not found.get("disk_full"):
                     raise Timeout(f"{node} failed to restart: {found['failure']}. {see}")
         raise Timeout(f"{node} did not answer within {RESTART_S:g} s. {see}")

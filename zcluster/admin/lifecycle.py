@@ -26,7 +26,7 @@ from zcluster.admin.directory import (
     remove_stale_staging,
     remove_unfinished,
 )
-from zcluster.admin.operations import Progress
+from zcluster.admin.operations import Progress, look
 from zcluster.api import find_directory
 from zcluster.config import ClusterSpec, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NotRunning
@@ -91,7 +91,7 @@ def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
     paused = [p["name"] for p in (*processes, *job_runners) if p["paused"]]
     of_paused_nodes = {worker for name in paused for worker in cluster.spec.worker_names(name)}
     cluster.resume(",".join(["all", "router", *(p["name"] for p in job_runners if p["paused"])]))
-    if any(node.get("faults") for node in cluster.status()["nodes"]):
+    if any(node.get("faults") for node in look(cluster, measured=False)["nodes"]):
         cluster.heal()
     cluster.start("all")
     return {"started": down, "resumed": [name for name in paused if name not in of_paused_nodes]}

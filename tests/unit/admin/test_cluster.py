@@ -46,7 +46,7 @@ def leaves(cluster: Cluster, node: str) -> None:
 
 def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "wait", lambda *_, **__: None)
-    monkeypatch.setattr(Cluster, "status", lambda _: {"quorum": False})
+    monkeypatch.setattr("zcluster.admin.cluster.look", lambda *_, **__: {"quorum": False})
     up = {name: Seen("up", 1, 1) for name in dead.nodes}
     monkeypatch.setattr(Cluster, "replicas", lambda _: up)
     still = dead.still_answering()
