@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -13,6 +12,7 @@ import pytest
 
 import zcluster
 from tests.adapters.promises import STREAMS, fresh, promise, together
+from tests.polling import until
 from zcluster.coordination.steps import run
 from zcluster.objects import Replicated, reads, snapshot
 from zcluster.streams.records import NewRecords
@@ -165,10 +165,7 @@ def retention(client: zcluster.Client) -> None:
 
 
 def wait_for_first(stream: zcluster.Stream, offset: int) -> None:
-    give_up = time.monotonic() + PATIENCE_S
-    while stream.info().first < offset:
-        assert time.monotonic() < give_up
-        time.sleep(0.05)
+    until(lambda: stream.info().first >= offset, PATIENCE_S)
 
 
 @promise("`configure(until_consumed=True)`", STREAMS, refused={"nats": "`trim`"})

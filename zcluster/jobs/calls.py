@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zcluster.config import Settings
-from zcluster.coordination.steps import CALL_S, POLL_S, Change, Sleep, Steps, is_outage
+from zcluster.coordination.steps import CALL_S, POLL_S, Change, Sleep, Steps, current_revision, is_outage
 from zcluster.errors import Conflict, Error, InvalidInput, Timeout, Unknown, UnknownJob, WrongType
 from zcluster.jobs import definition, options, records, transitions
 from zcluster.jobs.definition import Function, JobSpec
@@ -26,6 +26,7 @@ from zcluster.jobs.records import STATES, JobRecord, QueueKeys
 from zcluster.jobs.request import CLOCK, NewJob, Options, Template, check_size, template_of
 from zcluster.jobs.transitions import Write, add_write
 from zcluster.jobs.values import PLAIN, UNTYPED, Signature, decode_plain, signature_of
+from zcluster.types import SECOND
 
 PAGE: Final = 2_000
 RESOLVE_S: Final = 5.0
@@ -267,7 +268,7 @@ def deadline_after(timeout: float | None) -> float:
     """Return the monotonic time at which a wait ends. Raises: InvalidInput."""
     if timeout is None or timeout == math.inf:
         return math.inf
-    return time.monotonic() + options.checked_duration("timeout", timeout) / records.SECOND
+    return time.monotonic() + options.checked_duration("timeout", timeout) / SECOND
 
 
 def _until_ended(job: Handle, deadline: float) -> Steps[StoredJob]:
@@ -275,8 +276,8 @@ def _until_ended(job: Handle, deadline: float) -> Steps[StoredJob]:
     key = QueueKeys(job.queue).jobs + job.id
     while True:
         try:
-            value, revision = yield from _read_at_revision(key)
-            stored = _stored(job, key, value)
+            revision = yield from current_revision()  # first, so that the watch misses no change
+            stored = _stored(job, key, (yield from read(key)))
             if stored.record.ended:
                 return stored
             if time.monotonic() >= deadline:
@@ -289,12 +290,6 @@ def _until_ended(job: Handle, deadline: float) -> Steps[StoredJob]:
             yield Sleep(POLL_S)
     reason = brief.waiting_for or f"it is running, in attempt {brief.attempt}"
     raise Timeout(f"job {job.id!r} ({brief.function}) has not ended yet: {reason}")
-
-
-def _read_at_revision(key: str) -> Steps[tuple[bytes | None, int]]:
-    """Return a key's value, and a revision from which a watch sees every later change of it."""
-    revision: int = yield lambda kv, timeout: kv.revision(timeout=timeout)
-    return (yield from read(key)), revision
 
 
 def wait(job: Handle, deadline: float) -> Steps[JobInfo]:

@@ -18,8 +18,8 @@ from weakref import WeakValueDictionary
 from zcluster.errors import Conflict, InvalidInput, WrongType
 from zcluster.jobs import options
 from zcluster.jobs.options import Duration
-from zcluster.jobs.records import SECOND
 from zcluster.jobs.schedule import Schedule, cron_schedule
+from zcluster.types import SECOND
 
 Function = Callable[..., Any]
 F = TypeVar("F", bound=Function)

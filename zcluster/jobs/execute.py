@@ -27,10 +27,11 @@ from zcluster.jobs.definition import Function, hooked_jobs, required_spec
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.journal import Journal, Replaced, Suspend, patiently
 from zcluster.jobs.presence import Presence, run_mark, runner_mark
-from zcluster.jobs.records import INLINE_BYTES_MAX, SECOND, QueueKeys
+from zcluster.jobs.records import INLINE_BYTES_MAX, QueueKeys
 from zcluster.jobs.run import Run, current
 from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Returned, Suspended
 from zcluster.jobs.values import NONE, signature_of
+from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from zcluster.api import Client

@@ -7,8 +7,9 @@ from typing import Any, Literal
 import msgspec
 
 from zcluster.errors import JobCancelled, JobFailed
-from zcluster.jobs.records import SECOND, JobRecord, State
+from zcluster.jobs.records import JobRecord, State
 from zcluster.jobs.values import decode_plain
+from zcluster.types import SECOND
 
 
 class JobInfo(msgspec.Struct, frozen=True, kw_only=True):

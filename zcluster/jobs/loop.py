@@ -43,12 +43,13 @@ from zcluster.jobs.exceptions import describe
 from zcluster.jobs.execute import decode_report
 from zcluster.jobs.journal import LOGGER
 from zcluster.jobs.presence import Presence, run_mark, runner_mark
-from zcluster.jobs.records import SECOND, Parent, QueueKeys
+from zcluster.jobs.records import Parent, QueueKeys
 from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.scheduler import Batch, Scheduler
 from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Write, add_write
 from zcluster.tasks.client.futures import stop_tasks
 from zcluster.tasks.protocol import REPORT_DEATH, STOPPED_ON_PURPOSE
+from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from zcluster.errors import InvalidInput, WrongType
-from zcluster.jobs.records import SECOND
+from zcluster.types import SECOND
 
 NAME_LENGTH_MAX: Final = 200
 SECONDS_MAX: Final = 1e9

@@ -16,8 +16,9 @@ from zcluster.jobs import records
 from zcluster.jobs.backlog import Backlog
 from zcluster.jobs.info import QueueInfo, RunnerInfo, ScheduleInfo, seconds
 from zcluster.jobs.presence import Presence, runner_mark
-from zcluster.jobs.records import ENDED, FORMAT, ROOT, SECOND, STATES, JobRecord, QueueKeys, RunnerRecord, SummaryRecord
+from zcluster.jobs.records import ENDED, FORMAT, ROOT, STATES, JobRecord, QueueKeys, RunnerRecord, SummaryRecord
 from zcluster.jobs.schedule import NEVER
+from zcluster.types import SECOND
 
 EXACT_MAX: Final = 2_000
 DEPLOY: Final = "zcluster jobs deploy MODULE"

@@ -36,7 +36,6 @@ STEP_HEADER_BYTES: Final = 32
 """The most that a StepRecord adds to its value."""
 ADAPTER_OPERATIONS_MAX: Final = 124
 """The operations of one transaction on an adapter. etcd takes 128."""
-SECOND: Final = 1_000_000_000
 
 State = Literal["waiting", "running", "done", "failed", "cancelled"]
 STATES: Final[tuple[State, ...]] = get_args(State)

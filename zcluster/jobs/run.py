@@ -34,10 +34,11 @@ from zcluster.jobs import options, records
 from zcluster.jobs.exceptions import dump_exception, load_exception
 from zcluster.jobs.info import failure, job_info
 from zcluster.jobs.journal import LOGGER, UNAVAILABLE, Journal, Replaced, Suspend, step_write
-from zcluster.jobs.records import SECOND, Parent, QueueKeys, Wait
+from zcluster.jobs.records import Parent, QueueKeys, Wait
 from zcluster.jobs.request import NO_OPTIONS, template_of
 from zcluster.jobs.transitions import Write, add_write
 from zcluster.jobs.values import NONE, PLAIN, Signature, decode_plain, signature_of
+from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine

@@ -21,9 +21,10 @@ from zcluster.jobs.execute import Target, make_task
 from zcluster.jobs.journal import LOGGER
 from zcluster.jobs.loop import Launcher, QueueLoop
 from zcluster.jobs.presence import Presence, runner_mark
-from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, SECOND, RunnerRecord
+from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, RunnerRecord
 from zcluster.jobs.scheduler import Deployed, Scheduler
 from zcluster.jobs.transitions import Policy
+from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from zcluster.api import Client

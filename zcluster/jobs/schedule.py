@@ -10,7 +10,7 @@ from datetime import UTC, datetime, tzinfo
 from typing import Final, NamedTuple
 
 from zcluster.errors import InvalidInput
-from zcluster.jobs.records import SECOND
+from zcluster.types import SECOND
 
 NEVER: Final = 2**63 - 1
 _ALIASES: Final = {

@@ -31,12 +31,12 @@ from msgspec.structs import replace
 
 from zcluster.jobs import records, transitions
 from zcluster.jobs.backlog import Backlog, Entry, Rank, ready_rank
-from zcluster.jobs.records import FORMAT, SECOND, DataKeys, JobRecord, Parent, QueueKeys, RunnerRecord, ScheduleRecord
+from zcluster.jobs.records import FORMAT, DataKeys, JobRecord, Parent, QueueKeys, RunnerRecord, ScheduleRecord
 from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.jobs.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Write
 from zcluster.jobs.values import NO_ARGUMENTS
+from zcluster.types import MS, SECOND
 
-MS: Final = SECOND // 1000
 SLOT: Final = 8 * MS
 """The work that is claimed for each worker. A job counts as its function's measured duration, at most as this."""
 WEIGHT_MIN: Final = SLOT // 256

@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from zcluster.jobs.records import (
     ENDED,
     INLINE_BYTES_MAX,
-    SECOND,
     JobRecord,
     QueueKeys,
     Wait,
@@ -31,6 +30,7 @@ from zcluster.jobs.records import (
     encode,
     reference,
 )
+from zcluster.types import SECOND
 
 BACKOFF_MAX: Final = 86_400 * SECOND
 """The back-off stops doubling here."""

@@ -11,8 +11,8 @@ import pytest
 
 import zcluster
 from zcluster.jobs.definition import find_jobs, load_module, spec_of
-from zcluster.jobs.records import SECOND
 from zcluster.jobs.request import Options
+from zcluster.types import SECOND
 
 
 def new_function():

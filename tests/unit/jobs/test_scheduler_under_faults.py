@@ -8,9 +8,10 @@ import pytest
 
 from tests.depth import SEED, deep
 from tests.unit.jobs.world import KEYS, Process, Runner, Transaction, World, function
-from zcluster.jobs.records import SECOND, Parent, Wait
+from zcluster.jobs.records import Parent, Wait
 from zcluster.jobs.schedule import Schedule
 from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Returned, Suspended
+from zcluster.types import SECOND
 
 MS = SECOND // 1000
 FUNCTIONS = {

@@ -11,10 +11,11 @@ from typing import Any
 
 from zcluster.jobs import records, transitions
 from zcluster.jobs.calls import StoredJob
-from zcluster.jobs.records import FORMAT, SECOND, JobRecord, QueueKeys, RunnerRecord
+from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, RunnerRecord
 from zcluster.jobs.scheduler import Batch, Deployed, Scheduler
 from zcluster.jobs.transitions import Outcome, Policy, Returned, Write, add_write
 from zcluster.jobs.values import NO_ARGUMENTS, NONE
+from zcluster.types import SECOND
 
 KEYS = QueueKeys("q")
 DAY = 86_400 * SECOND

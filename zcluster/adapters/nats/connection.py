@@ -18,6 +18,7 @@ import nats.errors
 from nats.aio.client import Client as NatsClient
 
 from zcluster.adapters.nats.address import NatsAddress
+from zcluster.client.session import CLOSED
 from zcluster.errors import Closed, InvalidInput, NotRunning
 from zcluster.transport import liveness
 
@@ -35,7 +36,6 @@ _OPTIONS: Final[dict[str, Any]] = {
     "reconnect_time_wait": RETRY_S,
     "ping_interval": 3,  # a server that hangs is left after three pings
 }
-_CLOSED: Final = "this client is closed; make a new one with zcluster.connect()"
 
 
 class NotDelivered(Exception):
@@ -90,7 +90,7 @@ class Connection:
             raise Closed("this connection to NATS belongs to the parent process; get the stream from the client again")
         with self._closing:
             if self._closed:
-                raise Closed(_CLOSED)
+                raise Closed(CLOSED)
             return asyncio.run_coroutine_threadsafe(self._call(work), self._loop)
 
     def close(self, *, wait: bool = True) -> None:
@@ -120,7 +120,7 @@ class Connection:
             return await work()
         except asyncio.CancelledError:
             if self._closed:
-                raise Closed(_CLOSED) from None
+                raise Closed(CLOSED) from None
             raise
         finally:
             self._calls.discard(asyncio.current_task())
