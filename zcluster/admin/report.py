@@ -65,12 +65,7 @@ def describe(
     voters = find_voters(spec, answers)
     nodes = _describe_nodes(spec, processes, answers, leader, voters)
     router = answers.get("router") or {}
-    registered = {w["name"] for w in router.get("workers", ())}
-    workers = [
-        {**_process(p), "node": p["node"], "registered": p["name"] in registered}
-        for p in processes.values()
-        if p["kind"] == "worker" and p["state"] == "up"
-    ]
+    workers = _describe_workers(processes, router)
     routers = [_process(p) for p in processes.values() if p["kind"] == "router" and p["state"] == "up"]
     report: Map = {
         "format": FORMAT,
@@ -113,15 +108,33 @@ def describe(
     report["verified"] = compare_digests(answers)
     if supervisor is not None:
         report["state"] = judge(report)
-    command = config.command(Path(report["directory"]), "zcluster")
-    problems, fixes = explain(report)
-    report["problems"], report["problem_details"] = [text(p, command) for p in problems], details(problems)
-    report["fix"], report["fix_details"] = [text(fix, command) for fix in fixes], details(fixes)
+    report |= _describe_problems(report)
     if measured:
         for process in (*nodes, *workers, *routers):
             if process["pid"] is not None:
                 process |= _usage(process)
     return report
+
+
+def _describe_workers(processes: Mapping[str, Map], router: Map) -> list[Map]:
+    registered = {w["name"] for w in router.get("workers", ())}
+    return [
+        {**_process(p), "node": p["node"], "registered": p["name"] in registered}
+        for p in processes.values()
+        if p["kind"] == "worker" and p["state"] == "up"
+    ]
+
+
+def _describe_problems(report: Map) -> Map:
+    """Return the fields that name the problems of a status and their fixes, as text and as codes."""
+    command = config.command(Path(report["directory"]), "zcluster")
+    problems, fixes = explain(report)
+    return {
+        "problems": [text(problem, command) for problem in problems],
+        "problem_details": details(problems),
+        "fix": [text(fix, command) for fix in fixes],
+        "fix_details": details(fixes),
+    }
 
 
 def _describe_nodes(
