@@ -117,7 +117,7 @@ class LeaseExpired(Error):
 
 
 class Compacted(Error):
-    """What a watch or the reader of a stream asked for is gone.
+    """The changes that a watch needs, or the records that a reader asked for, are no longer kept.
 
     Attributes:
         revision: for a watch: read the keys, then watch `since=revision`.

@@ -197,7 +197,7 @@ def test_a_damaged_checkpoint_falls_back_to_the_older_one_and_the_log(cluster: z
                 client.kv.put(f"k{generation}-{number}", b"v")
             polling = Polling(30)
             while len(written := cluster.checkpoint()) < 3 or len(set(written.values())) > 1:
-                polling.pause(f"somebody does not catch up: {written}")
+                polling.pause(f"a node does not catch up: {written}")
         leader = cluster.wait_leader().name
         name = next(n for n in cluster.nodes if n != leader)
         cluster.nodes[name].kill()

@@ -383,7 +383,7 @@ class Consensus(Protocol):
         """When `deadline` wants to be called next; NEVER if not at all."""
 
     def ready(self, *, may_apply: bool = True) -> Ready | None:
-        """What is to be done now, or None. Call until None after each batch of inputs. Without `may_apply` the Ready
-        has no committed entries: the driver still has enough to apply."""
+        """Return the outputs that are due, or None. Call until None after each batch of inputs. Without `may_apply`
+        the Ready has no committed entries: the driver still has enough to apply."""
 
     def status(self) -> Status: ...

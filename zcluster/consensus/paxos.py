@@ -30,7 +30,7 @@ Values live beside it: `quorum` (ballots, quorum sizes), `slots` (what is accept
   accepted under a ballot not below the one that chose it, and every such value is the chosen one.
 * A candidate that lacks chosen slots which an acceptor has forgotten (a checkpoint took their place) is refused: it
   takes a checkpoint first. So is one that lacks chosen slots which have left the acceptor's memory, for phase 1 would
-  bring them all into its own. The voter with the most chosen slots is refused by nobody for that.
+  bring them all into its own. No acceptor refuses the voter with the most chosen slots for either reason.
 
 **Acceptors that may have forgotten something.**
 * A *damaged* one (repair mode) promises nothing, so no phase 1 counts it, until the proposer of a complete phase 1 has
@@ -390,7 +390,7 @@ class Paxos(Core):
 
     def _leaves_behind(self, candidate: ReplicaId, first: Index) -> bool:
         """Whether the candidate lacks chosen values that are not in memory here. If there is no leader to do it, this
-        replica sends it a checkpoint that has them: what is chosen is chosen, whoever says so. A replica that has the
+        replica sends it a checkpoint that has them, since any replica may report a chosen value. A replica that has the
         values on disk and may lead does not; it will serve them from its log, as the proposer."""
         if first > self.log.stored_index:
             return False

@@ -53,7 +53,7 @@ class Slots(Log):
         return max((*self._terms, *(entry.epoch for entry in self.scattered.values())), default=0)
 
     def get(self, index: Index) -> Entry | None:
-        """What the slot holds; `index` > stored_index."""
+        """Return the slot's entry, or None if the slot is empty; `index` > stored_index."""
         assert index > self.stored_index, "a slot that has left memory"
         if index <= self.last_index:
             return self._entries[index - self.stored_index - 1]

@@ -1,4 +1,4 @@
-"""What must hold of the files that services own, judged from the bytes on the nodes' disks.
+"""Invariants of the files that services own, judged from the bytes on the nodes' disks.
 
 A node repairs missing files from its peers, which would hide a file that it has lost by its own mistake. So:
 
