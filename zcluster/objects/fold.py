@@ -254,12 +254,13 @@ def _reorder_sets(value: object) -> None:
     walk.digest(value)
     for members in filter(None, walk.sets()):
         first = next(iter(members))
-        padding = [object() for _ in range(8 * len(members))]
+        padding = {object() for _ in range(8 * len(members))}  # a set leaves room, so no later `add` resizes
         members.update(padding)
         for filler in padding:  # `difference_update` would shrink the table again
             members.remove(filler)
         if next(iter(members)) is first:
-            members.add(members.pop())  # the next `pop` begins behind this member
+            # The next `pop` begins behind the last one. A member that is added again may land a few slots later.
+            members.update([members.pop() for _ in range((len(members) + 1) // 2)])
 
 
 def _run_method(state: object, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
