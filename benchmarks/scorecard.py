@@ -35,11 +35,15 @@ class Target(NamedTuple):
     at_most: bool = False
 
 
-def parser_for(description: str, experiments: Sequence[str], systems: Sequence[str]) -> argparse.ArgumentParser:
+def parser_for(
+    description: str, experiments: Sequence[str], systems: Sequence[str], timed: bool = True
+) -> argparse.ArgumentParser:
+    """Return the options of a scenario. If it is `timed`, each measurement runs for a time that the user can set."""
     parser = options(description, rounds=3)
     parser.add_argument("--only", nargs="+", choices=experiments, default=experiments, help="the experiments to run")
     parser.add_argument("--systems", nargs="+", choices=systems, default=systems, help="the systems to measure")
-    parser.add_argument("--seconds", type=float, default=2.0, help="the duration of one measurement")
+    if timed:
+        parser.add_argument("--seconds", type=float, default=2.0, help="the duration of one measurement")
     return parser
 
 
