@@ -60,6 +60,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.jobs.info import JobInfo
     from zcluster.jobs.run import current_job
     from zcluster.machines.kv.operations import Versioned
+    from zcluster.mapreduce.lines import lines
     from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.progress import progress
     from zcluster.tasks.worker.startup import worker_number
@@ -112,6 +113,7 @@ __all__ = [
     "connect",
     "current_job",
     "job",
+    "lines",
     "objects",
     "progress",
     "worker_number",
@@ -133,6 +135,7 @@ _MODULES = {
     "connect": "zcluster.api",
     "current_job": "zcluster.jobs.run",
     "job": "zcluster.jobs.definition",
+    "lines": "zcluster.mapreduce.lines",
     "progress": "zcluster.tasks.client.progress",
     "worker_number": "zcluster.tasks.worker.startup",
 }

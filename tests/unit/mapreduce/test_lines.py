@@ -1,0 +1,193 @@
+"""`zcluster.lines`: choosing files, cutting them into splits, and reading them as people have them."""
+
+import bz2
+import codecs
+import gzip
+import io
+import lzma
+import os
+import pickle
+import random
+import tarfile
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from tests.depth import SEED, deep
+from zcluster.mapreduce import input_files
+
+TEXT = "one\n\nnaïve \x0c form feed\u2028and\x85separators\n日本語 😀\n"
+LINES = TEXT.split("\n")[:-1]
+
+
+def write(path: Path, data: bytes = b"x\n") -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(data)
+    return path
+
+
+def read(splits) -> list[str]:
+    return [line for split in pickle.loads(pickle.dumps(splits)) for block in split.blocks() for line in block.lines]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        TEXT.encode(),
+        TEXT.encode()[:-1],
+        TEXT.replace("\n", "\r\n").encode("utf-8-sig"),
+        TEXT.replace("\n", "\r").encode(),
+        TEXT.replace("\n", "\r\n").encode("utf-16"),
+        codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
+        TEXT.encode("utf-32"),
+        gzip.compress(TEXT.encode("utf-8-sig")),
+        gzip.compress(TEXT.encode("utf-16")),
+        gzip.compress(TEXT.encode()[:8]) + gzip.compress(b"") + gzip.compress(TEXT.encode()[8:]),
+        bz2.compress(TEXT.encode()[:8]) + bz2.compress(TEXT.encode()[8:]),
+        lzma.compress(TEXT.encode(), preset=0),
+    ],
+    ids=range(12),
+)
+def test_every_form_of_a_file_gives_the_same_lines(tmp_path, data):
+    lines = zcluster.lines(write(tmp_path / "file", data))
+    assert list(lines) == list(lines) == LINES
+    for size in (1, 7, 1000):
+        assert read(lines.splits(size)) == LINES
+
+
+@pytest.mark.parametrize("data", [b"", codecs.BOM_UTF8, codecs.BOM_UTF16_LE, gzip.compress(b""), bz2.compress(b"")])
+def test_an_empty_file_has_no_lines(tmp_path, data):
+    lines = zcluster.lines(write(tmp_path / "file", data))
+    assert list(lines) == read(lines.splits(1)) == []
+
+
+def test_splits_agree_with_open_on_lines_and_their_numbers(tmp_path, monkeypatch):
+    choices = random.Random(SEED)
+    for _ in range(deep(60)):
+        monkeypatch.setattr(input_files, "CHUNK_BYTES", choices.randint(4, 20))
+        text = "".join(choices.choices(["a", "é", "\n", "\r", "\r\n", "\ufeff", "long" * 10], k=choices.randint(0, 20)))
+        path = write(tmp_path / "file", text.encode(choices.choice(["utf-8-sig", "utf-8-sig", "utf-16"])))
+        expected = [line.removesuffix("\n") for line in io.StringIO(text, newline=None)]
+        blocks = [block for split in zcluster.lines(path).splits(choices.randint(1, 40)) for block in split.blocks()]
+        assert [(line, block.locate(index)) for block in blocks for index, line in enumerate(block.lines)] == [
+            (line, f"{path}, line {number}") for number, line in enumerate(expected, 1)
+        ]
+
+
+def test_large_files_are_cut_and_small_ones_share_a_split(tmp_path):
+    large = zcluster.lines(write(tmp_path / "large", b"123456789\n" * 10_000))
+    assert [len(read([split])) for split in large.splits(25_000)] == [2500] * 4
+    for number in range(20):
+        write(tmp_path / "small" / f"{number:02}", b"%d" % number)
+    splits = zcluster.lines(tmp_path / "small").splits(50_000)
+    assert len(splits) == 2
+    assert read(splits) == [str(number) for number in range(20)]
+
+
+@pytest.mark.parametrize("encoding", ["shift_jis", "iso2022_jp", "utf-16-be", "utf-16-le", "gb18030"])
+def test_encoding_applies_to_files_without_a_byte_order_mark(tmp_path, encoding):
+    write(tmp_path / "a", "日本\n上表\n".encode(encoding))
+    write(tmp_path / "b", "é".encode("utf-8-sig"))
+    assert read(zcluster.lines(tmp_path, encoding=encoding).splits(3)) == ["日本", "上表", "é"]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"fine\r\n" * 99 + b"caf\xe9\nmore\n",
+        gzip.compress(b"fine\n" * 99 + b"caf\xe9\nmore\n"),
+        ("fine\r\n" * 99 + "caf\ud800\nmore\n").encode("utf-16", "surrogatepass"),
+    ],
+    ids=["plain", "gzip", "utf-16"],
+)
+def test_bytes_that_do_not_decode_name_the_file_and_line(tmp_path, monkeypatch, data):
+    monkeypatch.setattr(input_files, "CHUNK_BYTES", 32)
+    path = write(tmp_path / "file", data)
+    with pytest.raises(zcluster.InvalidInput, match=f"{path}, line 100: .*errors="):
+        read(zcluster.lines(path).splits(100))
+    assert list(zcluster.lines(path, errors="replace"))[-2:] == ["caf\ufffd", "more"]
+
+
+def tar_archive() -> bytes:
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w:gz") as tar:
+        tar.addfile(tarfile.TarInfo("log"))
+    return archive.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "message"),
+    [
+        ("a.gz", gzip.compress(TEXT.encode())[:-3], "is truncated"),
+        ("a.gz", gzip.compress(TEXT.encode())[:-8] + bytes(8), "is damaged"),
+        ("a.xz", lzma.compress(b"", preset=0)[:8] + bytes(40), "is damaged"),
+        ("a.zst", b"\x28\xb5\x2f\xfd....", "has the zstd format"),
+        ("a.snappy", b"....", "has the snappy format"),
+        ("a.tgz", tar_archive(), "has the tar format"),
+        ("a.txt", "one\ntwo\n".encode("utf-16-le"), 'seems to be UTF-16; pass encoding="utf-16-le"'),
+    ],
+    ids=range(7),
+)
+def test_a_file_that_would_be_misread_is_an_error(tmp_path, name, data, message):
+    with pytest.raises(zcluster.InvalidInput, match=f"{name} {message}"):
+        list(zcluster.lines(write(tmp_path / name, data)))
+
+
+def test_paths_patterns_and_directories_are_resolved_at_the_call(tmp_path, monkeypatch):
+    root = tmp_path / "run [1]"
+    for name in ("a b.log", "c[1].log", "c1.log", "d/e.log", "d/f/g.txt", "d/_SUCCESS", "d/.hidden/h"):
+        write(root / name, name.encode())
+    (root / "d/f/up").symlink_to(root / "d")
+    monkeypatch.chdir(root)
+    monkeypatch.setenv("HOME", str(root))
+    cases = [
+        (zcluster.lines("*.log"), ["a b.log", "c1.log", "c[1].log"]),
+        (zcluster.lines("c[1].log", Path("a b.log")), ["c[1].log", "a b.log"]),
+        (zcluster.lines([root / "c?.log", "~/d"]), ["c1.log", "d/e.log", "d/f/g.txt"]),
+        (zcluster.lines(Path("d").glob("*.log")), ["d/e.log"]),
+    ]
+    (root / "d/f/up").unlink()
+    cases.append((zcluster.lines("d/f/**"), ["d/f/g.txt"]))
+    monkeypatch.chdir("/")
+    for lines, expected in cases:
+        assert list(lines) == expected
+
+
+def test_arguments_that_give_no_lines_are_errors(tmp_path):
+    path = write(tmp_path / "file")
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "empty").mkdir()
+    for arguments, message in [
+        ([path, tmp_path / "*.log"], "no file matches"),
+        ([tmp_path / "missing"], "there is no file"),
+        ([tmp_path / "empty"], "there are no files"),
+        ([tmp_path / "pipe"], "not a regular file"),
+        ([[]], "at least one path"),
+        ([""], "not a path"),
+    ]:
+        with pytest.raises(zcluster.InvalidInput, match=message):
+            list(zcluster.lines(*arguments))
+    for options in ({"encoding": "utf-9"}, {"encoding": "hex"}, {"errors": "skip"}):
+        with pytest.raises(zcluster.InvalidInput):
+            zcluster.lines(path, **options)
+    with path.open() as file, pytest.raises(zcluster.WrongType, match="not the open file"):
+        zcluster.lines(file)
+
+
+def test_a_growing_file_is_read_as_it_was_when_the_job_began(tmp_path):
+    path = write(tmp_path / "log", b"one\ntwo\n")
+    splits = zcluster.lines(path).splits(3)
+    with path.open("ab") as file:
+        file.write(b"three\n")
+    assert read(splits) == ["one", "two"]
+
+
+@pytest.mark.parametrize("data", [b"one\n", b"ONE\nTWO\n", b"other\nand longer\n", None])
+def test_a_file_that_is_rewritten_or_removed_meanwhile_is_an_error(tmp_path, data):
+    path = write(tmp_path / "log", b"one\ntwo\n")
+    os.utime(path, (0, 0))
+    splits = zcluster.lines(path).splits(100)
+    path.unlink() if data is None else path.write_bytes(data)
+    with pytest.raises(zcluster.InvalidInput, match=str(path)):
+        read(splits)

@@ -1,0 +1,1 @@
+"""Map, shuffle, reduce: client code on the public task calls."""

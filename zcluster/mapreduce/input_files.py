@@ -1,0 +1,193 @@
+"""Find input files, and read their bytes as they were when a job began.
+
+An `InputFile` is a snapshot: the file's size and identity at one moment. Bytes that are appended later are not read, so
+a growing log is a valid input, and a task that runs again reads the same bytes. Any other change is an error.
+Lines and encodings do not live here: see `lines`.
+"""
+
+from __future__ import annotations
+
+import glob
+import importlib
+import os
+import re
+import stat
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from zcluster.errors import InvalidInput
+
+CHUNK_BYTES: Final = 256 << 10
+SAMPLE_BYTES: Final = 512
+HIDDEN: Final = (".", "_")
+"""Prefixes of the names that a directory does not contribute, such as `_SUCCESS` and `.DS_Store`."""
+
+_COMPRESSIONS: Final = re.compile(rb"(?P<gzip>\x1f\x8b)|(?P<bz2>BZh[1-9](?:1AY&SY|\x17rE8P\x90))|(?P<lzma>\xfd7zXZ\0)")
+"""The first bytes of each format, under the name of the module that reads it."""
+_OTHER_FORMATS: Final = {
+    "zstd": rb"\x28\xb5\x2f\xfd",
+    "lz4": rb"\x04\x22\x4d\x18",
+    "lzo": rb"\x89LZO",
+    "compress (.Z)": rb"\x1f\x9d",
+    "zip": rb"PK\x03\x04",
+    "7z": rb"7z\xbc\xaf",
+    "tar": rb"(?s:.{257})ustar(?:\x0000|  \0)",
+    "Parquet": rb"PAR1\x15",
+    "Avro": rb"Obj\x01",
+    "SequenceFile": rb"SEQ\x06",
+}
+_OTHER_SUFFIXES: Final = (".br", ".deflate", ".lz4", ".lzma", ".snappy")
+"""Compressions that cannot be recognized by their first bytes."""
+
+
+# -- finding ----------------------------------------------------------------------------------------------------------
+def find_files(pattern: str, *, hidden: tuple[str, ...] = ()) -> list[str]:
+    """Return the absolute paths of the files that a path, a directory or a glob pattern stands for, in sorted order.
+
+    Args:
+        hidden: prefixes of the names that wildcards do not match, besides the dot.
+    Raises: InvalidInput, if there is none.
+    """
+    if not pattern or "\0" in pattern:
+        raise InvalidInput(f"{pattern!r} is not a path")
+    path = Path(pattern if os.path.lexists(pattern) else os.path.expanduser(pattern)).absolute()
+    if os.path.lexists(path):
+        matches = [str(path)]
+    else:  # the part of the pattern that exists is a name, even if it contains brackets
+        root = next(parent for parent in path.parents if os.path.lexists(parent))
+        names = glob.glob(str(path.relative_to(root)), root_dir=root, recursive=True)
+        matches = [str(root / name) for name in sorted(names) if not os.path.basename(name).startswith(hidden)]
+    if not matches:
+        problem = "no file matches" if re.search(r"[*?[]", pattern) else "there is no file or directory"
+        raise InvalidInput(f"{problem} {path}")
+    files = dict.fromkeys(file for match in matches for file in _files_below(match, frozenset()))
+    if not files:
+        raise InvalidInput(f"there are no files in {path}; names that begin with . or _ do not count")
+    return list(files)
+
+
+def _files_below(path: str, parents: frozenset[str]) -> Iterator[str]:
+    if not os.path.isdir(path):
+        yield path
+        return
+    real_path = os.path.realpath(path)
+    if real_path in parents:  # a link to a directory above
+        return
+    with _reading(path):
+        names = sorted(os.listdir(path))
+    for name in names:
+        if not name.startswith(HIDDEN):
+            yield from _files_below(os.path.join(path, name), parents | {real_path})
+
+
+# -- reading ----------------------------------------------------------------------------------------------------------
+class InputFile(NamedTuple):
+    """A snapshot of a file.
+
+    Attributes:
+        checksum: of its first and last SAMPLE_BYTES. It tells an append from a rewrite.
+        compression: the module that decompresses it; empty if it is not compressed.
+        start: its first four bytes on disk.
+    """
+
+    path: str
+    size: int
+    modified_ns: int
+    checksum: int
+    compression: str
+    start: bytes
+
+    def chunks(self, start: int, end: int) -> Iterator[bytes]:
+        """Yield the bytes from `start` to `end`, or all decompressed bytes of a compressed file.
+
+        Raises: InvalidInput, if the file has changed, is gone or is damaged.
+        """
+        with _reading(self.path), _open(self.path) as descriptor:
+            self._check_unchanged(descriptor)
+            if self.compression:
+                yield from self._decompress(descriptor)
+            else:
+                for offset in range(start, end, CHUNK_BYTES):
+                    wanted = min(CHUNK_BYTES, end - offset)
+                    chunk = os.pread(descriptor, wanted, offset)
+                    if len(chunk) < wanted:
+                        raise self._changed()
+                    yield chunk
+            self._check_unchanged(descriptor)
+
+    def _decompress(self, descriptor: int) -> Iterator[bytes]:
+        try:
+            module = importlib.import_module(self.compression)
+        except ImportError:
+            raise InvalidInput(f"cannot read {self.path}: this Python has no {self.compression} module") from None
+        try:
+            with open(descriptor, "rb", closefd=False) as file, module.open(file) as stream:
+                chunk = stream.read(CHUNK_BYTES)
+                _refuse_other_formats(self.path, chunk)
+                while chunk:
+                    yield chunk
+                    chunk = stream.read(CHUNK_BYTES)
+        except EOFError:
+            raise InvalidInput(f"{self.path} is truncated: its compressed data end too early") from None
+        except (OSError, zlib.error, getattr(module, "LZMAError", OSError)) as error:
+            raise InvalidInput(f"{self.path} is damaged and cannot be decompressed: {error}") from None
+
+    def _check_unchanged(self, descriptor: int) -> None:
+        status = os.fstat(descriptor)
+        if (status.st_size, status.st_mtime_ns) == (self.size, self.modified_ns):
+            return
+        if self.compression or status.st_size <= self.size or _checksum(descriptor, self.size) != self.checksum:
+            raise self._changed()
+
+    def _changed(self) -> InvalidInput:
+        return InvalidInput(f"{self.path} was changed or replaced while it was being read; run again")
+
+
+def snapshot(path: str) -> InputFile:
+    """Record the present state of a file. Raises: InvalidInput, if it cannot be read or has an unsupported format."""
+    with _reading(path), _open(path) as descriptor:
+        head = os.pread(descriptor, SAMPLE_BYTES, 0)
+        status = os.fstat(descriptor)
+        if head and not status.st_size:
+            raise InvalidInput(f"{path} does not report its size; copy it to a regular file first")
+        _refuse_other_formats(path, head)
+        compression = _COMPRESSIONS.match(head)
+        module = compression.lastgroup if compression else None
+        checksum = _checksum(descriptor, status.st_size)
+        return InputFile(path, status.st_size, status.st_mtime_ns, checksum, module or "", head[:4])
+
+
+def _checksum(descriptor: int, size: int) -> int:
+    length = min(size, SAMPLE_BYTES)
+    return zlib.crc32(os.pread(descriptor, length, 0) + os.pread(descriptor, length, size - length))
+
+
+def _refuse_other_formats(path: str, head: bytes) -> None:
+    name = next((name for name, signature in _OTHER_FORMATS.items() if re.match(signature, head)), None)
+    if name or path.endswith(_OTHER_SUFFIXES):
+        raise InvalidInput(
+            f"{path} has the {name or path.rpartition('.')[2]} format; "
+            "unpack or convert it to text, plain or compressed with gzip, bzip2 or xz"
+        )
+
+
+@contextmanager
+def _open(path: str) -> Iterator[int]:
+    if not stat.S_ISREG(os.stat(path).st_mode):  # opening a pipe would wait for its writer
+        raise InvalidInput(f"{path} is not a regular file, so tasks cannot read it; save its content to a file first")
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _reading(path: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise InvalidInput(f"cannot read {path}: {error.strerror}") from error

@@ -1,0 +1,295 @@
+"""`zcluster.lines`: the lines of text files, and their division into splits, each of which one task reads.
+
+    Lines --splits()--> Split --has--> FileRange --blocks()--> Block --has--> lines
+
+A line ends at LF, CRLF or CR, as for `open` and for Hadoop. A range owns the lines that follow an LF (or begin the
+file) at an offset from `start` to `end`. Neighbours therefore agree on their border without reading more than one line
+of each other, and a range in the middle of a long line is empty.
+
+A file is read as one range if it is compressed, or if its encoding does not write LF as the single byte 0x0A.
+"""
+
+from __future__ import annotations
+
+import codecs
+import os
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Final, NamedTuple
+
+from zcluster.errors import InvalidInput, WrongType
+from zcluster.formatting import plural
+from zcluster.mapreduce.input_files import InputFile, find_files, snapshot
+
+PathName = str | os.PathLike[str]
+
+COMPRESSION_RATIO: Final = 5
+"""The assumed ratio, for dividing the work evenly."""
+OPEN_COST_BYTES: Final = 4096
+"""Opening a file counts as reading this much, so that a split has a bounded number of files."""
+
+_BYTE_ORDER_MARKS: Final = {
+    codecs.BOM_UTF8: "utf-8",
+    codecs.BOM_UTF32_LE: "utf-32-le",  # before UTF-16, whose mark it begins with
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
+}
+_WITHOUT_MARK: Final = {"utf-8-sig": "utf-8", "utf-16": "utf-16-le", "utf-32": "utf-32-le"}
+_STATEFUL_ENCODINGS: Final = ("iso2022", "utf-7", "hz")
+
+
+def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors: str = "strict") -> Lines:
+    """Return the lines of text files, without their line ends, as an input for `map_reduce` or to iterate over.
+
+    Files compressed with gzip, bzip2 or xz are decompressed. The files are chosen now, and read later.
+
+    Args:
+        paths: files, directories or glob patterns (`**` matches any depth), or lists of them. A directory stands for
+            all files below it, except for names that begin with `.` or `_`.
+        encoding: of the files that have no byte-order mark.
+        errors: as for `open`. With "strict", bytes that do not decode raise InvalidInput with the file and the line.
+    Raises: InvalidInput (a path or pattern matches no file, or the encoding is unknown), WrongType.
+    """
+    if any(hasattr(each, "readline") for each in paths):
+        raise WrongType("lines() takes the path of a file, not the open file")
+    patterns = [
+        pattern
+        for each in paths
+        for pattern in (each if isinstance(each, Iterable) and not isinstance(each, str | bytes) else [each])
+    ]
+    if not patterns:
+        raise InvalidInput("lines() needs at least one path or pattern")
+    for pattern in patterns:
+        if not isinstance(pattern, str | bytes | os.PathLike):
+            raise WrongType(f"lines() takes paths and patterns, not {type(pattern).__name__}")
+    try:
+        "".encode(encoding)
+        codecs.lookup_error(errors)
+    except LookupError as error:
+        raise InvalidInput(str(error)) from None
+    codec = codecs.lookup(encoding).name
+    files = [file for pattern in patterns for file in find_files(os.fsdecode(pattern))]
+    return Lines(files, _WITHOUT_MARK.get(codec, codec), errors)
+
+
+class Lines:
+    """The lines of some files; see `lines`. Each iteration reads the files again.
+
+    Attributes:
+        paths: the absolute paths of the files.
+    """
+
+    def __init__(self, paths: Iterable[str], encoding: str = "utf-8", errors: str = "strict") -> None:
+        self.paths = tuple(paths)
+        self._encoding = encoding
+        self._errors = errors
+
+    def __repr__(self) -> str:
+        return f"<lines of {self.paths[0] if len(self.paths) == 1 else plural(len(self.paths), 'file')}>"
+
+    def __iter__(self) -> Iterator[str]:
+        files = map(snapshot, self.paths)
+        ranges = (FileRange(file, 0, file.size, self._encoding, self._errors) for file in files)
+        return chain.from_iterable(block.lines for each in ranges for block in each.blocks())
+
+    @property
+    def size(self) -> int:
+        """The estimated number of bytes to read, in the unit of `splits`. Raises: InvalidInput."""
+        return sum(each.size for each in self.ranges(1 << 62))
+
+    def ranges(self, size: int) -> Iterator[FileRange]:
+        """Take a snapshot of each file, and cut it into equal ranges of at most `size` bytes where that is possible."""
+        for file in map(snapshot, self.paths):
+            encoding, _ = _choose_encoding(file.start, self._encoding)
+            count = 1 if file.compression or not _cuts_at_line_feeds(encoding) else max(1, -(-file.size // size))
+            for number in range(count):
+                start, end = file.size * number // count, file.size * (number + 1) // count
+                yield FileRange(file, start, end, self._encoding, self._errors)
+
+    def splits(self, size: int) -> list[Split]:
+        """Divide the lines into splits of about `size` bytes: large files are cut, and small ones share a split."""
+        groups: list[list[FileRange]] = []
+        room = 0
+        for each in self.ranges(size):
+            if each.size > room:
+                groups.append([])
+                room = size
+            groups[-1].append(each)
+            room -= each.size
+        return [Split(tuple(group)) for group in groups]
+
+
+class Split(NamedTuple):
+    """The input of one task."""
+
+    ranges: tuple[FileRange, ...]
+
+    @property
+    def size(self) -> int:
+        return sum(each.size for each in self.ranges)
+
+    def describe(self) -> str:
+        others = len(self.ranges) - 1
+        return self.ranges[0].describe() + (f" and {plural(others, 'other file')}" if others else "")
+
+    def blocks(self) -> Iterator[Block]:
+        """Raises: InvalidInput, which names the file, and the line if it does not decode."""
+        return chain.from_iterable(each.blocks() for each in self.ranges)
+
+
+class Block(NamedTuple):
+    """Consecutive lines of a range. `first` is the number of the range's lines before them."""
+
+    lines: list[str]
+    source: FileRange
+    first: int
+
+    def locate(self, index: int) -> str:
+        """Name the file and the line number of `lines[index]`. This may read the file, so it is for errors only."""
+        return self.source.locate(self.first + index)
+
+
+class _DecodingFailed(Exception):
+    """The bytes after those that were yielded do not decode. The `__cause__` says why."""
+
+
+class FileRange(NamedTuple):
+    """The lines of a file that begin from byte `start` to byte `end`."""
+
+    file: InputFile
+    start: int
+    end: int
+    encoding: str
+    errors: str
+
+    @property
+    def size(self) -> int:
+        return (self.end - self.start) * (COMPRESSION_RATIO if self.file.compression else 1) + OPEN_COST_BYTES
+
+    def describe(self) -> str:
+        whole = self.end - self.start == self.file.size
+        return self.file.path if whole else f"{self.file.path}, bytes {self.start:,} to {self.end:,}"
+
+    def blocks(self) -> Iterator[Block]:
+        """Yield the decoded lines. Raises: InvalidInput."""
+        count = 0
+        try:
+            encoding, errors, blocks = self._read()
+            for data in blocks:
+                if not count and not self.start and encoding == "utf-8":
+                    self._refuse_unmarked_utf16(data)
+                try:
+                    block_lines = data.decode(encoding, errors).split("\n")
+                except UnicodeDecodeError as error:
+                    count += data.count(b"\n", 0, error.start)
+                    raise _DecodingFailed from error
+                if not block_lines[-1]:  # always, unless an error handler has swallowed the last LF
+                    block_lines.pop()
+                following = count + len(block_lines)
+                yield Block(block_lines, self, count)
+                count = following
+        except _DecodingFailed as failure:
+            raise self._undecodable(failure, count) from failure.__cause__
+
+    def byte_blocks(self) -> Iterator[bytes]:
+        """Yield blocks of whole lines, each ending in LF, undecoded. UTF-16 and UTF-32 are converted to UTF-8.
+
+        Raises: InvalidInput.
+        """
+        count = 0
+        try:
+            for data in self._read()[2]:
+                count += data.count(b"\n")
+                yield data
+        except _DecodingFailed as failure:
+            raise self._undecodable(failure, count) from failure.__cause__
+
+    def locate(self, index: int) -> str:
+        """Name the file and the line number of this range's line `index`."""
+        try:
+            before = self._replace(start=0, end=self.start).byte_blocks() if self.start else ()
+            number = sum(data.count(b"\n") for data in before) + index + 1
+        except InvalidInput:  # the file has changed; the error that is being reported matters more
+            return f"{self.file.path}, line {index + 1} after byte {self.start}"
+        return f"{self.file.path}, line {number}"
+
+    def _read(self) -> tuple[str, str, Iterator[bytes]]:
+        """Return the encoding and the error handler that decode the blocks, and the blocks."""
+        start = self._next_line_start(self.start, self.end)
+        end = self._next_line_start(self.end, self.file.size) if start < self.end else start
+        chunks = self.file.chunks(start, end)
+        head = next(chunks, b"")
+        encoding, mark_length = _choose_encoding(self.file.start if start else head, self.encoding)
+        chunks = chain([head if start else head[mark_length:]], chunks)
+        if _cuts_at_line_feeds(encoding):
+            return encoding, self.errors, whole_lines(chunks)
+        return "utf-8", "surrogatepass", whole_lines(_to_utf8(chunks, encoding, self.errors))
+
+    def _next_line_start(self, offset: int, limit: int) -> int:
+        """Return the first offset from `offset` to `limit` that follows an LF, or else `limit`."""
+        if offset in (0, limit):
+            return offset
+        for chunk in self.file.chunks(offset - 1, limit):
+            position = chunk.find(b"\n")
+            if position >= 0:
+                return offset + position
+            offset += len(chunk)
+        return limit
+
+    def _refuse_unmarked_utf16(self, data: bytes) -> None:
+        """Such text is often valid UTF-8, with a NUL beside each letter."""
+        sample = data[:64].removesuffix(b"\n")
+        for encoding, high, low in (("utf-16-le", sample[1::2], sample[::2]), ("utf-16-be", sample[::2], sample[1::2])):
+            if len(high) > 1 and high.count(0) > len(high) * 0.8 and all(byte >= 9 for byte in low):
+                raise InvalidInput(f'{self.file.path} seems to be UTF-16; pass encoding="{encoding}" to lines()')
+
+    def _undecodable(self, failure: _DecodingFailed, index: int) -> InvalidInput:
+        error = failure.__cause__
+        assert isinstance(error, UnicodeDecodeError)
+        return InvalidInput(
+            f"{self.locate(index)}: {error.object[error.start : error.end]!r} is not valid {error.encoding} "
+            f'({error.reason}); pass the file\'s encoding= or errors="replace" to lines()'
+        )
+
+
+def _choose_encoding(head: bytes, default: str) -> tuple[str, int]:
+    """Return the encoding of a text that begins with `head`, and the length of its byte-order mark."""
+    return next(((name, len(mark)) for mark, name in _BYTE_ORDER_MARKS.items() if head.startswith(mark)), (default, 0))
+
+
+def _cuts_at_line_feeds(encoding: str) -> bool:
+    """Whether the bytes of each line can be found and decoded without the lines before it."""
+    return "\r\n".encode(encoding) == b"\r\n" and not encoding.startswith(_STATEFUL_ENCODINGS)
+
+
+def _to_utf8(chunks: Iterable[bytes], encoding: str, errors: str) -> Iterator[bytes]:
+    decoder = codecs.getincrementaldecoder(encoding)(errors)
+    try:
+        for chunk in chunks:
+            yield decoder.decode(chunk).encode("utf-8", "surrogatepass")
+        yield decoder.decode(b"", final=True).encode("utf-8", "surrogatepass")
+    except UnicodeDecodeError as error:
+        # The lines before the error count towards its line number. The "?" shows that no LF follows a final CR.
+        yield error.object[: error.start].decode(encoding, "replace").encode("utf-8", "surrogatepass") + b"?"
+        raise _DecodingFailed from error
+
+
+def whole_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Regroup chunks into blocks of whole lines, and end every line in LF."""
+    pending: list[bytes] = []
+    for chunk in chunks:
+        cut = chunk.rfind(b"\n") + 1
+        cut = chunk.rfind(b"\r", cut, -1) + 1 or cut  # a CR at the very end may be half of a CRLF
+        if cut:
+            pending.append(chunk[:cut])
+            block, pending = b"".join(pending), []
+            yield _with_line_feeds(block)
+        pending.append(chunk[cut:])
+    if rest := _with_line_feeds(b"".join(pending)):
+        yield rest if rest.endswith(b"\n") else rest + b"\n"
+
+
+def _with_line_feeds(data: bytes) -> bytes:
+    """Replace CRLF and CR by LF."""
+    return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in data else data
