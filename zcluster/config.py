@@ -61,7 +61,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Everything a user may choose at `up`. Build it with `make_settings`, which validates."""
 
     nodes: int = 3  # how many there are to be; `supervisor.plan` makes it so
-    workers: int = 1
+    workers: int = 1  # per node
     engine: str = "raft"
     accept_quorum: int = 0  # Paxos: how many nodes accept a write before it counts (phase-2 quorum); 0: a majority
     durability: str = "fsync"
@@ -122,6 +122,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
     )
     replica_ids_used: int = 0  # the highest one ever given to a node, at least; none is given twice
     created: bool = False  # True once every replica's store exists: from then on a missing one is an error
+    worker_numbers: dict[str, int] = {}  # the exceptions that scaling has made; see `worker_number`
     ephemeral: bool = False
     directory: str = ""
 
@@ -159,6 +160,11 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     def worker_names(self, node: str) -> list[str]:
         return [f"{node}.w{i + 1}" for i in range(self.settings.workers)]
+
+    def worker_number(self, worker: str) -> int:
+        """Return a worker's number. They count from 0, node after node, unless scaling has rearranged the workers."""
+        node, _, index = worker.partition(".w")
+        return self.worker_numbers.get(worker, (int(node[1:]) - 1) * self.settings.workers + int(index) - 1)
 
     def endpoint(self, process: str, role: str) -> str:
         """ZeroMQ address of a bound socket, e.g. endpoint("n1", PEER).

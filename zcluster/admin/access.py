@@ -126,9 +126,9 @@ class Control:
         finally:
             supervisor.close()
 
-    def take_over_from_older_release(self) -> None:
-        """Replace a supervisor that cannot keep job runners. An upgrade in place leaves such a one running."""
-        if "job_runners" in self.call("status"):
+    def take_over_from_older_release(self, field: str = "job_runners") -> None:
+        """Replace a supervisor whose status lacks this field. An upgrade in place leaves such a one running."""
+        if field in self.call("status"):
             return
         supervisor = self.ensure()
         try:

@@ -20,9 +20,9 @@ from zcluster import config, events, wire
 from zcluster.admin import selectors
 from zcluster.admin.access import Access
 from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
-from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy
+from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
 from zcluster.config import make_settings
-from zcluster.errors import InvalidInput, NoQuorum, Timeout
+from zcluster.errors import InvalidInput, NoQuorum, NotSupported, Timeout
 from zcluster.status import ChangeStep, text
 from zcluster.system import process as system
 from zcluster.system import run_files
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 RESTART_S: Final = 30.0
 RESTART_LOOK_S: Final = 2.0
+SCALES_WORKERS: Final = "workers_per_node"
+"""The field by which a supervisor's status shows that it can change the number of workers."""
 
 OnSteps = Callable[[tuple[ChangeStep, ...]], None]
 
@@ -252,6 +254,7 @@ class Cluster(Access):
         names = []
         selected = self.resolve(selector)
         self.control.take_over_from_other_installation()  # else a restart would not upgrade the node
+        self.control.take_over_from_older_release(SCALES_WORKERS)
         for name in selected:
             if selector == "all" and name not in self.staying:
                 continue
@@ -280,29 +283,50 @@ class Cluster(Access):
 
     def scale(
         self,
-        nodes: int,
+        nodes: int | None = None,
         *,
+        workers: int | None = None,
         timeout: float | None = None,
         progress: Callable[[str], None] | None = None,
         on_steps: OnSteps | None = None,
     ) -> dict[str, Any]:
-        """Add or remove nodes until there are `nodes` (1 to 9), and wait for the change to finish.
+        """Change the number of nodes, of workers per node, or both, and wait for the change to finish.
 
-        New nodes vote once they have caught up. The nodes with the highest numbers are removed. Their workers get 30 s
-        to finish running tasks, or unlimited time for a task that must not run twice. The change continues if any
-        process is killed meanwhile, including the caller; a second call with the same count waits for the same change.
+        New nodes vote once they have caught up. The nodes and workers with the highest numbers are removed. A removed
+        worker gets 30 s to finish its running task, which is then rerun elsewhere, or unlimited time for a task that
+        must not run twice. The change continues if any process is killed meanwhile, including the caller; a second
+        call with the same counts waits for the same change.
 
         Args:
+            nodes: 1 to 9; None keeps the nodes.
+            workers: workers per node, 0 to 64; None keeps their number. Changing only the workers needs no quorum.
             timeout: seconds; None: 60, plus the time that running tasks need.
             progress: called with a description of the current step.
             on_steps: called with the same information as `zcluster.status.ChangeStep` records.
-        Returns: a dict with `nodes` (names), `changed`, and `absent` (nodes that are kept down and join once started).
+        Returns: a dict with `nodes` (names), `workers` (per node), `changed`, and `absent` (nodes that are kept down
+            and join once started).
         Raises: InvalidInput, NoQuorum (nothing was changed), Conflict (another change is running), Timeout (the message
-            says whether the change continues), Degraded (a new node cannot start).
+            says whether the change continues), Degraded (a new node or worker cannot start), NotSupported (an older
+            zcluster still runs the cluster).
         """
-        make_settings(nodes=nodes)
-        wait_s, heard = (timeout or CHANGE_S) + 10, _heard_by(progress, on_steps)
-        return self.control.call("scale", timeout=wait_s, progress=heard, nodes=nodes, timeout_s=timeout)
+        counts: dict[str, Any] = {
+            k: count for k, count in (("nodes", nodes), ("workers", workers)) if count is not None
+        }
+        if not counts:
+            raise InvalidInput("scale needs a number of nodes, of workers per node, or both: scale(3, workers=2)")
+        make_settings(**counts)
+        if workers is not None and SCALES_WORKERS not in self.control.call("status"):
+            raise NotSupported(
+                f"an older zcluster, which cannot change the number of workers, is still running {self.name!r}; "
+                f"upgrade it without downtime, then try again: {config.command(self.directory)} restart"
+            )
+        began, heard = time.monotonic(), _heard_by(progress, on_steps)
+        done = self.control.call(
+            "scale", timeout=(timeout or CHANGE_S) + 10, progress=heard, timeout_s=timeout, **counts
+        )
+        if workers is not None:
+            wait_workers(self, time.monotonic() + CHANGE_S if timeout is None else began + timeout, heard)
+        return {"workers": self.spec.settings.workers} | done
 
     def wipe(self, node: str, *, timeout: float = 60.0, progress: Callable[[str], None] | None = None) -> None:
         """Erase the data of a node that is down. See `Node.wipe`."""

@@ -197,9 +197,10 @@ def refuse_differences(spec: ClusterSpec, different: Mapping[str, tuple[Any, Any
     )
     safe = running and set(different) <= CHANGEABLE
     command = f"{config.command(spec.path)} down"
-    if set(different) == {"nodes"}:
+    if set(different) <= {"nodes", "workers"}:
         up = "" if running else f"{config.command(spec.path)} up, then "
-        advice = f"to change that: {up}{config.command(spec.path)} scale {different['nodes'][1]}"
+        counts = {name: asked for name, (_, asked) in different.items()}
+        advice = f"to change that: {up}{config.command(spec.path)} scale {scale_arguments(**counts)}"
     elif safe:
         advice = f"stop it first ({command}), then run `up` with the new value"
     elif set(different) <= {"engine", "accept_quorum", "nodes"}:
@@ -214,6 +215,15 @@ def refuse_differences(spec: ClusterSpec, different: Mapping[str, tuple[Any, Any
     raise Conflict(
         f"cluster {spec.name!r} {'is running' if running else 'exists'} with different settings: {listed}; {advice}"
     )
+
+
+def scale_arguments(nodes: int | None = None, workers: int | None = None) -> str:
+    """Return the arguments of `zcluster scale` that ask for these counts.
+
+    >>> scale_arguments(5), scale_arguments(5, 2), scale_arguments(workers=0)
+    ('5', '5 --workers 2', '--workers 0')
+    """
+    return " ".join([*([] if nodes is None else [str(nodes)]), *([] if workers is None else [f"--workers {workers}"])])
 
 
 def _said(name: str, value: Any) -> str:
@@ -235,6 +245,7 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
         settings=make_settings(**merged),
         socket_directory=str(config.socket_directory(spec.path)),
         place=config.place_of(spec.path),
+        worker_numbers={},
     )
     if given.get("preferred_leader"):
         check_preferred(prepared.settings, spec.nodes)

@@ -18,7 +18,7 @@ from zcluster.admin.access import Access, find_leader, listening
 from zcluster.admin.report import tell_difference
 from zcluster.config import LEAVING, ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning, Timeout
-from zcluster.status import ClusterStatus, Fix, text
+from zcluster.status import ChangeStep, ClusterStatus, Fix, text
 from zcluster.system import run_files
 from zcluster.system.ask import Connections, ask
 from zcluster.system.deployments import JOBS
@@ -27,6 +27,7 @@ from zcluster.system.run_files import has_room
 LOOK_HEALTHY_S: Final = 0.5
 VERSION_S: Final = 5.0
 VERSION_LOOK_S: Final = 0.005
+WORKERS_POLL_S: Final = 0.05
 TRANSFER_ASK_S: Final = 1.0
 TRANSFER_LOOK_S: Final = 0.02
 JOBS_PREFIX: Final = "zcluster/jobs/"
@@ -146,6 +147,11 @@ def check_hopeless(spec: ClusterSpec, status: dict[str, Any], processes: list[di
     if failed:
         why = f"{'; '.join(failed)}. See: {config.command(spec.path)} logs"
         raise Degraded(why).because(ClusterStatus.read(status))
+    _check_crashing(spec, processes)
+
+
+def _check_crashing(spec: ClusterSpec, processes: list[dict[str, Any]]) -> None:
+    """Raises: Degraded, if one of the processes dies again and again."""
     for process in processes:
         if process["quick_deaths"] >= GIVE_UP_DEATHS:
             log = spec.path / "logs" / f"{process['name']}.log"
@@ -188,6 +194,30 @@ def wait_healthy(
             if seems_ready:  # what was announced is outdated: hear it again
                 connections.announced.clear()
                 connections.router = None
+
+
+def wait_workers(access: Access, give_up: float, on_steps: Callable[[tuple[ChangeStep, ...]], None] | None) -> None:
+    """Wait until the router knows all workers, except those that are down or paused on purpose.
+
+    Raises: Timeout, at the monotonic time `give_up`; Degraded, if a worker keeps crashing.
+    """
+    while True:
+        processes, spec = access.control.call("status")["processes"], access.spec
+        running = [p["name"] for p in processes if p["kind"] == "replica" and not (p["down_reason"] or p["paused"])]
+        wanted = {name for node in running for name in spec.worker_names(node)}
+        router = access.ask_status(["router"]).get("router") if wanted else None
+        registered = {worker["pid"] for worker in (router or {}).get("workers", ())}
+        missing = [p for p in processes if p["name"] in wanted and p["pid"] not in registered and not p["paused"]]
+        if not missing:
+            return
+        _check_crashing(spec, missing)
+        step = ChangeStep("silent", tuple(p["name"] for p in missing) if router else ("router",))
+        if time.monotonic() >= give_up:
+            see = f"See: {config.command(spec.path)} status"
+            raise Timeout(f"the workers are not ready yet ({text(step)}); the change continues. {see}")
+        if on_steps is not None:
+            on_steps((step,))
+        time.sleep(WORKERS_POLL_S)
 
 
 def _wait_version(access: Access, give_up: float) -> None:

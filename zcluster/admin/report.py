@@ -65,7 +65,7 @@ def describe(
     voters = find_voters(spec, answers)
     nodes = _describe_nodes(spec, processes, answers, leader, voters)
     router = answers.get("router") or {}
-    workers = _describe_workers(processes, router)
+    workers = _describe_workers(spec, processes, router)
     routers = [_process(p) for p in processes.values() if p["kind"] == "router" and p["state"] == "up"]
     report: Map = {
         "format": FORMAT,
@@ -116,10 +116,11 @@ def describe(
     return report
 
 
-def _describe_workers(processes: Mapping[str, Map], router: Map) -> list[Map]:
+def _describe_workers(spec: ClusterSpec, processes: Mapping[str, Map], router: Map) -> list[Map]:
+    staying = {name for node in spec.nodes if node.phase != LEAVING for name in spec.worker_names(node.name)}
     registered = {w["name"] for w in router.get("workers", ())}
     return [
-        {**_process(p), "node": p["node"], "registered": p["name"] in registered}
+        {**_process(p), "node": p["node"], "registered": p["name"] in registered, "draining": p["name"] not in staying}
         for p in processes.values()
         if p["kind"] == "worker" and p["state"] == "up"
     ]
@@ -252,8 +253,7 @@ def _membership(node_spec: NodeSpec, node: Map, voters: Collection[int]) -> Map:
 
 def _registered(report: Map) -> int:
     """Workers that the router knows, but for those that drain."""
-    leaving = {n["name"] for n in report["nodes"] if n["phase"] == LEAVING}
-    return sum(w["registered"] for w in report["workers"] if w["node"] not in leaving)
+    return sum(w["registered"] and not w["draining"] for w in report["workers"])
 
 
 def _process(process: Map) -> Map:

@@ -9,6 +9,7 @@ world may have changed.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 
 from zcluster import config
@@ -40,7 +41,7 @@ def resolve(
     Args:
         leader: the node that leads. Raises: NoQuorum, with the fix.
         answering: nodes that are neither down nor paused.
-        runs: whether a node's replica lives.
+        runs: whether the process with this name is alive.
         choose: for `random`.
         job_runners: the names of the deployed job runners that are alive.
     Raises: InvalidInput, WrongType, NoQuorum (no leader), NotRunning (no such process runs).
@@ -51,6 +52,8 @@ def resolve(
 
     def named(part: str) -> Sequence[str]:
         if part in nodes or part == "router" or any(part in spec.worker_names(node) for node in nodes):
+            return [part]
+        if re.fullmatch(r"n\d+\.w\d+", part) and runs(part):  # a removed worker that is finishing its task
             return [part]
         if part == "all":
             return nodes

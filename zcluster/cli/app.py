@@ -148,7 +148,8 @@ class App:
         from zcluster.errors import Conflict
 
         if cluster.spec.settings.workers == 0:
-            raise Conflict(f"cluster {cluster.name!r} has no workers (--workers 0), so it cannot run {work}")
+            add = f"add some: {self.command} scale --workers 1"
+            raise Conflict(f"cluster {cluster.name!r} has no workers (--workers 0), so it cannot run {work}; {add}")
 
     # -- speaking -----------------------------------------------------------------------------------------------------
     @property

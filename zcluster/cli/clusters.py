@@ -288,7 +288,8 @@ def _wipe(app: App, cluster: Cluster, nodes: tuple[str, ...]) -> None:
 
 
 @verb("scale")
-@click.argument("nodes", type=int, metavar="N")
+@click.argument("nodes", type=int, metavar="[N]", required=False)
+@click.option("-w", "--workers", type=int, metavar="N", help="Workers per node, 0 to 64 (default: unchanged).")
 @click.option(
     "-t",
     "--timeout",
@@ -297,46 +298,51 @@ def _wipe(app: App, cluster: Cluster, nodes: tuple[str, ...]) -> None:
     help="Exit 7 after this time (default 60s, plus the time that running tasks need).",
 )
 @pass_app
-def scale(app: App, nodes: int, timeout: float | None) -> None:
-    """Add or remove nodes until there are N (1 to 9). The cluster stays available.
+def scale(app: App, nodes: int | None, workers: int | None, timeout: float | None) -> None:
+    """Change the number of nodes to N (1 to 9), the workers per node, or both. The cluster stays available.
 
-    New nodes vote once they have caught up. The nodes with the highest numbers are removed: their workers finish their
-    running tasks, and then their data is deleted. A task that takes longer than 30 s is rerun on another worker, unless
-    it must not run twice; such a task may take as long as it needs. If you interrupt the command, the change continues;
-    to undo it, scale back.
+    New nodes vote once they have caught up. The nodes and workers with the highest numbers are removed: the workers
+    finish their running tasks, and then a node's data is deleted. A task that takes longer than 30 s is rerun on
+    another worker, unless it must not run twice; such a task may take as long as it needs. If you interrupt the
+    command, the change continues; to undo it, scale back. The new counts also hold after `down` and `up`.
     """
+    if nodes is None and workers is None:
+        raise click.UsageError("give a number of nodes, --workers N, or both")
     cluster = app.running_cluster()
+    from zcluster.admin.directory import scale_arguments
     from zcluster.status import text
 
-    before, began = list(cluster.nodes), time.monotonic()
+    nodes_before, workers_before, began = len(cluster.nodes), cluster.spec.settings.workers, time.monotonic()
+    changes = [] if nodes is None else [f"{nodes_before} → {plural(nodes, 'node')}"]
+    changes += [] if workers is None else [f"{workers_before} → {plural(workers, 'worker')} per node"]
+    change = ", ".join(changes)
     told: set[str] = set()
 
     def tell(steps: tuple[ChangeStep, ...]) -> None:
-        app.transient(f"   {len(before)} → {nodes} nodes: {'; '.join(map(text, steps))} …")
+        app.transient(f"   {change}: {'; '.join(map(text, steps))} …")
         tasks = {text(step) for step in steps if step.code in ("finishing_task", "finishing_once")} - told
         if tasks and not app.animates():  # that may take long
             told.update(tasks)
             app.say(f"waiting: {'; '.join(sorted(tasks))}")
 
-    app.transient(f"   {len(before)} → {nodes} nodes …")
+    app.transient(f"   {change} …")
     try:
-        done = cluster.scale(nodes, timeout=timeout, on_steps=tell)
+        done = cluster.scale(nodes, workers=workers, timeout=timeout, on_steps=tell)
     except KeyboardInterrupt:
         app.clear_transient()
-        app.say(
-            f"interrupted; the change continues: {app.command} status. To undo it: {app.command} scale {len(before)}"
-        )
+        undo = scale_arguments(None if nodes is None else nodes_before, None if workers is None else workers_before)
+        app.say(f"interrupted; the change continues: {app.command} status. To undo it: {app.command} scale {undo}")
         raise
     seconds = time.monotonic() - began
-    now = done["nodes"]
-    count = plural(len(now), "node")
-    if not done["changed"]:
-        app.clear_transient()
-        app.say(f"Already at {count}: {' '.join(now)}")
-    else:
-        app.step(f"{len(before)} → {count}", " ".join(now), seconds)
+    names = " ".join(done["nodes"])
+    if done["changed"]:
+        app.step(change, names if workers is None else f"{workers * len(done['nodes'])} in total on {names}", seconds)
         for name in done["absent"]:
             app.say(f"{name} is down; it joins when it is started: {app.command} start {name}")
+    else:
+        app.clear_transient()
+        each = "" if workers is None else f" with {plural(workers, 'worker')} per node"
+        app.say(f"Already at {plural(len(done['nodes']), 'node')}{each}: {names}")
     app.emit({"cluster": cluster.name, **done, "seconds": round(seconds, 3)})
 
 

@@ -40,7 +40,7 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "start": Place("clusters", "start", "Start nodes that are down"),
         "restart": Place("clusters", "restart", "Restart nodes one at a time"),
         "transfer": Place("clusters", "transfer", "Transfer the leadership to another node"),
-        "scale": Place("clusters", "scale", "Add or remove nodes (1 to 9 in total)"),
+        "scale": Place("clusters", "scale", "Add or remove nodes or workers"),
         "ls": Place("clusters", "list_clusters", "List all clusters"),
         "wait": Place("clusters", "wait", "Wait for a leader, a node, or a healthy cluster"),
     },

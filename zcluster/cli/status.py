@@ -220,14 +220,17 @@ def footer(status: Map, command: str) -> list[str]:
         return _advice(status, command)
     lines = []
     workers = status["workers"]
-    registered = sum(worker.get("registered", True) for worker in workers)
+    draining = [worker["name"] for worker in workers if worker.get("draining")]
+    registered = sum(worker.get("registered", True) for worker in workers if worker["name"] not in draining)
     if status["routers"]:
         figures = [
-            plural(registered, "worker"),
+            plural(registered, "worker") + (f" ({' '.join(draining)} draining)" if draining else ""),
             f"{status['queued']:,} queued",
             f"{status.get('tasks_per_s', 0):,.0f} tasks/s",
         ]
         lines.append("Router: " + " · ".join(figures))
+        if status["queued"] and status.get("workers_expected") == 0:
+            lines.append(f"Workers: none, so the queued tasks wait; add some: {command} scale --workers 1")
     else:
         lines.append("Router: ✗ restarting")
     lines += _job_summary(status)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
-from zcluster.config import ClusterSpec, Settings, load_spec
+from zcluster.config import ClusterSpec, Settings, command, load_spec
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, NotSupported, WrongType
 from zcluster.jobs import definition, options, rate
 from zcluster.jobs.definition import Function, JobSpec, required_spec
@@ -282,7 +282,8 @@ class JobRunner:
 def require_workers(spec: ClusterSpec) -> None:
     """Raises: Conflict, if the cluster has no workers. Jobs that were claimed there would never start."""
     if not load_spec(spec.path).settings.workers:
-        raise Conflict(f"cluster {spec.name!r} has no workers, so it cannot run jobs; start it with workers")
+        add = f"add some: {command(spec.path)} scale --workers 1"
+        raise Conflict(f"cluster {spec.name!r} has no workers, so it cannot run jobs; {add}")
 
 
 def _deployed(spec: JobSpec, queue_name: str) -> Deployed:

@@ -14,7 +14,7 @@ that a child owes nothing to its parent.
 
     main         one loop over pidfds, the control socket and timers; what each request does; the logs
     requests     the supervisor's end of the control socket
-    reconcile    makes as many nodes as there are to be, step by step, and tells those who asked
+    reconcile    brings the nodes and workers to the desired counts, step by step, and reports to the waiting clients
     deploy       replaces a job runner once its successor has imported the new code
     children     the processes: started, adopted, stopped, collected; what the user wants of them
     plan         pure: the next steps from the nodes that there are to those that there are to be

@@ -171,10 +171,15 @@ class Fleet:
     def add_node(self, node: str) -> None:
         """Slots for its processes, which are started as soon as they may be."""
         self._add(Child(node, "replica", node))
-        for name in self.spec.worker_names(node):
-            self._add(Child(name, "worker", node))
-        in_order = sorted(self.children.items(), key=lambda item: STARTED_FIRST.index(item[1].kind))
-        self.children = dict(in_order)
+        self.fit_workers()
+
+    def fit_workers(self) -> None:
+        """Give each node the worker slots that the settings ask for. A surplus slot stays until its process exits."""
+        for node in [child.name for child in self.children.values() if child.kind == "replica"]:
+            for name in self.spec.worker_names(node):
+                self.children.setdefault(name, Child(name, "worker", node))
+        kept = [child for child in self.children.values() if child.process is not None or not self.is_surplus(child)]
+        self.children = {child.name: child for child in sorted(kept, key=lambda c: STARTED_FIRST.index(c.kind))}
 
     def remove_node(self, node: str) -> None:
         """The slots of a node without processes; `adopt`ed and started ones have ended."""
@@ -214,6 +219,13 @@ class Fleet:
     def job_runners(self) -> list[Child]:
         return [c for c in self.children.values() if c.kind == JOBS]
 
+    def workers(self) -> list[Child]:
+        return [c for c in self.children.values() if c.kind == "worker"]
+
+    def is_surplus(self, child: Child) -> bool:
+        """Whether this is a worker that the settings no longer have."""
+        return child.kind == "worker" and int(child.name.rpartition(".w")[2]) > self.spec.settings.workers
+
     def resolve(self, targets: Iterable[str]) -> list[Child]:
         """The children that names stand for: a node's name for all of the node. Raises: InvalidInput."""
         found: dict[str, Child] = {}
@@ -230,7 +242,7 @@ class Fleet:
         return child.failure is None and self._is_desired(child)
 
     def _is_desired(self, child: Child) -> bool:
-        if self.closing:
+        if self.closing or self.is_surplus(child):
             return False
         if child.kind == JOBS:
             return child.deployment in self.deployments
@@ -318,10 +330,13 @@ class Fleet:
             found = Process.adopt(identity)
             if found is not None and identity.kind == JOBS:  # even if it is not deployed, it may be finishing jobs
                 self.children.setdefault(name, Child(name, JOBS, None))
+            node = name.partition(".")[0]
+            if found is not None and identity.kind == "worker" and node in self.children:  # a surplus one may drain
+                self.children.setdefault(name, Child(name, "worker", node))
             child = self.children.get(name)
             if found is None:
                 run_files.remove_run_file(self.spec.path, name)
-            elif child is None:  # a worker that the settings no longer have
+            elif child is None:  # a process of a node that the cluster no longer has
                 found.signal(signal.SIGKILL)
                 found.close()
                 run_files.remove_run_file(self.spec.path, name)
@@ -367,6 +382,8 @@ class Fleet:
         child.exit_ms = time.time_ns() // MS
         if child.kind == JOBS:
             self._collect_job_runner(child)
+        elif self.is_surplus(child):
+            del self.children[child.name]
         if child.asked_to_die or asks_again(child.kind, code):
             delay = 0
         elif child.report is not None and child.report.error:

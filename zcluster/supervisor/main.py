@@ -376,6 +376,7 @@ class RequestHandlers:
             "job_runners": [fleet.describe_job_runner(child) for child in fleet.job_runners()],
             "deployments_ignored": fleet.deployments_ignored,
             "change": self.reconciler.describe(),
+            "workers_per_node": fleet.spec.settings.workers,
         }
         self.requests.reply(client, body)
 
@@ -515,8 +516,10 @@ class RequestHandlers:
         why = _why_missing(children)
         self.requests.wait_until(client, timeout_s + 5, "restart", lambda: gone() and running(), why)
 
-    def scale(self, client: bytes, nodes: int, timeout_s: float | None = None) -> None:
-        self.reconciler.scale(client, nodes, timeout_s)
+    def scale(
+        self, client: bytes, nodes: int | None = None, timeout_s: float | None = None, workers: int | None = None
+    ) -> None:
+        self.reconciler.scale(client, nodes, timeout_s, workers)
 
     def wipe(self, client: bytes, node: str, timeout_s: float = 60) -> None:
         self.reconciler.wipe(client, node, timeout_s)

@@ -13,7 +13,8 @@ Those who asked (`PendingChange`) are told how far it is, and when they have wai
       |                                                 |
       +--too long, or no leader: nothing changed     +--too long: it goes on without them, and they are told so
 
-The workers of a node that goes for good take nothing new and finish what they run (`drain`):
+A change of the workers alone needs no majority, and is written down at once. Workers that go for good, with their node
+or because the settings have fewer, take nothing new and finish what they run (`drain`):
 
     FINISH --> no task runs any more: it ends by itself, within the time that a `stop` gives
           `--> DRAIN_NS later, a task still runs --may run again--> stopped as by `stop`; it is run elsewhere
@@ -22,6 +23,7 @@ The workers of a node that goes for good take nothing new and finish what they r
 
 from __future__ import annotations
 
+import itertools
 import signal
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -34,6 +36,7 @@ from zcluster import config, wire
 from zcluster.config import LEAVING, ClusterSpec, NodeSpec, save_spec
 from zcluster.consensus.api import ConfigChange
 from zcluster.errors import Conflict, Degraded, Error, NoQuorum, StorageError, Timeout
+from zcluster.formatting import plural
 from zcluster.node.requests import SHOW, decode_configuration, encode_change
 from zcluster.status import ChangeStep, details, text
 from zcluster.supervisor import plan as membership
@@ -44,7 +47,7 @@ from zcluster.system import ports, run_files
 from zcluster.system.ask import Connections
 from zcluster.system.control import CHANGE_S
 from zcluster.tasks.protocol import NO_RERUN
-from zcluster.tasks.running import FINISH, flags_of_running
+from zcluster.tasks.running import FINISH, flags_of_running, signal_runner
 from zcluster.types import MS, NEVER, SECOND, Configuration, Index, ReplicaId, Term
 
 ANSWER_NS: Final = 3 * SECOND
@@ -85,6 +88,9 @@ class Reconciler:
         self._note = note
         self._use = use
         self._pending = PendingChanges(requests, note)
+        self._pending_workers = PendingChanges(requests, note)  # changes of the workers alone
+        self._worker_waits: list[ChangeStep] = []
+        self._workers_at = 0  # when the surplus workers are checked next
         self._links: Connections | None = None
         self._configuration: Configuration | None = None
         self._asked: Asked | None = None
@@ -97,22 +103,34 @@ class Reconciler:
         self._woken_at = 0
 
     # -- being asked --------------------------------------------------------------------------------------------------
-    def scale(self, client: bytes, nodes: int, timeout_s: float | None) -> None:
-        """`timeout_s`: see `CHANGE_S`. Raises: InvalidInput, Conflict."""
-        config.make_settings(nodes=nodes)
+    def scale(self, client: bytes, nodes: int | None, timeout_s: float | None, workers: int | None = None) -> None:
+        """Change the nodes, the workers per node, or both; None keeps a count. `timeout_s`: see `CHANGE_S`.
+
+        Raises: InvalidInput, Conflict, StorageError.
+        """
+        counts = {name: count for name, count in (("nodes", nodes), ("workers", workers)) if count is not None}
+        config.make_settings(**counts)
         spec = self.fleet.spec
-        config.check_accept_quorum(msgspec.structs.replace(spec.settings, nodes=nodes))
-        what = f"scale to {nodes}"
+        config.check_accept_quorum(msgspec.structs.replace(spec.settings, **counts))
+        what = _scale_text(nodes, workers)
         self._refuse_another(what)  # first: one that has not begun counts, and one whose asker has gone never begins
-        if not self._pending and membership.is_settled(spec) and spec.settings.nodes == nodes:
-            self.requests.reply(client, self._outcome(changed=False))
-            return
 
         def begin() -> None:
-            settings = msgspec.structs.replace(self.fleet.spec.settings, nodes=nodes)
+            settings = msgspec.structs.replace(self.fleet.spec.settings, **counts)
             self._save(msgspec.structs.replace(self.fleet.spec, settings=settings))
+            self.fleet.fit_workers()
 
-        self._wait_for(client, what, begin, self._is_complete, timeout_s)
+        def done() -> bool:
+            return self._is_complete() and (workers is None or self._workers_are_settled())
+
+        if nodes is not None and (self._pending or not membership.is_settled(spec) or spec.settings.nodes != nodes):
+            self._wait_for(client, what, begin, done, timeout_s)
+        elif workers is not None and (workers != spec.settings.workers or not self._workers_are_settled()):
+            begin()
+            self._pending_workers.append(PendingChange(client, what, None, self._workers_are_settled, timeout_s))
+            self._note("change_asked", what=what)
+        else:
+            self.requests.reply(client, self._outcome(changed=False))
 
     def wipe(self, client: bytes, node: str, timeout_s: float) -> None:
         """Empty the disk of a node that is down; it gets another id. Raises: InvalidInput, Conflict, NoQuorum."""
@@ -155,15 +173,18 @@ class Reconciler:
         """`absent`: nodes that are kept down, and join when they are started."""
         nodes = self.fleet.spec.nodes
         absent = [n.name for n in nodes if n.phase != config.MEMBER]
-        return {"nodes": [n.name for n in nodes], "changed": changed, "absent": absent}
+        workers = self.fleet.spec.settings.workers
+        return {"nodes": [n.name for n in nodes], "workers": workers, "changed": changed, "absent": absent}
 
     def _refuse_another(self, what: str) -> None:
         """Raise Conflict if a client is waiting for another change. A change without a waiting client is superseded."""
         self._tell()
-        for pending in self._pending:
+        self._pending_workers.tell(self._worker_waits)
+        for pending in (*self._pending, *self._pending_workers):
             if pending.what != what:
+                waits = self.describe_waits() if self._pending else "; ".join(map(text, self._worker_waits))
                 raise Conflict(
-                    f"another change is running: {pending.what} ({self.describe_waits()}); try again when it is done, "
+                    f"another change is running: {pending.what} ({waits}); try again when it is done, "
                     f"see: {config.command(self.fleet.spec.path)} status"
                 )
 
@@ -214,7 +235,8 @@ class Reconciler:
             for name, size_bytes in self._fetching.items()
             if size_bytes
         ]
-        return [self.problem] if self.problem else [*self.waits, *fetching] or [ChangeStep("beginning")]
+        workers = [step for step in self._worker_waits if step not in self.waits]
+        return [self.problem] if self.problem else [*self.waits, *fetching, *workers] or [ChangeStep("beginning")]
 
     def describe_waits(self) -> str:
         return "; ".join(map(text, self.steps))
@@ -229,7 +251,7 @@ class Reconciler:
 
     def next_deadline(self) -> int:
         """Monotonic ns."""
-        moments = [p.deadline for p in self._pending]
+        moments = [self._workers_at, *(p.deadline for p in self._pending)]
         moments.append(self._next_at if self._asked is None else self._asked.deadline)
         if self._links is not None:
             moments.append(int(self._links.next_greeting * SECOND))
@@ -237,6 +259,38 @@ class Reconciler:
 
     def turn(self, now: int) -> None:
         """Take in what has come and do what can be done; never waits."""
+        self._advance_nodes(now)
+        self._advance_workers(now)
+
+    def _advance_workers(self, now: int) -> None:
+        """Drain the surplus workers, and answer the clients that wait for a change of the workers alone."""
+        fleet, pending = self.fleet, self._pending_workers
+        if fleet.closing:
+            pending.close()
+        surplus = [] if fleet.closing else [worker for worker in fleet.workers() if fleet.is_surplus(worker)]
+        tasks = drain(fleet, surplus, now)
+        if tasks:
+            pending.grant_time(now)
+            self._pending.grant_time(now)
+        self._worker_waits = tasks or [ChangeStep("ending", (worker.name,)) for worker in surplus]
+        if pending:
+            pending.answer_done(now, lambda: self._outcome(changed=True))
+            pending.expire(now, None, "; ".join(map(text, self._worker_waits)) or "workers are restarting", fleet.spec)
+            pending.tell(self._worker_waits)
+        self._workers_at = now + AGAIN_SLOWLY_NS if surplus or pending else NEVER
+
+    def _workers_are_settled(self) -> bool:
+        """Whether no worker is surplus or about to exit.
+
+        A draining worker that is wanted again is restarted after its task. Until then it counts as a busy worker.
+        """
+        return not any(
+            self.fleet.is_surplus(worker) or (worker.asked_to_die and _running_flags(self.fleet, worker) is None)
+            for worker in self.fleet.workers()
+            if worker.process is not None
+        )
+
+    def _advance_nodes(self, now: int) -> None:
         if self._next_at == NEVER and self._links is None:
             return
         if self.fleet.closing:
@@ -442,11 +496,29 @@ class Reconciler:
 
     def _save(self, spec: ClusterSpec) -> None:
         """Raises: StorageError."""
+        numbers = {worker.name: self.fleet.spec.worker_number(worker.name) for worker in self.fleet.workers()}
+        spec = with_worker_numbers(spec, numbers)
         try:
             save_spec(spec)
         except OSError as error:
             raise StorageError(f"cannot write {spec.path / 'cluster.json'}: {error.strerror or error}") from None
         self._use(spec)
+
+
+def _scale_text(nodes: int | None, workers: int | None) -> str:
+    if workers is None:
+        return f"scale to {nodes}"
+    return f"scale to {'' if nodes is None else plural(nodes, 'node') + ' and '}{plural(workers, 'worker')} per node"
+
+
+def with_worker_numbers(spec: ClusterSpec, taken: dict[str, int]) -> ClusterSpec:
+    """Number the workers: the existing ones keep their numbers in `taken`, and new ones get the lowest free numbers."""
+    free = (number for number in itertools.count() if number not in taken.values())
+    names = [name for node in spec.nodes for name in spec.worker_names(node.name)]
+    numbers = taken | {name: next(free) for name in names if name not in taken}
+    regular = msgspec.structs.replace(spec, worker_numbers={})
+    exceptions = {name: number for name, number in numbers.items() if number != regular.worker_number(name)}
+    return msgspec.structs.replace(spec, worker_numbers=exceptions)
 
 
 def _told(whom: str, answer: list[Any]) -> ChangeStep:
@@ -471,7 +543,7 @@ def _too_few(spec: ClusterSpec, node: str, command: str) -> str:
 
 # -- those who asked --------------------------------------------------------------------------------------------------
 class PendingChange:
-    """A membership change that a client has requested and is waiting for.
+    """A change of the nodes or workers that a client has requested and is waiting for.
 
     Args:
         begin: records the desired state; called once a majority has answered, then None.
@@ -485,14 +557,14 @@ class PendingChange:
         self,
         client: bytes,
         what: str,
-        begin: Callable[[], None],
+        begin: Callable[[], None] | None,
         done: Callable[[], bool],
         timeout_s: float | None,
     ) -> None:
         self.client = client
         self.what = what
         self.asked_at = time.monotonic_ns()
-        self.begin: Callable[[], None] | None = begin
+        self.begin = begin
         self.done = done
         self.patient = timeout_s is None
         self.deadline = self.asked_at + int((CHANGE_S if timeout_s is None else timeout_s) * SECOND)
@@ -600,12 +672,18 @@ def drain(fleet: Fleet, workers: Iterable[Child], now: int) -> list[ChangeStep]:
         assert worker.process is not None
         if not worker.asked_to_die:
             fleet.ask_to_stop(worker, None, FINISH)
+            signal_runner(fleet.spec.path / "run", worker.name, worker.process.pid, signal.SIGCONT)  # if it is paused
             worker.drained_at = now + DRAIN_NS
             continue
-        flags = flags_of_running(fleet.spec.path / "run", worker.name, worker.process.pid)
+        flags = _running_flags(fleet, worker)
         once = flags is not None and bool(flags & NO_RERUN)
         if flags is not None:
             waits.append(ChangeStep("finishing_once" if once else "finishing_task", (worker.name,)))
         if worker.kill_at is None and not once and (flags is None or now >= worker.drained_at):
             fleet.ask_to_stop(worker, now + STOP_NS)
     return waits
+
+
+def _running_flags(fleet: Fleet, worker: Child) -> int | None:
+    assert worker.process is not None
+    return flags_of_running(fleet.spec.path / "run", worker.name, worker.process.pid)

@@ -193,3 +193,30 @@ def test_scale_waits_as_long_as_a_joining_node_fetches_stream_segments(world: Wo
         assert second >= 3 * limit_s or world.requests.answers == {}
     with pytest.raises(Timeout, match="n4 is fetching stream segments, 5,000 MB to go"):
         raise world.requests.answers[b"a"]
+
+
+def worker_numbers(world: World) -> dict[str, int]:
+    spec = load_spec(world.fleet.spec.directory)
+    return {worker.name: spec.worker_number(worker.name) for worker in world.fleet.workers()}
+
+
+def test_workers_scale_without_a_leader_and_keep_their_numbers(world: World) -> None:
+    world.leads = False
+    assert world.ask(world.reconciler.scale, None, None, 1)["workers"] == 1
+    assert worker_numbers(world) == {"n1.w1": 0, "n2.w1": 1, "n3.w1": 2}
+    world.ask(world.reconciler.scale, 3, None, 2)
+    assert worker_numbers(world) == {"n1.w1": 0, "n2.w1": 1, "n3.w1": 2, "n1.w2": 3, "n2.w2": 4, "n3.w2": 5}
+    world.ask(world.reconciler.scale, None, None, 1)
+    assert worker_numbers(world) == {"n1.w1": 0, "n2.w1": 1, "n3.w1": 2}
+
+
+def test_nodes_and_workers_are_written_together(world: World) -> None:
+    world.leads = False
+    world.reconciler.scale(b"a", 4, None, 2)
+    world.reconciler.turn(time.monotonic_ns())
+    assert load_spec(world.fleet.spec.directory).settings.workers == 0
+    with pytest.raises(Conflict, match="another change is running: scale to 4 nodes and 2 workers per node"):
+        world.reconciler.scale(b"b", None, None, 1)
+    world.leads = True
+    world.run(lambda: "n4" in world.fleet.children)
+    assert sorted(worker_numbers(world).values()) == list(range(8))

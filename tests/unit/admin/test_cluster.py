@@ -14,7 +14,7 @@ from zcluster.admin.cluster import Cluster, ProcessHandle
 from zcluster.admin.faults import Seen
 from zcluster.admin.operations import check_hopeless
 from zcluster.config import LEAVING, MEMBER, make_settings, save_spec
-from zcluster.errors import Degraded, InvalidInput, NoQuorum
+from zcluster.errors import Degraded, InvalidInput, NoQuorum, NotSupported
 from zcluster.supervisor.plan import Drop, Enter, after
 from zcluster.system import process as system
 
@@ -47,6 +47,7 @@ def leaves(cluster: Cluster, node: str) -> None:
 def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "wait", lambda *_, **__: None)
     monkeypatch.setattr("zcluster.admin.cluster.look", lambda *_, **__: {"quorum": False})
+    monkeypatch.setattr(dead.control, "take_over_from_older_release", lambda field: None)
     up = {name: Seen("up", 1, 1) for name in dead.nodes}
     monkeypatch.setattr(Cluster, "replicas", lambda _: up)
     still = dead.still_answering()
@@ -57,6 +58,12 @@ def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest
     leaves(dead, "n3")
     assert (still(), dead.restart()) == (["n1", "n2"], ["n1", "n2"])
     assert dead.restart("n3") == ["n3"], "the supervisor says what is wrong with that"
+
+
+def test_older_supervisor_cannot_scale_workers(dead: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dead.control, "call", lambda verb, **_: {"status": {"job_runners": []}}[verb])
+    with pytest.raises(NotSupported, match=r"an older zcluster.*then try again: .* restart$"):
+        dead.scale(workers=2)
 
 
 def test_heal_while_node_is_removed(dead: Cluster) -> None:

@@ -215,8 +215,10 @@ def test_running_cluster_is_compared_by_what_was_given() -> None:
     assert directory.differences(settings, {"nodes": 5}) == {}
     assert directory.differences(settings, {"workers": 2}) == {"workers": (1, 2)}
     spec = directory.create("one", settings)
-    with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; stop it first"):
+    with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; to change that: .* scale --workers 2$"):
         directory.refuse_differences(spec, {"workers": (1, 2)}, running=True)
+    with pytest.raises(Conflict, match=r"is running.*workers is 1, not 2; stop it first"):
+        directory.refuse_differences(spec, {"workers": (1, 2), "durability": ("fsync", "none")}, running=True)
 
 
 def test_private_directories_are_never_in_shared_memory(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -231,12 +231,13 @@ class FakeCluster:
     def start(self, selector: str) -> list[str]:
         return self._record("start", selector)
 
-    def scale(self, nodes: int, *, timeout: float, on_steps: OnSteps) -> dict[str, Any]:
-        self.calls.append(("scale", nodes, timeout))
+    def scale(self, nodes: int | None, *, workers: int | None, timeout: float, on_steps: OnSteps) -> dict[str, Any]:
+        self.calls.append(("scale", nodes, workers, timeout))
+        nodes = nodes or len(self.nodes)
         on_steps((ChangeStep("adding", ("n4",)),))
         return {
             "nodes": [f"n{i + 1}" for i in range(nodes)],
-            "changed": nodes != len(self.nodes),
+            "changed": nodes != len(self.nodes) or workers not in (None, self.spec.settings.workers),
             "absent": self.absent,
         }
 

@@ -437,11 +437,20 @@ def test_advice_names_cluster_if_needed(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_scale_output(run: Run, cluster: FakeCluster) -> None:
     done = run("scale", "5", "-t", "90s")
-    assert cluster.calls == [("scale", 5, 90.0)]
+    assert cluster.calls == [("scale", 5, None, 90.0)]
     assert done.stderr.startswith(" ✓ 3 → 5 nodes              n1 n2 n3 n4 n5")
     assert run("scale", "3").stderr == "Already at 3 nodes: n1 n2 n3\n"
     found = json.loads(run("scale", "1", "--json").stdout)
     assert (found["nodes"], found["changed"], found["absent"]) == (["n1"], True, [])
+
+
+def test_scale_workers_output(run: Run, cluster: FakeCluster) -> None:
+    assert "1 → 4 workers per node   12 in total on n1 n2 n3" in run("scale", "--workers", "4").stderr
+    assert "3 → 2 nodes, 1 → 0 workers per node" in run("scale", "2", "-w", "0").stderr
+    assert cluster.calls == [("scale", None, 4, None), ("scale", 2, 0, None)]
+    assert run("scale", "-w", "1").stderr == "Already at 3 nodes with 1 worker per node: n1 n2 n3\n"
+    nothing = run("scale")
+    assert nothing.exit_code == 2 and "give a number of nodes, --workers N, or both" in nothing.stderr
 
 
 def test_scale_names_absent_nodes(run: Run, cluster: FakeCluster) -> None:
@@ -451,7 +460,7 @@ def test_scale_names_absent_nodes(run: Run, cluster: FakeCluster) -> None:
 
 
 def test_scale_reports_running_tasks_once(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    def waits(nodes: int, *, timeout: float | None, on_steps: OnSteps) -> dict[str, Any]:
+    def waits(nodes: int, *, workers: None, timeout: float | None, on_steps: OnSteps) -> dict[str, Any]:
         assert timeout is None, "no limit of the user's: as long as the task takes"
         ends, task = ChangeStep("ending", ("n3",)), ChangeStep("finishing_task", ("n3.w1",))
         for steps in ((ends,), (ends, task), (ends,), (ends, task)):
@@ -470,6 +479,7 @@ def test_interrupted_scale_names_undo(run: Run, cluster: FakeCluster, monkeypatc
     done = run("scale", "5")
     assert done.exit_code == 130
     assert "the change continues: zcluster status. To undo it: zcluster scale 3" in done.stderr
+    assert "To undo it: zcluster scale --workers 1\n" in run("scale", "-w", "0").stderr
 
 
 def test_start_wipe(run: Run, cluster: FakeCluster) -> None:

@@ -65,7 +65,7 @@ def test_help_without_verb(run: Run) -> None:
     [
         (("scale", "-1"), "error: a number here cannot be negative: -1\nSee: zcluster scale --help"),
         (("slow", "n1", "-5ms"), "error: a number here cannot be negative: -5ms\nSee: zcluster slow --help"),
-        (("scale", "x"), "error: Invalid value for 'N': 'x' is not a whole number\nSee: zcluster scale --help"),
+        (("scale", "x"), "error: Invalid value for '[N]': 'x' is not a whole number\nSee: zcluster scale --help"),
         (
             ("logs", "-n", "x"),
             "error: Invalid value for '-n' / '--lines': 'x' is not a whole number\nSee: zcluster logs --help",

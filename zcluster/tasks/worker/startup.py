@@ -35,11 +35,11 @@ def _number_of(worker: str) -> int:
     node, _, index = worker.partition(".w")
     if not (node[1:].isdigit() and index.isdigit()):
         return 0
-    if node == "n1":
-        return int(index) - 1
+    if worker == "n1.w1":
+        return 0
     from zcluster.config import load_spec
 
-    return (int(node[1:]) - 1) * load_spec(directory).settings.workers + int(index) - 1
+    return load_spec(directory).worker_number(worker)
 
 
 def run_as_worker_process(loop: Callable[[], None], startup: Startup, worker: str, cluster: str) -> int:
