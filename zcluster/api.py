@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from zcluster.coordination.services import Registration, Services
     from zcluster.jobs.aio import AsyncJobs
     from zcluster.jobs.client import Jobs
+    from zcluster.mapreduce.result import MapReduceResult
     from zcluster.streams.aio import AsyncStream
     from zcluster.streams.backend import StreamBackend
     from zcluster.streams.blocking import Stream
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+K = TypeVar("K")
 F = TypeVar("F", bound=Future[Any])
 
 DIRECTORY_VARIABLE = "ZCLUSTER_DIRECTORY"
@@ -203,6 +205,38 @@ class Client:
         return self.pool.map(
             function, *iterables, timeout=timeout, chunksize=chunksize, buffersize=buffersize, progress=progress
         )
+
+    def map_reduce(
+        self,
+        mapper: Callable[[Any], Iterable[tuple[K, Any]]],
+        reducer: Callable[[K, Any], T],
+        inputs: Iterable[Any],
+        *,
+        combine: Callable[[K, Any], Any] | None = None,
+        partitions: int | None = None,
+        output: str | os.PathLike[str] | None = None,
+        scratch: str | os.PathLike[str] | None = None,
+        progress: bool = False,
+    ) -> MapReduceResult[K, T]:
+        """Map the inputs to pairs, group the values by key, and reduce each group. See docs/map-reduce.md.
+
+        The call waits for the whole job. Its result iterates over (key, reduced value), in no particular order.
+
+        Args:
+            mapper: takes an item, and yields (key, value) pairs.
+            reducer: takes a key and the sequence of its values in the order of the inputs, and returns a value.
+            inputs: any iterable, or `zcluster.lines(...)`, which the workers read themselves.
+            combine: like `reducer`, but replaces some of a key's values by one before the shuffle, any number of times.
+            partitions: the number of reduce tasks and of part files. By default at least two for each worker.
+            output: a new directory for the results as text, which appears when it is complete.
+            scratch: a directory for temporary files that all workers see. By default the system's.
+            progress: show a progress bar in a terminal or a notebook.
+        Raises: the first exception of a function, with a note that names the item or key; Conflict (`output` exists),
+            StorageError, WrongType, InvalidInput, Unpicklable, WorkerDied.
+        """
+        from zcluster.mapreduce.client import map_reduce
+
+        return map_reduce(self.pool, mapper, reducer, inputs, combine, partitions, output, scratch, progress)
 
     @overload
     def options(self, **options: Unpack[TaskOptions]) -> Client: ...

@@ -20,6 +20,7 @@ from zcluster.cli.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.main import verb
 from zcluster.cli.signals import on_termination
 from zcluster.formatting import size_text
+from zcluster.system.mounts import IN_MEMORY, file_system
 
 if TYPE_CHECKING:
     from zcluster.config import Settings
@@ -128,7 +129,7 @@ def check_home() -> Finding:
     if not base.is_dir() or not os.access(base, os.W_OK | os.X_OK):
         return Finding("home", FAIL, f"{path} is not writable; set ZCLUSTER_HOME to a directory that you own")
     kind = file_system(base)
-    if kind in ("tmpfs", "ramfs"):
+    if kind in IN_MEMORY:
         return Finding(
             "home", WARN, f"{path} is in memory ({kind}): nothing there survives a reboot; set ZCLUSTER_HOME"
         )
@@ -139,19 +140,6 @@ def check_home() -> Finding:
             f"{path} is on a network file system ({kind}): locks and syncs may be unreliable; set ZCLUSTER_HOME",
         )
     return Finding("home", OK, f"{path} ({kind or 'unknown file system'})")
-
-
-def file_system(path: Path) -> str:
-    """Type of the file system that holds `path`; empty when unknown."""
-    import psutil
-
-    place = path.resolve()
-    best, kind = Path("/"), ""
-    for mount in psutil.disk_partitions(all=True):  # the later one of two on the same directory hides the first
-        where = Path(mount.mountpoint)
-        if place.is_relative_to(where) and where.is_relative_to(best):
-            best, kind = where, mount.fstype
-    return kind
 
 
 def check_settings() -> Finding:

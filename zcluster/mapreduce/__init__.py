@@ -1,1 +1,35 @@
-"""Map, shuffle, reduce: client code on the public task calls."""
+"""Map, shuffle and reduce, as client code on the public task calls. See docs/map-reduce.md.
+
+    inputs --splits--> map tasks --sorted spill files--> reduce tasks --result and part files--> program
+                                    scratch directory      one for each partition
+
+One engine runs two kinds of job: the Python functions of `client.map_reduce`, and the commands of Hadoop Streaming.
+The engine, from the top:
+
+    driver     `Run`: submits the tasks of a job, keeps one outcome of each, and cancels the rest after a failure
+    output     the output directory, which appears in one rename
+    scratch    directories that are removed however the program ends
+    job        `Job`, the two steps that a kind of job supplies, and `Task`, what the engine offers to them
+    shuffle    spill files, and their merge in bounded memory
+    files      files of blocks, and errors that say what to do about a full disk
+    codec      pickling records whose classes other processes cannot import
+
+Python jobs:
+
+    client     `map_reduce`
+    result     what it returns
+    batches    splits of an arbitrary iterable, sized by measured time
+    lines      splits of text files
+    functions  the job that calls the mapper, the combiner and the reducer
+    groups     the values of one key, in memory or on disk
+    keys       one byte string for all keys that are equal
+    text       the format of part files
+
+Guarantees:
+  * Every attempt of a task writes files with new names, and returns those names. The driver uses only the names that
+    the task's future gives it, so the files of a killed or repeated attempt are never read.
+  * Sorting and merging are stable, and spill files are merged in the order of the input. So the values of a key arrive
+    in that order, whichever tasks ran first.
+  * All buffers are bounded in bytes. Only a single item, key or value must fit in memory.
+  * Tasks create files but never the scratch directory. Once that is removed, a task that still runs leaves nothing.
+"""

@@ -9,6 +9,7 @@
     cleanup      ending a cluster without its supervisor
     fence        keeps tests from the developer's own clusters
     inputs       users' files and pipes, read within limits
+    mounts       the kind of file system that a path is on
 
 Used by those that keep processes running (`supervisor`) and by those that act on a cluster (`admin`), both from above.
 Not here: what any process is for.

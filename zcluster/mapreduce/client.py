@@ -1,0 +1,85 @@
+"""`client.map_reduce`: check the arguments, choose splits and partitions, and run the job."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Iterable
+from typing import Any, Final
+
+from zcluster.errors import InvalidInput, WrongType
+from zcluster.mapreduce.batches import Batches, short_repr
+from zcluster.mapreduce.driver import SPLITS_PER_WORKER, Run, Where, split_size
+from zcluster.mapreduce.functions import FunctionJob, Mapper, Reduced, Reducer
+from zcluster.mapreduce.lines import Lines
+from zcluster.mapreduce.result import MapReduceResult
+from zcluster.tasks.client.pool import TaskPool
+
+PARTITIONS_PER_WORKER: Final = 2
+PARTITION_BYTES: Final = 256 << 20
+"""Large files get a partition for this much input, so that a lost reduce task costs little ..."""
+DEFAULT_PARTITIONS_MAX: Final = 256
+"""... up to this many."""
+
+
+def map_reduce(
+    pool: TaskPool,
+    mapper: Mapper,
+    reducer: Reducer,
+    inputs: Iterable[Any],
+    combine: Reducer | None,
+    partitions: int | None,
+    output: Where | None,
+    scratch: Where | None,
+    progress: bool,
+) -> MapReduceResult[Any, Any]:
+    """See `zcluster.api.Client.map_reduce`."""
+    _check_function("mapper", mapper)
+    _check_function("reducer", reducer)
+    if combine is not None:
+        _check_function("combine", combine)
+    _check_inputs(inputs)
+    workers = max(1, pool.backend.count_workers())
+    if partitions is None:
+        by_size = inputs.size // PARTITION_BYTES if isinstance(inputs, Lines) else 0
+        partitions = max(PARTITIONS_PER_WORKER * workers, min(by_size, DEFAULT_PARTITIONS_MAX))
+    elif isinstance(partitions, bool) or not isinstance(partitions, int):
+        raise WrongType(f"partitions must be a whole number or None, not {partitions!r}")
+    elif partitions < 1:
+        raise InvalidInput(f"partitions must be at least 1, not {partitions}")
+
+    job = FunctionJob(mapper, reducer, combine)
+    reduced: list[Reduced] = []
+    with Run(pool, partitions, output, scratch, progress) as run:
+        if isinstance(inputs, Lines):
+            splits = inputs.splits(split_size(inputs.size, workers))
+            run.map(job, splits, sum(split.size for split in splits), lambda mapped: None)
+        else:
+            batches = Batches(inputs, SPLITS_PER_WORKER * workers)
+            run.map(job, batches, batches.total, lambda mapped: batches.record(mapped.size, mapped.seconds))
+        run.reduce(job, reduced.append)
+        run.commit()
+        extents = [partition.results for partition in sorted(reduced)]
+        count = sum(partition.keys for partition in reduced)
+        return MapReduceResult._from_files(count, run.codec.classes, extents, run.keep_results())
+
+
+def _check_function(name: str, function: object) -> None:
+    if not callable(function):
+        raise WrongType(
+            f"{name} must be a function, not {short_repr(function)}; call map_reduce(mapper, reducer, inputs)"
+        )
+    if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
+        raise WrongType(f"{name} must not be `async def`; call asyncio.run() inside an ordinary function")
+    if name != "mapper" and inspect.isgeneratorfunction(function):
+        raise WrongType(f"{name} must return one value for the key, not yield; return a list for several")
+
+
+def _check_inputs(inputs: object) -> None:
+    if isinstance(inputs, str | bytes | os.PathLike):
+        raise WrongType(
+            f"inputs must be an iterable of items, not {short_repr(inputs)}; for the lines of files use "
+            "zcluster.lines(path)"
+        )
+    if not isinstance(inputs, Iterable) and not hasattr(inputs, "__getitem__"):
+        raise WrongType(f"inputs must be an iterable of items, not {short_repr(inputs)}")

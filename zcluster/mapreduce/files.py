@@ -1,0 +1,80 @@
+"""The files that tasks write: sequences of blocks, each with its length in front."""
+
+from __future__ import annotations
+
+import io
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from struct import Struct
+from typing import Any, BinaryIO, Final, NamedTuple
+
+from zcluster.errors import StorageError
+
+BLOCK_BYTES: Final = 256 << 10
+"""The memory that the contents of one block should take."""
+_LENGTH: Final = Struct("<Q")
+
+
+@contextmanager
+def reporting(action: str, path: Path | str) -> Iterator[None]:
+    """Turn an OSError into a StorageError that says what to do."""
+    try:
+        yield
+    except OSError as error:
+        from zcluster.storage.disk import is_full
+
+        advice = "; free some space there, or choose a scratch or output directory on another disk"
+        reason = f"{error.strerror or error}{advice if is_full(error) else ''}"
+        raise StorageError(f"could not {action} {path}: {reason}") from error
+
+
+class _NewFile(io.FileIO):
+    """Raises StorageError, so that its failures differ from those of the user's own files."""
+
+    def write(self, data: Any) -> int:
+        with reporting("write", str(self.name)):
+            return super().write(data)
+
+
+def create(path: Path) -> io.BufferedWriter:
+    """Create a file for writing. Raises: StorageError, as do the writes."""
+    with reporting("create", path):
+        return io.BufferedWriter(_NewFile(path, "x"), 1 << 16)
+
+
+def unique_name(kind: str) -> str:
+    return f"{kind}-{os.urandom(8).hex()}"
+
+
+def write_block(file: BinaryIO, data: bytes) -> None:
+    file.write(_LENGTH.pack(len(data)))
+    file.write(data)
+
+
+def read_exactly(file: BinaryIO, size: int) -> bytes:
+    """Raises: OSError, if the file ends early."""
+    data = file.read(size)
+    if len(data) < size:
+        raise OSError("the file is shorter than when it was written")
+    return data
+
+
+class Extent(NamedTuple):
+    """Consecutive blocks of a file."""
+
+    path: str
+    start: int
+    end: int
+
+    def blocks(self) -> Iterator[bytes]:
+        """Yield the blocks. The file is open only during a read, so any number of readers need one descriptor."""
+        offset = self.start
+        while offset < self.end:
+            with reporting("read", self.path), open(self.path, "rb") as file:
+                file.seek(offset)
+                (size,) = _LENGTH.unpack(read_exactly(file, _LENGTH.size))
+                block = [read_exactly(file, size)]
+            offset += _LENGTH.size + size
+            yield block.pop()  # a waiting reader must not keep the data alive

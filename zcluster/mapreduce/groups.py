@@ -1,0 +1,95 @@
+"""Values on their way through the shuffle, and the groups that a reducer receives.
+
+A *packed* value is a small number, None or a string as it is, and anything else as its pickle. Packing takes a snapshot
+of a mutable value, and gives every value a known size. Since `bytes` values are pickled too, all `bytes` are pickles.
+"""
+
+from __future__ import annotations
+
+import pickle
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, chain
+from operator import index, length_hint
+from pathlib import Path
+from typing import Any, Final
+
+from zcluster.mapreduce import files
+from zcluster.mapreduce.codec import Codec
+from zcluster.mapreduce.files import Extent
+
+VALUE_BYTES: Final = 64
+"""The memory of a packed value in a list, without its `len`."""
+SMALL_INT: Final = 1 << 128
+SMALL_TYPES: Final = frozenset((float, bool, type(None)))
+
+
+def pack(value: Any, codec: Codec) -> Any:
+    """Raises: Unpicklable."""
+    kind = type(value)
+    if (kind is int and -SMALL_INT < value < SMALL_INT) or kind is str or kind in SMALL_TYPES:
+        return value
+    return codec.dumps(value)
+
+
+def unpack(values: list[Any]) -> list[Any]:
+    """Return the original values. That is the same list if it has no pickles."""
+    if bytes not in map(type, values):
+        return values
+    return [pickle.loads(value) if type(value) is bytes else value for value in values]
+
+
+def cut(values: list[Any]) -> Iterator[tuple[int, list[Any]]]:
+    """Cut packed values into lists of about one block, and yield each with its size."""
+    offsets = list(accumulate((VALUE_BYTES + length_hint(value) for value in values), initial=0))
+    start = 0
+    while start < len(values):
+        end = max(start + 1, bisect_right(offsets, offsets[start] + files.BLOCK_BYTES) - 1)
+        yield offsets[end] - offsets[start], values[start:end]
+        start = end
+
+
+class StoredValues(Sequence[Any]):
+    """The values of a key that has too many for memory: a read-only sequence in a file, which pickles as a list."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / files.unique_name("values")
+        self._file = files.create(self._path)
+        self._counts = [0]  # of the values before each block, and then of all
+        self._offsets = [0]
+        self._cached: tuple[int, list[Any]] = (-1, [])
+
+    def add_packed(self, values: list[Any]) -> None:
+        files.write_block(self._file, pickle.dumps(values, 5))
+        self._file.flush()
+        self._counts.append(self._counts[-1] + len(values))
+        self._offsets.append(self._file.tell())
+
+    def remove_file(self) -> None:
+        self._path.unlink(missing_ok=True)
+        self._file.raw.close()
+
+    def _block(self, number: int) -> list[Any]:
+        (data,) = Extent(str(self._path), self._offsets[number], self._offsets[number + 1]).blocks()
+        return unpack(pickle.loads(data))
+
+    def __len__(self) -> int:
+        return self._counts[-1]
+
+    def __iter__(self) -> Iterator[Any]:
+        return chain.from_iterable(map(self._block, range(len(self._counts) - 1)))
+
+    def __getitem__(self, position: Any) -> Any:
+        if isinstance(position, slice):
+            return [self[each] for each in range(len(self))[position]]
+        position = range(len(self))[index(position)]
+        number = bisect_right(self._counts, position) - 1
+        if self._cached[0] != number:
+            self._cached = number, self._block(number)
+        return self._cached[1][position - self._counts[number]]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (), None, iter(self)
+
+    def __repr__(self) -> str:
+        return f"<{len(self):,} values on disk>"

@@ -1,0 +1,58 @@
+"""The output directory of a run, which appears whole or not at all.
+
+Tasks write their part files to a hidden directory on the same file system. The files of the accepted attempts are
+collected in one directory there, which is then renamed.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from zcluster.errors import Conflict
+from zcluster.mapreduce import files
+from zcluster.mapreduce.scratch import Scratch
+
+SUCCESS: Final = "_SUCCESS"
+
+
+class Output:
+    """An output directory that does not exist yet. Raises: Conflict, if it does; StorageError."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        if os.path.lexists(path):
+            raise self._exists()
+        self.staging = Scratch(next(parent for parent in path.parents if os.path.lexists(parent)))
+
+    def commit(self, parts: Sequence[Path]) -> None:
+        """Publish these synced files as part-00000 and so on. Raises: Conflict, StorageError."""
+        whole = self.staging.path / "whole"
+        with files.reporting("create", self.path):
+            whole.mkdir()
+            for number, part in enumerate(parts):
+                part.rename(whole / f"part-{number:05d}")
+            (whole / SUCCESS).touch()
+            _sync(whole)
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                whole.rename(self.path)  # replaces nothing but an empty directory
+            except OSError as error:
+                if error.errno in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR):
+                    raise self._exists() from None
+                raise
+            _sync(self.path.parent)
+
+    def _exists(self) -> Conflict:
+        return Conflict(f"the output directory {self.path} already exists; remove it or choose another")
+
+
+def _sync(directory: Path) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
