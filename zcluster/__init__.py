@@ -20,6 +20,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.client.kv.lease import Lease
     from zcluster.client.kv.watch import Change
     from zcluster.errors import (
+        ActorDied,
         Busy,
         Closed,
         Compacted,
@@ -66,6 +67,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.tasks.worker.startup import worker_number
 
 __all__ = [
+    "ActorDied",
     "Busy",
     "Change",
     "Client",

@@ -190,6 +190,12 @@ class UnknownJob(Error, LookupError):
     exit_code = 9
 
 
+class ActorDied(Error):
+    """The actor has ended, or its process died during the call. An exception of its constructor is the `__cause__`."""
+
+    exit_code = 10
+
+
 class JobFailed(Error):
     """A job has failed and has no retries left. The message ends with its traceback.
 

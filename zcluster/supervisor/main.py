@@ -430,6 +430,7 @@ class RequestHandlers:
         self.requests.reply(client)
 
     def _set_paused(self, targets: list[str], *, paused: bool) -> None:
+        from zcluster.tasks.actor_files import ActorFiles
         from zcluster.tasks.running import signal_runner
 
         children = [c for c in self.fleet.resolve(targets) if c.process is not None]
@@ -440,8 +441,9 @@ class RequestHandlers:
                 frozen.add(child.name)
             number = signal.SIGSTOP if paused else signal.SIGCONT
             child.process.signal(number)
-            if child.kind == "worker":  # its tasks run in a process group of their own
+            if child.kind == "worker":  # its tasks and actors run in process groups of their own
                 signal_runner(self.fleet.spec.path / "run", child.name, child.process.pid, number)
+                ActorFiles(self.fleet.spec.path).signal_hosted(child.process.pid, number)
         nodes = [c.name for c in children if c.kind == "replica"]
         nodes += [n for n in targets if not paused and n in self.fleet.desired.paused and n not in nodes]
         if nodes:

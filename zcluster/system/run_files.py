@@ -216,8 +216,11 @@ def remove_traces(directory: Path, sockets: Path | str, *, everything: bool) -> 
     with suppress(OSError, StorageError):
         for place in ours:
             remove_sockets(directory, place)
-        for entry in os.listdir(directory / "run"):
-            (directory / "run" / entry).unlink(missing_ok=True)
+        for entry in (directory / "run").iterdir():
+            if entry.is_dir() and not entry.is_symlink():
+                remove_tree(entry)
+            else:
+                entry.unlink(missing_ok=True)
 
 
 def remove_sockets(directory: Path, sockets: Path | str) -> None:

@@ -26,6 +26,7 @@ Imports go from `client` to `worker` to `shipping`; the router imports none of t
     failures      failed runs as text, for logs and the dashboard
     interrupt     ending a running task for a timeout or a cancel
     peers         sockets between a program and its runners, each end checking the user of the other
+    actor_records the state of an actor, and the messages about it; `actor_files` stores it. See `zcluster.actors`
 
 The path of one task:
 

@@ -149,7 +149,7 @@ class TaskOptions(TypedDict, total=False):
     name: Annotated[
         str | None,
         TaskOption(
-            "the name that `zcluster tasks` shows instead of the function's",
+            "the name that `zcluster tasks` shows instead of the function's, or by which programs find an actor",
             label,
             default="",
             field="name",
@@ -168,6 +168,15 @@ class TaskOptions(TypedDict, total=False):
                 DASK: "the output of tasks is in the logs of its workers",
                 RAY: "it shows output with the name of the process; configure that with ray.init(log_to_driver=...)",
             },
+        ),
+    ]
+    restarts: Annotated[
+        int | None,
+        TaskOption(
+            "for an actor: how many times it is constructed again after its process has died",
+            count,
+            default=0,
+            backends=(CLUSTER, RAY),
         ),
     ]
 

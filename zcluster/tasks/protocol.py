@@ -21,11 +21,13 @@ the replicas' framing instead; see `queries`.
     worker -> router   REPORT       Report           register, with the tasks that the worker holds
                        DONE         Done             results, recall replies, output, failures
                        LEAVE        Leave            the worker is shutting down
+                       HOSTED       [Hosted, ...]    the worker's actors (`actor_records`)
                        PONG
     router -> worker   WORK         Work             tasks, definitions, a loan, and an acknowledgement of DONE
                        RECALL       [TaskId, ...]    return these tasks unless they have started
                        END          [TaskId, ...]    return these tasks, or end their runs
                        RETIRE_FOR   RetireFor        a client's RETIRE, passed on
+                       HOST         [Placement, ...] the actors that the worker is to have
                        WHO, REFUSED, PING
 
 A task refers by key to two things that are sent only once: its function (a `Definition`) and its `Context`. Every
@@ -50,6 +52,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.tasks.actor_records import Hosted, Placement
 from zcluster.tasks.failures import Failure
 from zcluster.types import MS, Nanoseconds
 
@@ -76,11 +79,13 @@ REPORT: Final = 80
 DONE: Final = 81
 PONG: Final = 82
 LEAVE: Final = 83
+HOSTED: Final = 84
 WORK: Final = 88
 RECALL: Final = 89
 PING: Final = 90
 END: Final = 91
 RETIRE_FOR: Final = 92
+HOST: Final = 93
 
 # -- task flags -------------------------------------------------------------------------------------------------------
 NO_RERUN: Final = 1  # start the task at most once; a loss is an error
@@ -92,6 +97,7 @@ LOANABLE: Final = 32  # the client has no other task in flight and could use a l
 LOANED: Final = 64  # the task was sent straight to a runner, which may still have it; comes with RESUBMITTED
 SHARED_FILES: Final = 128  # the client accepts the result in a file; see `shared_files`
 REPORT_DEATH: Final = 256  # if a process dies while it runs the task, report that as LOST and let the client decide
+AHEAD: Final = 512  # queue the task before the others of its priority, because it frees large inputs
 
 STOPPED_ON_PURPOSE: Final = "was stopped on purpose"
 """The end of the text of such a loss, if the task is not to blame."""
@@ -383,11 +389,13 @@ _BODIES: Final[dict[int, Any]] = {
     DONE: Done,
     PONG: Empty,
     LEAVE: Leave,
+    HOSTED: list[Hosted],
     WORK: Work,
     RECALL: list[TaskId],
     PING: Empty,
     END: list[TaskId],
     RETIRE_FOR: RetireFor,
+    HOST: list[Placement],
 }
 DECODERS: Final = {kind: msgspec.msgpack.Decoder(body) for kind, body in _BODIES.items()}
 _EMPTY: Final = Empty()

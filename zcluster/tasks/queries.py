@@ -18,6 +18,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from zcluster import wire
+from zcluster.tasks.actor_records import ActorRecord
 
 QUERY: Final = 70
 """The kind of a request with queries. No message of `protocol` has this number."""
@@ -58,7 +59,23 @@ class GetTimeline(msgspec.Struct, frozen=True, tag=True):
     after: int
 
 
-Query = ListTasks | CancelTask | GetAccounts | GetTimeline
+class CreateActor(msgspec.Struct, frozen=True, tag=True):
+    """Register an actor whose recipe is written; see `actor_files`. The answer may come before the record is stored.
+
+    Answer: {"actor": its id, or the id of the living actor that has its name}
+    """
+
+    record: ActorRecord
+
+
+class EndActor(msgspec.Struct, frozen=True, tag=True):
+    """End an actor for good. `cause` completes "the actor is dead: ...". Answer: {"actor": its id}."""
+
+    id: str
+    cause: str
+
+
+Query = ListTasks | CancelTask | GetAccounts | GetTimeline | CreateActor | EndActor
 Send = Callable[[list[str], int, bytes], Mapping[str, tuple[int, bytes]]]
 """`system.ask.ask` with its cluster and timeout bound: takes (process names, kind, body), returns replies by name."""
 

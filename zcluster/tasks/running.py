@@ -32,6 +32,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from zcluster import syscalls
 from zcluster.tasks.protocol import ANSWERED, RETURNED, RunResult, TaskId
 from zcluster.transport.liveness import start_ticks
 from zcluster.types import Nanoseconds
@@ -91,6 +92,21 @@ class RunningTask:
             temporary.unlink(missing_ok=True)
             raise
         return record
+
+    @classmethod
+    def in_memory(cls, worker: str) -> RunningTask:
+        """Create a record that no router reads, under a worker's name. The caller closes it. Raises: OSError."""
+        fd = syscalls.memfd_create(f"/{worker}{SUFFIX}")
+        try:
+            os.ftruncate(fd, SIZE_BYTES)
+            return cls(fd)
+        except OSError:
+            os.close(fd)
+            raise
+
+    def close(self) -> None:
+        self._map.close()
+        os.close(self.fd)
 
     def set(self, client: int, number: int, flags: int, began: Nanoseconds = 0) -> None:
         self._pack(self._map, _TASK_AT, client, number, flags, began)

@@ -20,7 +20,8 @@ from zcluster.tasks.running import RunningTask
 from zcluster.tasks.shipping.description import Startup
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import zygote
-from zcluster.tasks.worker.loop import FAILED_STARTS_MAX, Worker
+from zcluster.tasks.worker.loop import Worker
+from zcluster.tasks.worker.runners import FAILED_STARTS_MAX
 from zcluster.types import MS
 
 PROGRAM = p.Definition(b"program", b"")

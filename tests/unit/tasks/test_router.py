@@ -20,7 +20,8 @@ from zcluster.tasks.router.queries import Reporter
 
 def answer(bench: Bench, query: Query, peers: Any = None) -> dict[str, Any]:
     backend: Any = SimpleNamespace(peers=peers or {})
-    return Reporter(bench.d, backend, bench.now).answer(query, {A: 300}, bench.now)
+    no_actors: Any = None
+    return Reporter(bench.d, backend, no_actors, bench.now).answer(query, {A: 300}, bench.now)
 
 
 def ask(bench: Bench, running: int | None, count: int) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """The router process: it takes tasks from clients, hands them to workers, and passes the results back.
 
-The router stores nothing and unpickles nothing. Its decisions are pure, with the time handed in; only the first group
+The router stores no task and unpickles nothing. Its decisions are pure, with the time handed in; only the first group
 of modules below touches sockets, processes or the clock.
 
     input and output   loop           one thread: poll, receive, decide, send
@@ -8,6 +8,7 @@ of modules below touches sockets, processes or the clock.
                        backend        the socket for workers, and the evidence of their death
                        sockets        what the two sockets share: admission and refusal
                        queries        answers to status requests and queries
+                       actors         the actors' files, their workers, and the evidence of deaths
     decisions          task           the task record, its states and the table of transitions. Start here
                        dispatcher     events in, `actions` out
                        gates          the seam for task options: hold a task ahead of the queue
@@ -17,6 +18,7 @@ of modules below touches sockets, processes or the clock.
                        loans          lending a worker to a client
                        worker_death   which tasks run again after a worker has died
                        recovery       rebuilding the state after a router restart
+                       registry       the actors: names, placement, restarts
                        outgoing       collects the `actions` of a turn
                        invariants     the checks that the simulation runs after every step
     statistics         accounts       run time by function

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from zcluster.config import WORKER
 from zcluster.tasks import protocol as p
 from zcluster.tasks import shared_files
+from zcluster.tasks.actor_records import Hosted, ProcessId
 from zcluster.tasks.failures import RecentFailures
 from zcluster.tasks.router.actions import ToWorker
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
@@ -36,6 +37,7 @@ class WorkerPeer:
         "key",
         "name",
         "pid",
+        "process",
         "record",
         "sequence",
         "stat",
@@ -43,10 +45,13 @@ class WorkerPeer:
         "watch",
     )
 
-    def __init__(self, key: int, name: str, pid: int, watch: ProcessWatch, record: RunningTaskReader | None) -> None:
+    def __init__(
+        self, key: int, name: str, process: ProcessId, watch: ProcessWatch, record: RunningTaskReader | None
+    ) -> None:
         self.key = key
         self.name = name
-        self.pid = pid
+        self.process = process
+        self.pid = pid = process.pid
         self.watch = watch
         self.record = record
         self.identity = b""
@@ -88,6 +93,7 @@ class Backend(PeerSocket):
         peers: the living workers, by the dispatcher's key.
         timeline: None while no dashboard asks for it.
         failures: the latest failed runs.
+        on_joined, on_hosted: pass a worker's new connection, and its HOSTED, to `actors`.
     """
 
     DOUBT_NS: Final = 100 * MS
@@ -105,6 +111,8 @@ class Backend(PeerSocket):
         self.peers: dict[int, WorkerPeer] = {}
         self.timeline: Timeline | None = None
         self.failures = RecentFailures()
+        self.on_joined: Callable[[WorkerPeer], None] = lambda peer: None
+        self.on_hosted: Callable[[WorkerPeer, list[Hosted], Nanoseconds], None] = lambda peer, reports, now: None
         self._run_directory = self.spec.path / "run"
         self._by_identity: dict[bytes, WorkerPeer] = {}
         self._last_key = 0
@@ -153,7 +161,7 @@ class Backend(PeerSocket):
                 return
             record = read_record(self._run_directory, report.name, report.pid)
             self._last_key += 1
-            peer = WorkerPeer(self._last_key, report.name, report.pid, watch, record)
+            peer = WorkerPeer(self._last_key, report.name, ProcessId(report.pid, report.ticks), watch, record)
             self.peers[peer.key] = peer
             self.deaths.watch(watch, partial(self._died, peer))
         if peer.identity == identity:
@@ -165,6 +173,7 @@ class Backend(PeerSocket):
         self.dispatcher.worker_joined(peer.key, peer.name, report.held, time.monotonic_ns(), report.known)
         self.count_loaned(peer)
         self._unwatch_expected(report.name)
+        self.on_joined(peer)
 
     # -- receiving ----------------------------------------------------------------------------------------------------
     def handle(self, identity: bytes, message: Message) -> None:
@@ -172,12 +181,14 @@ class Backend(PeerSocket):
         peer = self._by_identity.get(identity)
         if kind == p.REPORT:
             self._report(identity, body)
-        elif kind not in (p.DONE, p.PONG, p.LEAVE):
+        elif kind not in (p.DONE, p.PONG, p.LEAVE, p.HOSTED):
             raise ValueError("not a worker's message")
         elif peer is None:
             self.ask_who(identity)
         elif kind == p.DONE:
             self._done(peer, body, message)
+        elif kind == p.HOSTED:
+            self.on_hosted(peer, body, time.monotonic_ns())
         elif kind == p.LEAVE:
             self._send_work(peer, ToWorker(peer.key))
             self.dispatcher.worker_leaving(peer.key, body.running, time.monotonic_ns())

@@ -217,7 +217,10 @@ class Dispatcher:
             elif flags & RESUBMITTED:
                 self._resubmit(task, now)
             elif not context.options.extra or self.gates.admit(task, now):
-                queue.append(task)
+                if flags & p.AHEAD:
+                    queue.put_back([task])
+                else:
+                    queue.append(task)
         self._grants.submitted(client, new, len(self.clients))
 
     def _resubmit(self, task: Task, now: Nanoseconds) -> None:

@@ -13,6 +13,7 @@ from zcluster.tasks import protocol as p
 from zcluster.tasks import queries, shared_files
 from zcluster.tasks.direct import remove_endpoint
 from zcluster.tasks.router.actions import ToClient
+from zcluster.tasks.router.actors import Actors
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.queries import Reporter
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
@@ -88,10 +89,10 @@ class Frontend(PeerSocket):
     GONE_NS: Final = 10_000 * MS
     """A disconnected client whose messages have been waiting this long counts as closed."""
 
-    def __init__(self, common: Common, backend: Backend) -> None:
+    def __init__(self, common: Common, backend: Backend, actors: Actors) -> None:
         super().__init__(CLIENT, common)
         self._backend = backend
-        self._reporter = Reporter(self.dispatcher, backend, time.monotonic_ns())
+        self._reporter = Reporter(self.dispatcher, backend, actors, time.monotonic_ns())
         self._by_identity: dict[bytes, ClientPeer] = {}
         self._peers: dict[int, ClientPeer] = {}  # by client id
 

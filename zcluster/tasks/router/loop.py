@@ -5,7 +5,7 @@
     workers <--> Backend ---+
 
 Each turn polls once, receives everything that is waiting, lets the dispatcher decide, and sends. The router stores
-nothing: its successor asks every peer to introduce itself (WHO), and rebuilds the state from the answers.
+no task: its successor asks every peer to introduce itself (WHO), and rebuilds the state from the answers.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ import zmq
 
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.tasks import shared_files
+from zcluster.tasks.router.actors import Actors
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.frontend import Frontend
@@ -93,7 +94,8 @@ class Router:
         incarnation = random.SystemRandom().getrandbits(63)
         common = Common(spec, self._context, security, self.dispatcher, self._deaths, incarnation)
         self._workers = Backend(common)
-        self._clients = Frontend(common, self._workers)
+        self._actors = Actors(self._workers)
+        self._clients = Frontend(common, self._workers, self._actors)
         self._admission = Admission(spec.path, "router")
         for descriptor in (self._wakeup.fd, self._workers.fd, self._clients.fd):
             self._epoll.register(descriptor, select.EPOLLIN)
@@ -123,6 +125,7 @@ class Router:
         """Wait for an event or the next deadline. With at most one busy worker, spin briefly to cut latency."""
         now, dispatcher = time.monotonic_ns(), self.dispatcher
         until = min(self._next_tick, dispatcher.next_deadline(), dispatcher.next_poll(), self._workers.next_verdict())
+        until = min(until, self._actors.due)
         if until <= now:
             return []
         if len(dispatcher.placement.occupied) <= 1:
@@ -156,10 +159,13 @@ class Router:
             workers.deliver(to_worker)
         for to_client in actions.clients:
             clients.deliver(to_client)
+        if now >= self._actors.due:  # last, so that an actor's output is on its way when its record says it has exited
+            self._actors.turn(now)
         workers.check_unread()
         clients.check_unread()
 
     def close(self) -> None:
+        self._actors.close()
         self._clients.close()
         self._workers.close()
         shared_files.remove_directory(self._spec.directory, self._spec.socket_directory)

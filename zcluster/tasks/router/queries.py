@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, assert_never
 
 from zcluster.tasks import queries
 from zcluster.tasks.protocol import PROTOCOL
+from zcluster.tasks.router.actors import Actors
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.task import Task
@@ -32,9 +33,10 @@ class Reporter:
     RATE_NS: Final = 500 * MS
     """Minimum interval over which the task rate is measured."""
 
-    def __init__(self, dispatcher: Dispatcher, backend: Backend, now: Nanoseconds) -> None:
+    def __init__(self, dispatcher: Dispatcher, backend: Backend, actors: Actors, now: Nanoseconds) -> None:
         self._dispatcher = dispatcher
         self._backend = backend
+        self._actors = actors
         self._rate = 0.0
         self._rate_done = 0
         self._rate_at = now
@@ -84,6 +86,11 @@ class Reporter:
                 return self._accounts(now)
             case queries.GetTimeline():
                 return {"timeline": self._timeline(query.after, pids, now)}
+            case queries.CreateActor():
+                return {"actor": self._actors.create(query.record)}
+            case queries.EndActor():
+                self._actors.end(query.id, query.cause)
+                return {"actor": query.id}
             case _:
                 assert_never(query)
 

@@ -19,6 +19,7 @@ Read in this order:
                        limits            ending a run: timeout, memory limit, cancellation
                        output            from a runner's stdout and stderr to the log and the client
                        loans             letting a client send tasks straight to a runner
+                       actors            the runners that are actors, outside the task slot
     between them       runner_protocol   messages, the definition cache and the batch progress
     in a runner        runner            `Runner`: the loop that calls user code
                        startup           the runner's identity, and its start as a child of `multiprocessing`
@@ -27,8 +28,8 @@ Read in this order:
                        fork_server       a fork of the client program, for `mp_context=get_context("fork")`
 
 Invariants:
-  * At most one runner of a worker is busy, so one running-task record (`tasks.running`) is enough to tell which task
-    was running when a process died.
+  * Apart from actors, at most one runner of a worker is busy, so one running-task record (`tasks.running`) is enough to
+    tell which task was running when a process died.
   * The worker holds each task in exactly one place: the inbox, one runner's `held`, or (as a result) the outbox.
   * A task's output reaches the client before its result, or with it.
   * The worker has one thread, never runs user code and never unpickles.

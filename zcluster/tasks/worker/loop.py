@@ -27,16 +27,18 @@ import zmq
 
 from zcluster.config import WORKER, ClusterSpec, load_spec
 from zcluster.tasks import protocol as p
+from zcluster.tasks.actor_files import ActorFiles
 from zcluster.tasks.failures import failed_run
 from zcluster.tasks.running import FINISH, RunningTask
 from zcluster.tasks.worker import zygote
+from zcluster.tasks.worker.actors import Actors
 from zcluster.tasks.worker.inbox import Inbox, Task
 from zcluster.tasks.worker.limits import Limits
 from zcluster.tasks.worker.loans import Loans
 from zcluster.tasks.worker.outbox import RESULT_DELAY_NS, Frames, Outbox
 from zcluster.tasks.worker.output import OutputRelay
 from zcluster.tasks.worker.runner_process import Ending, Finished, RunnerProcess, describe_exit
-from zcluster.tasks.worker.runners import Runners
+from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, Runners
 from zcluster.transport.liveness import exit_with_owner, start_ticks
 from zcluster.transport.sockets import (
     SHARED_BYTES,
@@ -51,8 +53,6 @@ from zcluster.types import MS, NEVER, Nanoseconds
 
 EXIT_CANNOT_WRITE: Final = 73
 EXIT_REFUSED: Final = 78
-FAILED_STARTS_MAX: Final = 5
-"""Report the waiting tasks as DIED after this many runners in a row exit before starting one."""
 PROGRESS_POLL_NS: Final = 2 * MS
 """Interval between reads of the batch progress, so that one slow task does not delay the results before it."""
 DRAIN_NS: Final = 2_000 * MS
@@ -81,6 +81,7 @@ class Worker:
         self._runners = runners = Runners(spec, name, record, inbox, outbox, self, zygote_connection)
         self._limits = Limits(spec.settings.worker_memory_bytes, record, inbox, outbox, runners)
         self._loans = Loans(name, record, inbox, outbox, runners, self._relay)
+        self._actors = Actors(name, ActorFiles(spec.path), runners, self._relay, outbox, self, self._send)
         self._failed_starts = 0
         self._poll_progress_at: Nanoseconds = NEVER
         self._connected = False
@@ -144,6 +145,8 @@ class Worker:
         for runner in runners.expire(now):
             runner.give_up()
             self._on_runner_exit(runner)
+        if now >= self._actors.kill_at:
+            self._actors.kill_overdue(now)
         if now >= self._abandon_at:
             self._abandon_tasks()
         if now >= self._poll_progress_at:
@@ -159,6 +162,7 @@ class Worker:
             self._outbox.flush_at,
             self._abandon_at,
             self._poll_progress_at,
+            self._actors.kill_at,
             self._limits.next_deadline(),
             self._runners.next_deadline(),
         )
@@ -194,6 +198,8 @@ class Worker:
         elif kind == p.RETIRE_FOR:
             self._runners.retire(body.client, body.program, body.join_threads)
             self._outbox.flush()
+        elif kind == p.HOST:
+            self._actors.host(body)
         elif kind == p.PING:
             self._send([p.pack(p.PONG)])
         elif kind == p.WHO:
@@ -251,6 +257,7 @@ class Worker:
         )
         self._send([p.pack(p.REPORT, report)])
         self._outbox.resend()
+        self._actors.report()
         if self._exit_code is not None:
             self._send_leave()
 
@@ -395,12 +402,16 @@ class Worker:
     def _shut_down(self) -> None:
         """Wait a limited time for the last acknowledgement and for the runners to exit, then close the sockets."""
         self._outbox.flush()
-        now = time.monotonic_ns()
         for runner in list(self._runners.active.values()):
             self._runners.dismiss(runner)
+        self._actors.evict_all()
+        while self._actors.has_processes():  # each is killed after its time for cleaning up
+            self._turn(self._next_deadline())
+        now = time.monotonic_ns()
         give_up_at = now + (GRACEFUL_SHUTDOWN_NS if self._graceful else SHUTDOWN_NS)
         while now < give_up_at:
-            expects_acknowledgement = self._outbox.unacknowledged and (self._connected or self._graceful)
+            unacknowledged = self._outbox.unacknowledged or self._actors.has_unacknowledged()
+            expects_acknowledgement = unacknowledged and (self._connected or self._graceful)
             if not expects_acknowledgement and not self._runners.leaving:
                 break
             self._turn(min(give_up_at, self._next_deadline()))

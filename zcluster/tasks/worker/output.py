@@ -106,8 +106,9 @@ class OutputRelay:
                     lines = b"".join(f"{self._worker} | ".encode() + line for line in lines.splitlines(keepends=True))
                 self._outbox.add_output(pipes.client, p.Output(self._worker, stream, lines))
 
-    def report_failure(self, task: Task | None, run: FailedRun) -> None:
-        failure = Failure("" if task is None else self._inbox.display_name(task), run)
+    def report_failure(self, task: Task | None, run: FailedRun, name: str = "") -> None:
+        """Log a failed run and queue it for the router. `name` is shown if there is no `task`."""
+        failure = Failure(name if task is None else self._inbox.display_name(task), run)
         with suppress(OSError):
             os.write(STDERR, log_entry(failure, datetime.now().isoformat(timespec="milliseconds")))
         self._outbox.add_failure(failure)

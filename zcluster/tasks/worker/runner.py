@@ -59,6 +59,9 @@ PREPARE_NS: Final = 60_000_000_000
 
 inside = False
 """Whether this process is a runner. A task that waits for a subtask may have to run it; see `client.futures`."""
+record: RunningTask | None = None
+"""In a runner: the record that names the task that it is running."""
+_worker: socket.socket | None = None
 
 
 class Borrower:
@@ -297,6 +300,14 @@ def _after_task() -> None:
     flush_output()
 
 
+def report_constructed() -> None:
+    """Tell the worker, behind the constructor's output, that the actor in this runner takes calls."""
+    assert _worker is not None
+    log_channel.flush()
+    flush_output()
+    _worker.send(rp.NOTICE + encode(rp.Constructed()))
+
+
 def flush_output() -> None:
     """Flush the standard streams of Python and of the C library."""
     for stream in (sys.stdout, sys.stderr):
@@ -324,7 +335,7 @@ def main(
     connection: socket.socket,
     cache: int,
     progress: int,
-    record: int,
+    record_file: int,
     program: bytes,
     environment: dict[str, str],
     socket_directory: str,
@@ -338,8 +349,8 @@ def main(
     """
     from zcluster.tasks.shipping import description
 
-    global inside
-    inside = True
+    global inside, record, _worker
+    inside, record, _worker = True, RunningTask(record_file), connection
     settings = description.read(program).startup
     if not settings.fork_address:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -351,7 +362,7 @@ def main(
     directory = environment["ZCLUSTER_DIRECTORY"]
     answers = Answers(socket_directory) if socket_directory else None
     files = RunnerFiles(directory, socket_directory)
-    runner = Runner(connection, cache, BatchProgress(progress), RunningTask(record), namespace, answers, files)
+    runner = Runner(connection, cache, BatchProgress(progress), record, namespace, answers, files)
 
     def loop() -> None:
         join_threads = False
@@ -362,7 +373,7 @@ def main(
             vars(process)["_children"].clear()  # do not join them: they die with the process group
             _exit(0)
 
-    _exit(startup.run_as_worker_process(loop, settings, worker_of(record), directory))
+    _exit(startup.run_as_worker_process(loop, settings, worker_of(record_file), directory))
 
 
 def _exit(code: int) -> NoReturn:

@@ -57,6 +57,7 @@ class RunnerProcess:
     Attributes:
         held: tasks that the runner was given and that have no result yet, in order.
         keep: the runner must not be ended to make room for another program's.
+        constructed: the runner is an actor's, and the constructor has returned.
         exiting: the runner has said that it takes no more tasks.
         parent: a pidfd of the process that reports the runner's exit.
         ending: set if the worker has ended the run on purpose.
@@ -75,6 +76,7 @@ class RunnerProcess:
         self.held: OrderedDict[p.TaskId, Task] = OrderedDict()
         self.pid = 0
         self.keep = False
+        self.constructed = False
         self.exiting = False
         self.parent: int | None = None
         self.exit_code: int | None = None
@@ -287,9 +289,12 @@ class RunnerProcess:
                     if not self._open_batches and not message.exiting:
                         return finished  # no further message is expected, so save the system call
 
-    def _on_notice(self, notice: rp.Started | rp.Exited) -> None:
+    def _on_notice(self, notice: rp.Started | rp.Constructed | rp.Exited) -> None:
         if isinstance(notice, rp.Exited):
             self.exit_code = notice.code
+            return
+        if isinstance(notice, rp.Constructed):
+            self.constructed = True
             return
         self.pid, self.keep = notice.pid, notice.keep
         with suppress(ProcessLookupError):

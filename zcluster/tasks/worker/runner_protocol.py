@@ -38,7 +38,7 @@ from zcluster.tasks.shared_files import places, write_parts
 # -- messages on the connection: one byte for the kind, then the body --------------------------------------------------
 PLAIN: Final = b"p"  # Batch or BatchResults
 IN_FILE: Final = b"f"  # the sizes of such a body and of its buffers, which are in the attached file
-NOTICE: Final = b"n"  # Started or Exited
+NOTICE: Final = b"n"  # Started, Constructed or Exited
 FAILED: Final = b"x"  # a FailedRun, ahead of its result
 LOAN: Final = b"c"  # a Batch whose one task names the borrower, function and context; the loan socket is attached
 LEAVE: Final = b"l"  # to a runner: exit in order
@@ -79,6 +79,10 @@ class Started(msgspec.Struct, array_like=True, frozen=True, tag=True):
     keep: bool = False  # see `shipping.description.Startup`
 
 
+class Constructed(msgspec.Struct, array_like=True, frozen=True, tag=True):
+    """From the runner of an actor: the constructor has returned."""
+
+
 class Exited(msgspec.Struct, array_like=True, frozen=True, tag=True):
     """The last message on a connection, from the runner's parent."""
 
@@ -88,7 +92,7 @@ class Exited(msgspec.Struct, array_like=True, frozen=True, tag=True):
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_batch: Final = msgspec.msgpack.Decoder(Batch).decode
 decode_results: Final = msgspec.msgpack.Decoder(BatchResults).decode
-decode_notice: Final = msgspec.msgpack.Decoder(Started | Exited).decode
+decode_notice: Final = msgspec.msgpack.Decoder(Started | Constructed | Exited).decode
 decode_failed_run: Final = msgspec.msgpack.Decoder(FailedRun).decode
 _decode_result_list: Final = msgspec.msgpack.Decoder(list[RunResult]).decode
 _decode_sizes: Final = msgspec.msgpack.Decoder(list[int]).decode

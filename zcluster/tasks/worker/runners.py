@@ -28,6 +28,8 @@ from zcluster.types import MS, NEVER, Nanoseconds
 RUNNERS_MAX: Final = 32
 """With this many runners, a worker ends the least recently used idle one before it starts another. It never ends one
 that an executor has set up (`RunnerProcess.keep`), so there may be more."""
+FAILED_STARTS_MAX: Final = 5
+"""Give up the waiting tasks, or an actor, after this many runners in a row exit before starting one."""
 SHARED_KEPT_NS: Final = 60_000 * MS
 """How long the runner of a shared program (`protocol.SHARED`) is kept after its last client has gone."""
 LEAVE_NS: Final = 2_000 * MS
@@ -152,11 +154,7 @@ class Runners:
         while len(self.active) >= RUNNERS_MAX and idle:
             self.dismiss(idle.pop(0))
         try:
-            try:
-                runner = self._request(program)
-            except ConnectionError:  # the zygote has died, and the loop has not noticed yet
-                self.disconnect_zygote()
-                runner = self._request(program)
+            runner = self.launch(program, self._record)
         except OSError as error:
             self.take_back()
             reason = str(error)
@@ -170,12 +168,19 @@ class Runners:
         for descriptor in runner.descriptors:
             self._loop.watch(descriptor, lambda: self._loop.on_runner_event(runner))
 
-    def _request(self, program: p.Definition) -> RunnerProcess:
-        """Ask the zygote for a runner. Raises: OSError."""
+    def launch(self, program: p.Definition, record: RunningTask) -> RunnerProcess:
+        """Ask the zygote for a runner, which the caller must watch and close. Raises: OSError."""
+        try:
+            return self._request(program, record)
+        except ConnectionError:  # the zygote has died, and the loop has not noticed yet
+            self.disconnect_zygote()
+            return self._request(program, record)
+
+    def _request(self, program: p.Definition, record: RunningTask) -> RunnerProcess:
         if self._zygote is None:
             self._zygote = zygote.connect(self._zygote_path)
             self._loop.watch(self._zygote.fileno(), self.disconnect_zygote)
-        runner = RunnerProcess(program, self._record)
+        runner = RunnerProcess(program, record)
         try:
             runner.start(self._zygote, cluster_environment(self._spec), self.socket_directory)
         except OSError:

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 worker_name = ""  # for example "n1.w2"
 directory = ""  # of the worker's cluster
+program_pid = 0  # of the program whose tasks run here; 0 if many processes share the program
+actor_id = ""  # of the actor that this process is, if it is one
 set_up_by_executor = False
 _worker_number: int | None = None
 
@@ -46,8 +48,8 @@ def run_as_worker_process(loop: Callable[[], None], startup: Startup, worker: st
     """Call `loop` as the body of a child process of `multiprocessing`. Returns: the exit code."""
     from multiprocessing.process import BaseProcess
 
-    global set_up_by_executor, worker_name, directory, _worker_number
-    set_up_by_executor, worker_name, directory = startup.keep, worker, cluster
+    global set_up_by_executor, worker_name, directory, program_pid, _worker_number
+    set_up_by_executor, worker_name, directory, program_pid = startup.keep, worker, cluster, startup.pid
     _worker_number = _number_of(worker)
     _start_coverage(startup)
     if not startup.fork_address:  # a fork has inherited the program's tracker

@@ -1,0 +1,1 @@
+"""Actors: objects that live in processes of their own."""

@@ -1,0 +1,176 @@
+"""Find, list, register and end the actors of a cluster. All functions block, and are safe in any thread.
+
+Reading goes to the actors' files and works without a router. Changes are queries to the router, which is the only
+writer. They are idempotent, and are repeated until their effect shows in the files, so a router may die at any time.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterator
+from typing import Final
+
+from zcluster.client.lookup import why_silent
+from zcluster.config import ClusterSpec, command
+from zcluster.errors import ActorDied, Conflict, NotRunning, Timeout
+from zcluster.system.ask import ask
+from zcluster.tasks import queries
+from zcluster.tasks.actor_files import ActorFiles
+from zcluster.tasks.actor_records import CLEANUP_NS, DEAD, RUNNING, ActorRecord
+from zcluster.tasks.client.connection import ROUTER_S
+from zcluster.tasks.shipping.payload import load_exception
+from zcluster.types import SECOND
+
+POLL_S_MIN: Final = 0.0005
+POLL_S_MAX: Final = 0.05
+ASK_S: Final = 1.0
+"""A query is repeated after this time without an effect."""
+CAUSE_S: Final = 2.0
+"""How long a caller whose connection has broken waits to learn the cause."""
+EXIT_S: Final = CLEANUP_NS / SECOND + 2.0
+"""How long `end` waits for the process to exit. It takes longer only if the worker is paused."""
+
+
+# -- reading ----------------------------------------------------------------------------------------------------------
+def read(spec: ClusterSpec, actor_id: str) -> ActorRecord | None:
+    """Return an actor's record; None if it died long ago, or the cluster was stopped."""
+    return ActorFiles(spec.path).read(actor_id)
+
+
+def list_actors(spec: ClusterSpec, ended: bool = False) -> list[ActorRecord]:
+    """Return the living actors, the oldest first. `ended`: also those that have ended recently."""
+    return [record for record in ActorFiles(spec.path).read_all() if ended or record.alive]
+
+
+def find(spec: ClusterSpec, name: str) -> ActorRecord | None:
+    """Return the living actor that has this name, if there is one."""
+    return next((record for record in reversed(list_actors(spec)) if name and record.name == name), None)
+
+
+def locate(spec: ClusterSpec, actor_id: str, after: int = 0, timeout_s: float | None = None) -> ActorRecord:
+    """Wait until the actor takes calls in an incarnation later than `after`, and return its record.
+
+    Raises: ActorDied; Timeout.
+    """
+    record = _wait(spec, actor_id, lambda now: not now.alive or _serves_after(now, after), timeout_s)
+    if record is None or not record.alive:
+        raise _death(spec, actor_id, record)
+    if not _serves_after(record, after):
+        state = record.state if record.incarnation > after else "unreachable"
+        raise Timeout(f"{record.label} is still {state} after {timeout_s:g} s; see {command(spec.path)} actors")
+    return record
+
+
+def _serves_after(record: ActorRecord, incarnation: int) -> bool:
+    return record.state == RUNNING and record.incarnation > incarnation
+
+
+def explain_death(spec: ClusterSpec, actor_id: str, incarnation: int) -> ActorDied:
+    """Return the error for the calls that were under way when the connection to an incarnation broke."""
+    record = _wait(spec, actor_id, lambda now: not now.alive or now.incarnation > incarnation, CAUSE_S)
+    if record is None or not record.alive:
+        return _death(spec, actor_id, record)
+    if record.incarnation == incarnation:
+        return ActorDied(f"{record.label} died during the call, which may have run; the cause is not known yet")
+    return ActorDied(
+        f"{record.label} died during the call: {record.cause}. The call may have run, and is not repeated; "
+        "later calls go to a newly constructed actor"
+    )
+
+
+def _death(spec: ClusterSpec, actor_id: str, record: ActorRecord | None) -> ActorDied:
+    if record is None:
+        reason = why_silent(spec) or "It ended long ago, or the cluster was stopped since; create it again"
+        return ActorDied(f"the actor {actor_id} no longer exists. {reason}")
+    used = f" (restarts used: {record.deaths} of {record.restarts})" if record.deaths else ""
+    error = ActorDied(f"{record.label} is dead: {record.cause}{used}")
+    if record.exception:
+        error.__cause__ = load_exception(record.exception)
+    return error
+
+
+def _wait(
+    spec: ClusterSpec, actor_id: str, is_done: Callable[[ActorRecord], bool], timeout_s: float | None
+) -> ActorRecord | None:
+    """Return the actor's record when it satisfies `is_done`, is gone, or the time is up."""
+    files, record = ActorFiles(spec.path), None
+    for _ in _polls(timeout_s):
+        record = files.read(actor_id)
+        if record is None or is_done(record):
+            break
+    return record
+
+
+def _polls(timeout_s: float | None) -> Iterator[None]:
+    """Yield at once, and then after pauses of a tenth of the time that has passed, until the time is up."""
+    began = time.monotonic()
+    while True:
+        yield
+        elapsed_s = time.monotonic() - began
+        if timeout_s is not None and elapsed_s >= timeout_s:
+            return
+        time.sleep(min(max(POLL_S_MIN, elapsed_s / 10), POLL_S_MAX))
+
+
+# -- changing ---------------------------------------------------------------------------------------------------------
+def register(spec: ClusterSpec, record: ActorRecord) -> ActorRecord:
+    """Register an actor whose recipe is written. Return its record, or that of the living actor that has its name.
+
+    Raises: NotRunning, Timeout, Conflict.
+    """
+    for answer in _ask_repeatedly(spec, [queries.CreateActor(record)], ROUTER_S):
+        for _ in _polls(ASK_S):
+            if (stored := read(spec, str(answer))) is not None:
+                return stored
+    raise _no_effect(spec, "the actor was not created", ROUTER_S)
+
+
+def end(spec: ClusterSpec, actor_id: str, cause: str = "it was ended", wait: bool = True) -> bool:
+    """End an actor for good, and free its name. Return False if it had ended already.
+
+    Args:
+        wait: also wait, for at most EXIT_S, until its process has cleaned up and exited.
+    Raises: NotRunning, Timeout.
+    """
+    return bool(end_all(spec, [actor_id], cause, wait))
+
+
+def end_all(
+    spec: ClusterSpec, actor_ids: Collection[str], cause: str, wait: bool = True, timeout_s: float = ROUTER_S
+) -> list[str]:
+    """Do `end` for several actors at once, and return those that were alive. `timeout_s`: for reaching the router."""
+    living = [actor_id for actor_id in actor_ids if (record := read(spec, actor_id)) is not None and record.alive]
+    if living:
+        for _ in _ask_repeatedly(spec, [queries.EndActor(actor_id, cause) for actor_id in living], timeout_s):
+            records = (_wait(spec, actor_id, lambda now: not now.alive, ASK_S) for actor_id in living)
+            if not any(record is not None and record.alive for record in records):
+                break
+        else:
+            raise _no_effect(spec, "the actor may still be running", timeout_s)
+    give_up_at = time.monotonic() + EXIT_S
+    for actor_id in actor_ids if wait else ():
+        _wait(spec, actor_id, lambda now: now.state == DEAD, give_up_at - time.monotonic())
+    return living
+
+
+def _ask_repeatedly(spec: ClusterSpec, asked: list[queries.Query], timeout_s: float) -> Iterator[object]:
+    """Yield the router's answer each time that the queries have reached one, until the time is up."""
+
+    def send(names: list[str], kind: int, body: bytes) -> dict[str, tuple[int, bytes]]:
+        return ask(spec, names, kind, body, timeout_s=ASK_S)
+
+    for _ in _polls(timeout_s):
+        if reason := why_silent(spec):
+            raise NotRunning(reason)
+        answer = queries.ask_router(send, *asked)
+        if answer is not None and "actor" not in answer:
+            raise Conflict(f"the cluster runs a zcluster without actors; upgrade it: {command(spec.path)} restart")
+        if answer is not None:
+            yield answer["actor"]
+
+
+def _no_effect(spec: ClusterSpec, consequence: str, timeout_s: float) -> Timeout:
+    return Timeout(
+        f"the router of {spec.name!r} has not answered for {timeout_s:g} s, or its disk is full; {consequence}. "
+        f"For the cause and its fix, run: {command(spec.path)} status"
+    )

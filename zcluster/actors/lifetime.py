@@ -1,0 +1,206 @@
+"""Create an actor, and end one without a name when it is no longer needed.
+
+An actor with a name lives until it is ended. One without a name ends at the first of these events:
+
+    its handle and its calls are dropped, and no copy of the handle has left the process    `Ownership`
+    the client that created it is closed, or the process exits                              `end_owned`
+    its creator dies in any other way                                                       the router
+
+The creator of an actor that a task creates is the program that submitted the task, so the task may return the handle.
+Copies of a handle are not counted: once one exists, the actor lasts as long as its creator.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+import time
+import weakref
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from zcluster.actors import control, process
+from zcluster.config import ClusterSpec, command, load_spec
+from zcluster.errors import Conflict, Error, InvalidInput, StorageError, TooLarge, Unpicklable, WrongType
+from zcluster.tasks.actor_files import ActorFiles, Recipe
+from zcluster.tasks.actor_records import ActorRecord, ProcessId
+from zcluster.tasks.client.cluster import ClusterTaskBackend
+from zcluster.tasks.protocol import KEYWORDS, NAME_MAX, Assignment, Options, TaskId
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.pickling.modules import is_importable
+from zcluster.tasks.shipping.program import Program
+from zcluster.tasks.worker import startup
+from zcluster.transport.liveness import start_ticks
+
+ID_BYTES: Final = 6
+CLOSE_S: Final = 2.0
+"""How long closing and exiting wait for a router. Without one, the actors end when their creator has exited."""
+LAST_OUTPUT_S: Final = 0.02
+"""Time at exit for the last output of the actors, which the router has sent already."""
+
+
+class _Owned(NamedTuple):
+    spec: ClusterSpec
+    backend: ClusterTaskBackend  # its connection receives the actor's output
+
+
+_owned: Final[dict[str, _Owned]] = {}
+"""The actors without a name whose creator is this process, by id."""
+_ownerships: Final[weakref.WeakSet[Ownership]] = weakref.WeakSet()
+
+
+class Ownership:
+    """Ends an actor when it is garbage collected. The creator's handle and its unfinished calls refer to it."""
+
+    def __init__(self, backend: ClusterTaskBackend, spec: ClusterSpec, actor_id: str) -> None:
+        self._backend = backend
+        self._finalizer = weakref.finalize(self, _end_in_background, spec, actor_id)
+        self._finalizer.atexit = False
+        _ownerships.add(self)
+
+    def share(self) -> None:
+        """Note that a copy of the handle exists, so the actor must last as long as its creator."""
+        self._finalizer.detach()
+
+
+class Created(NamedTuple):
+    record: ActorRecord
+    ownership: Ownership | None  # None for an actor with a name
+
+
+# -- creating ---------------------------------------------------------------------------------------------------------
+def create(
+    backend: ClusterTaskBackend,
+    cls: type,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    options: Options,
+    methods: Iterable[str] = (),
+) -> Created:
+    """Have the cluster construct `cls(*args, **kwargs)`, or find the actor that has the name in `options`.
+
+    Returns before the construction; `control.locate` waits for it.
+
+    Raises: InvalidInput, WrongType, Unpicklable, Conflict, StorageError, NotRunning, Timeout, Closed.
+    """
+    _check(cls, options.name)
+    link = backend.open()
+    spec = link.spec
+    if not load_spec(spec.directory).settings.workers:
+        raise Conflict(
+            f"cluster {spec.name!r} has no workers, so it cannot host an actor; add one to each node: "
+            f"{command(spec.path)} scale --workers 1"
+        )
+    link.wait_for_room()  # the router then knows where to send the actor's output
+    if link.refused is not None:
+        raise link.refused
+    creator = os.getpid() if startup.actor_id else startup.program_pid or os.getpid()
+    wanted = ActorRecord(
+        id=os.urandom(ID_BYTES).hex(),
+        name=options.name,
+        class_name=f"{cls.__module__}:{cls.__qualname__}",
+        methods=tuple(methods),
+        creator=ProcessId(creator, start_ticks(creator) or 0),
+        created_at=time.time(),
+        restarts=int(options.get("restarts") or 0),
+    )
+    record = _register(link.spec, wanted, _make_recipe(wanted.id, cls, args, kwargs, options, link.id))
+    if record.class_name != wanted.class_name:
+        raise Conflict(
+            f"{record.label} is a {record.class_name}, not a {wanted.class_name}; choose another name, or end that "
+            "actor first"
+        )
+    if record.name:
+        return Created(record, None)
+    if creator == os.getpid():
+        _owned[record.id] = _Owned(link.spec, backend)
+    return Created(record, Ownership(backend, link.spec, record.id))
+
+
+def _check(cls: type, name: str) -> None:
+    if not isinstance(cls, type):
+        raise WrongType(f"an actor is made from a class, not from a {type(cls).__name__}: client.actor(Class, *args)")
+    if len(name) >= NAME_MAX:  # the option has cut it, and two different names must not become one
+        raise InvalidInput(f"the name of an actor must be shorter than {NAME_MAX} characters")
+    if name and not is_importable(cls):
+        raise InvalidInput(
+            f"the actor {name!r} outlives this program, so other programs must be able to import its class, and "
+            f"{cls.__module__}.{cls.__qualname__} cannot be imported. Define it at the top level of a module other "
+            "than the script, or leave out the name"
+        )
+
+
+def _make_recipe(
+    actor_id: str, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, client: int
+) -> Recipe:
+    program, options = Program.current(), Options(output=options.output)
+    prepared = program.prepare(process.run_actor, options)
+    try:
+        prepared, data, buffers = program.add_arguments(prepared, (actor_id, cls, *args), kwargs)
+    except Unpicklable as error:
+        culprit = payload.culprit(args, kwargs).replace("the arguments", "the class or an argument")
+        cause = error.__cause__
+        raise Unpicklable(f"{culprit} of the actor {cls.__qualname__} cannot be pickled: {cause}") from cause
+    function, context, flags = prepared.function, prepared.context, KEYWORDS if kwargs else 0
+    task = Assignment(TaskId(client, 0), function.key, context.wire.key, data, flags, len(buffers or ()))
+    return Recipe([*context.definitions, function], context.wire, task, buffers)
+
+
+def _register(spec: ClusterSpec, wanted: ActorRecord, recipe: Recipe) -> ActorRecord:
+    files = ActorFiles(spec.path)
+    if any(len(buffer) >= 1 << 32 for buffer in recipe.buffers or ()):
+        raise TooLarge("an argument of the actor has 4 GiB or more; let the constructor load it from a file")
+    try:
+        files.write_recipe(wanted.id, recipe)
+    except OSError as error:
+        raise StorageError(
+            f"the arguments of the actor cannot be stored in {spec.path}: {error.strerror or error}. Free some space, "
+            "or let the constructor load its data itself"
+        ) from None
+    record = control.register(spec, wanted)
+    if record.id != wanted.id:
+        files.remove_recipe(wanted.id)
+    return record
+
+
+# -- ending -----------------------------------------------------------------------------------------------------------
+def end_owned(backend: ClusterTaskBackend, cause: str = "the client that created it was closed") -> None:
+    """End the actors without a name that this process has created through `backend`, and wait for their clean-up."""
+    owned = {actor_id: entry.spec for actor_id, entry in list(_owned.items()) if entry.backend is backend}
+    for actor_id in owned:
+        _owned.pop(actor_id, None)
+    for spec in list(owned.values())[:1]:
+        with suppress(Error, OSError):
+            control.end_all(spec, owned.keys(), cause, timeout_s=CLOSE_S)
+
+
+def _end_in_background(spec: ClusterSpec, actor_id: str) -> None:
+    """End an actor on a new thread, because the garbage collector may have interrupted code that holds any lock."""
+
+    def end() -> None:
+        with suppress(Error, OSError):  # it then ends with its creator
+            control.end(spec, actor_id, "its handle was dropped")
+            _owned.pop(actor_id, None)
+
+    with suppress(RuntimeError):  # the interpreter is shutting down
+        threading.Thread(target=end, name="zcluster-end-actor", daemon=True).start()
+
+
+@atexit.register
+def _end_at_exit() -> None:
+    for backend in {entry.backend for entry in list(_owned.values())}:
+        end_owned(backend, "the program that created it has ended")
+        if backend.link is not None:
+            with suppress(Error):
+                backend.link.channel.wait(lambda: False, LAST_OUTPUT_S)
+
+
+def _share_all() -> None:
+    """A forked child has copies of all handles."""
+    for ownership in list(_ownerships):
+        ownership.share()
+
+
+os.register_at_fork(before=_share_all, after_in_child=_owned.clear)

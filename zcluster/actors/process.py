@@ -1,0 +1,28 @@
+"""The one task of an actor's runner: construct the actor and run its calls. See `tasks.worker.actors`."""
+
+from __future__ import annotations
+
+import os
+import socket
+from typing import Any
+
+from zcluster.tasks import peers
+from zcluster.tasks.actor_records import address_of
+from zcluster.tasks.worker import runner, startup
+from zcluster.transport import liveness
+
+
+def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
+    """Run until the actor is ended. Raises: the constructor's exception; Interrupted."""
+    from zcluster.actors import server  # type: ignore[attr-defined,unused-ignore]
+
+    def construct() -> object:
+        instance = cls(*args, **kwargs)
+        runner.report_constructed()
+        return instance
+
+    startup.actor_id = actor_id
+    liveness.pool_task = None  # a lock that the actor takes lasts as long as its process
+    with peers.listen(address_of(actor_id, os.getpid()), socket.SOCK_STREAM) as listener:
+        os.register_at_fork(after_in_child=listener.close)
+        server.serve(cls, construct, listener, actor_id)

@@ -1,0 +1,114 @@
+"""The files of a cluster's actors, which keep them through the death of the router, of workers and of creators.
+
+    run/actors/ID.recipe   how to construct the actor. Its creator writes it, and the worker that hosts it reads it
+               ID.json     its `ActorRecord`. Only the router writes it, and any process may read it
+
+A record is replaced atomically, so readers need no lock and no router. The router removes a recipe when no further
+construction can follow, because it holds the creator's environment variables, and keeps the latest records of dead
+actors. All files go when the cluster stops. Like all run files, they are not synced.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Container
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from zcluster.tasks.actor_records import ActorRecord
+from zcluster.tasks.protocol import Assignment, Buffers, Context, Definition
+
+UNCLAIMED_S: Final = 600.0
+"""A recipe without a record is removed at this age: its creator died before it had reached the router."""
+
+
+class Recipe(msgspec.Struct, array_like=True, frozen=True):
+    """The task that makes a runner an actor, with everything that it refers to."""
+
+    definitions: list[Definition]
+    context: Context
+    task: Assignment  # its client receives the output
+    buffers: Buffers
+
+
+_decode_record: Final = msgspec.json.Decoder(ActorRecord).decode
+_decode_recipe: Final = msgspec.msgpack.Decoder(Recipe).decode
+
+
+class ActorFiles:
+    """The actors' directory of the cluster in `cluster_directory`."""
+
+    def __init__(self, cluster_directory: Path) -> None:
+        self._directory = cluster_directory / "run" / "actors"
+
+    # -- records ------------------------------------------------------------------------------------------------------
+    def read(self, actor_id: str) -> ActorRecord | None:
+        """Return an actor's record, or None if there is none. Raises: OSError."""
+        try:
+            return _decode_record((self._directory / f"{actor_id}.json").read_bytes())
+        except (FileNotFoundError, msgspec.DecodeError):  # a loss of power may leave an empty file
+            return None
+
+    def read_all(self) -> list[ActorRecord]:
+        """Return all records, the oldest actor's first. Raises: OSError."""
+        records = (self.read(actor_id) for actor_id in self._ids(".json"))
+        return sorted((record for record in records if record is not None), key=lambda record: record.created_at)
+
+    def write(self, record: ActorRecord) -> None:
+        """Raises: OSError."""
+        from zcluster.system.run_files import write_file  # routers and workers start faster without it
+
+        write_file(self._directory / f"{record.id}.json", msgspec.json.encode(record))
+
+    def remove(self, actor_id: str) -> None:
+        with suppress(OSError):
+            (self._directory / f"{actor_id}.json").unlink()
+
+    def signal_hosted(self, worker_pid: int, number: int) -> None:
+        """Send a signal to the process groups of the actors that a worker process hosts."""
+        with suppress(OSError):
+            for record in self.read_all():
+                host = record.worker_process
+                if host is not None and host.pid == worker_pid and record.pid > 1:
+                    with suppress(ProcessLookupError, PermissionError):
+                        os.killpg(record.pid, number)
+
+    # -- recipes ------------------------------------------------------------------------------------------------------
+    def read_recipe(self, actor_id: str) -> Recipe:
+        """Raises: OSError, ValueError."""
+        try:
+            return _decode_recipe(self._recipe_path(actor_id).read_bytes())
+        except msgspec.DecodeError as error:
+            raise ValueError(f"{self._recipe_path(actor_id)} is damaged: {error}") from None
+
+    def write_recipe(self, actor_id: str, recipe: Recipe) -> None:
+        """Write the recipe of an actor that the router does not know yet. Raises: OSError."""
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        try:
+            self._recipe_path(actor_id).write_bytes(msgspec.msgpack.encode(recipe))
+        except BaseException:
+            self.remove_recipe(actor_id)
+            raise
+
+    def remove_recipe(self, actor_id: str) -> None:
+        with suppress(OSError):
+            self._recipe_path(actor_id).unlink()
+
+    def remove_unclaimed_recipes(self, known: Container[str]) -> None:
+        with suppress(OSError):
+            for actor_id in self._ids(".recipe"):
+                if actor_id not in known and time.time() - self._recipe_path(actor_id).stat().st_mtime > UNCLAIMED_S:
+                    self.remove_recipe(actor_id)
+
+    def _recipe_path(self, actor_id: str) -> Path:
+        return self._directory / f"{actor_id}.recipe"
+
+    def _ids(self, suffix: str) -> list[str]:
+        try:
+            return [name.removesuffix(suffix) for name in os.listdir(self._directory) if name.endswith(suffix)]
+        except FileNotFoundError:
+            return []

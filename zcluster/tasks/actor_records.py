@@ -1,0 +1,108 @@
+"""The record of an actor, its states, and the messages about actors between router and workers. Records only.
+
+    STARTING --constructed--> RUNNING --its process dies--> RESTARTING --constructed--> RUNNING ...
+        |                        |                              |
+        '------------------------+------------------------------+--> ENDING --its process has exited--> DEAD
+                                 '--it dies, and no restart is left-----------------------------------> DEAD
+
+Each construction has a process of its own, an *incarnation*, numbered from 1. Both messages carry the sender's whole
+state for one worker, so a lost or repeated message does no harm:
+
+    router -> worker   HOST     [Placement, ...]   the incarnations that the worker is to have
+    worker -> router   HOSTED   [Hosted, ...]      those that it has; one that has exited is listed until HOST omits it
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+from zcluster.types import SECOND
+
+State = Literal["starting", "running", "restarting", "ending", "dead"]
+STARTING: Final = "starting"
+RUNNING: Final = "running"
+RESTARTING: Final = "restarting"
+ENDING: Final = "ending"
+DEAD: Final = "dead"
+
+CLEANUP_NS: Final = 5 * SECOND
+"""An actor that is ended has this long for its `finally` blocks and exit handlers. Then it is killed."""
+
+
+class ProcessId(msgspec.Struct, frozen=True):
+    """A process. `ticks` is its start time, which guards against a reused pid."""
+
+    pid: int
+    ticks: int
+
+
+class ActorRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The router's knowledge of one actor."""
+
+    id: str
+    name: str = ""  # empty for an actor that ends with its creator
+    class_name: str  # module:name
+    methods: tuple[str, ...] = ()  # for handles in programs that do not have the class
+    creator: ProcessId
+    created_at: float = 0.0  # as from time.time()
+    restarts: int = 0  # the option: after how many deaths it is constructed again
+    deaths: int = 0  # those that count against `restarts`
+    state: State = STARTING
+    incarnation: int = 1
+    worker: str = ""  # empty while no worker has the actor
+    worker_process: ProcessId | None = None
+    pid: int = 0  # of the incarnation, which leads a process group; 0 if there is none yet
+    cause: str = ""  # why the actor was ended, or else why its last process died
+    exception: bytes = b""  # the constructor's, pickled, if that is the cause of DEAD
+
+    @property
+    def alive(self) -> bool:
+        """Whether the actor takes calls, or will take them."""
+        return self.state not in (ENDING, DEAD)
+
+    @property
+    def address(self) -> str:
+        """Where a RUNNING actor accepts connections; see `peers`."""
+        return address_of(self.id, self.pid)
+
+    @property
+    def label(self) -> str:
+        """The actor as the subject of a message."""
+        return f"the actor {self.name!r}" if self.name else f"the actor {self.class_name.partition(':')[2]} {self.id}"
+
+
+def address_of(actor_id: str, pid: int) -> str:
+    return f"\0zcluster-actor-{actor_id}-{pid}"
+
+
+class Placement(msgspec.Struct, array_like=True, frozen=True):
+    """An incarnation that a worker is to start, or with `end` to end. The worker never starts one twice."""
+
+    id: str
+    incarnation: int
+    end: bool = False
+
+
+Phase = Literal["constructing", "serving", "died", "raised", "evicted"]
+CONSTRUCTING: Final = "constructing"
+SERVING: Final = "serving"
+DIED: Final = "died"  # in this phase and the next two, the process has exited
+RAISED: Final = "raised"  # the constructor raised an exception
+EVICTED: Final = "evicted"  # the worker ended it because the worker itself is stopping
+
+
+class Hosted(msgspec.Struct, array_like=True, frozen=True):
+    """A worker's report on one incarnation. The other fields mean the same as in `ActorRecord`."""
+
+    id: str
+    incarnation: int
+    phase: Phase = CONSTRUCTING
+    pid: int = 0
+    cause: str = ""
+    exception: bytes = b""
+
+    @property
+    def exited(self) -> bool:
+        return self.phase not in (CONSTRUCTING, SERVING)

@@ -1,0 +1,141 @@
+"""Connects the registry of actors to their files, to the workers, and to the evidence that a process has died.
+
+    queries, HOSTED, pidfds --> Registry --> the changed records are stored --> HOST to the workers concerned
+
+A worker hears of a placement only after it is stored. So the next router continues from the files alone, without
+waiting for any worker, and never starts an incarnation a second time.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from typing import Final
+
+from zcluster.tasks import actor_records as a
+from zcluster.tasks import protocol as p
+from zcluster.tasks.actor_files import ActorFiles
+from zcluster.tasks.actor_records import ActorRecord, ProcessId
+from zcluster.tasks.router.backend import Backend, WorkerPeer
+from zcluster.tasks.router.registry import Registry
+from zcluster.transport.liveness import ProcessWatch
+from zcluster.types import MS, SECOND, Nanoseconds
+
+DEAD_KEPT: Final = 200
+"""The records of this many dead actors are kept, to tell their callers the cause."""
+RETRY_NS: Final = 100 * MS
+"""Interval between attempts while there is no usable worker, or a record cannot be stored."""
+SWEEP_NS: Final = 60 * SECOND
+
+
+class Actors:
+    """The router's part in hosting actors.
+
+    Attributes:
+        due: when the loop must call `turn`.
+    """
+
+    def __init__(self, backend: Backend) -> None:
+        self.due: Nanoseconds = 0
+        self._backend = backend
+        self._files = ActorFiles(backend.spec.path)
+        records = self._files.read_all()
+        self._registry = Registry(records)
+        self._dead = deque(record.id for record in records if record.state == a.DEAD)
+        self._watches: dict[ProcessId, ProcessWatch] = {}
+        self._died: set[ProcessId] = set()
+        self._sweep_at: Nanoseconds = 0
+        backend.on_joined, backend.on_hosted = self._on_joined, self._on_hosted
+
+    # -- events -------------------------------------------------------------------------------------------------------
+    def create(self, record: ActorRecord) -> str:
+        """Register an actor. Return its id, or that of the actor that has its name; see `queries.CreateActor`."""
+        self.due = 0
+        return record.id if record.id in self._dead else self._registry.create(record).id
+
+    def end(self, actor_id: str, cause: str) -> None:
+        self.due = 0
+        self._registry.end(actor_id, cause)
+
+    def _on_joined(self, peer: WorkerPeer) -> None:
+        if self._registry.placements(peer.process):  # the last HOST may have been lost
+            self._registry.outdated.add(peer.process)
+            self.due = 0
+
+    def _on_hosted(self, peer: WorkerPeer, reports: list[a.Hosted], now: Nanoseconds) -> None:
+        self.due = 0
+        self._registry.reported(peer.process, reports, now)
+
+    def _on_death(self, process: ProcessId) -> None:
+        """Leave the death to `turn`, which comes after the last messages of a worker have been read."""
+        self.due = 0
+        self._died.add(process)
+
+    # -- the end of a turn --------------------------------------------------------------------------------------------
+    def turn(self, now: Nanoseconds) -> None:
+        """Apply deaths, place the waiting actors, store the changes and send them."""
+        registry = self._registry
+        while self._died:
+            registry.process_died(self._died.pop(), now)
+        if registry.next_due() <= now:
+            registry.place(self._usable_workers(), now)
+        self._store()
+        self._send()
+        if now >= self._sweep_at:
+            self._sweep_at = now + SWEEP_NS
+            self._files.remove_unclaimed_recipes(registry.records)
+        is_stuck = registry.changed or registry.next_due() <= now
+        self.due = now + RETRY_NS if is_stuck else min(self._sweep_at, registry.next_due())
+        self._update_watches()
+
+    def _usable_workers(self) -> dict[ProcessId, str]:
+        workers = self._backend.dispatcher.workers
+        return {
+            peer.process: peer.name
+            for key, peer in self._backend.peers.items()
+            if not workers[key].leaving and not peer.is_stopped()
+        }
+
+    def _store(self) -> None:
+        """Write the changed records. One that cannot be written, on a full disk, stays in `changed`."""
+        changed = self._registry.changed
+        for record in list(changed.values()):
+            if not record.alive or (record.state == a.RUNNING and not record.restarts):
+                self._files.remove_recipe(record.id)
+            try:
+                self._files.write(record)
+            except OSError:
+                if record.alive:
+                    continue
+                self._files.remove(record.id)  # this also tells its callers that it is dead
+            del changed[record.id]
+            if record.state == a.DEAD:
+                self._dead.append(record.id)
+        while len(self._dead) > DEAD_KEPT:
+            self._files.remove(self._dead.popleft())
+
+    def _send(self) -> None:
+        """Send HOST where it has changed. A worker that is not connected gets it when it joins."""
+        registry = self._registry
+        unstored = {record.worker_process for record in registry.changed.values()}
+        for peer in self._backend.peers.values():
+            if peer.process in registry.outdated and peer.process not in unstored:
+                self._backend.send(peer.identity, [p.pack(p.HOST, registry.placements(peer.process))])
+        registry.outdated &= unstored
+
+    def _update_watches(self) -> None:
+        deaths, wanted = self._backend.deaths, self._registry.watched()
+        for process in self._watches.keys() - wanted:
+            watch = self._watches.pop(process)
+            deaths.unwatch(watch)
+            watch.close()
+        for process in wanted - self._watches.keys():
+            watch = self._watches[process] = ProcessWatch(process.pid, process.ticks)
+            if watch.dead:
+                self._on_death(process)
+            else:
+                deaths.watch(watch, partial(self._on_death, process))
+
+    def close(self) -> None:
+        for watch in self._watches.values():
+            watch.close()

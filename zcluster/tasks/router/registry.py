@@ -1,0 +1,154 @@
+"""The registry of actors: their names, which worker hosts each, and what follows a death. Pure.
+
+Rules:
+  * A name belongs to at most one living actor. An actor without a name ends with its creator.
+  * A new incarnation is placed only after the worker has reported the exit of the previous one, or has died.
+  * A death uses up one of the actor's `restarts`. A worker that stops in order uses up none, but an actor without the
+    option ends with it all the same, because its state is lost.
+  * An exception of the first construction is final. That of a later one counts as a death, since its cause may pass.
+  * An actor that keeps dying waits longer before each restart.
+
+`tasks.actor_records` has the states. Files, sockets and the evidence of deaths belong to `actors`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from zcluster.tasks import actor_records as a
+from zcluster.tasks.actor_records import ActorRecord, Hosted, Placement, ProcessId
+from zcluster.types import MS, NEVER, SECOND, Nanoseconds
+
+BACKOFF_NS: Final = 50 * MS
+BACKOFF_NS_MAX: Final = 5 * SECOND
+STEADY_NS: Final = 10 * SECOND
+"""The backoff starts from the beginning when an incarnation has lasted this long."""
+
+
+class Registry:
+    """All actors that are not DEAD, starting with the `records` that an earlier router has left.
+
+    Attributes:
+        records: by id.
+        changed: the new records, including DEAD ones, by id. The caller stores them and empties this.
+        outdated: the workers whose `placements` have changed. The caller sends them and empties this.
+    """
+
+    def __init__(self, records: Iterable[ActorRecord] = ()) -> None:
+        self.records = {record.id: record for record in records if record.state != a.DEAD}
+        self.changed: dict[str, ActorRecord] = {}
+        self.outdated: set[ProcessId] = set()
+        self._due = {record.id: 0 for record in self.records.values() if record.worker_process is None}  # unplaced
+        self._placed_at: dict[str, Nanoseconds] = {}
+        self._backoff_ns: dict[str, Nanoseconds] = {}  # before the latest restart
+
+    # -- requests -----------------------------------------------------------------------------------------------------
+    def create(self, record: ActorRecord) -> ActorRecord:
+        """Register an actor and return it, or return the living actor that has its name."""
+        if record.id in self.records:  # the request was repeated
+            return self.records[record.id]
+        for other in self.records.values() if record.name else ():
+            if other.name == record.name and other.alive:
+                return other
+        self._due[record.id] = 0
+        return self._update(record)
+
+    def end(self, actor_id: str, cause: str) -> None:
+        """End an actor for good, unless it has ended."""
+        record = self.records.get(actor_id)
+        if record is None or not record.alive:
+            return
+        if record.worker_process is None:
+            self._bury(record, cause)
+        else:
+            self.outdated.add(record.worker_process)
+            self._update(record, state=a.ENDING, cause=cause)
+
+    # -- events -------------------------------------------------------------------------------------------------------
+    def watched(self) -> set[ProcessId]:
+        """Return the processes whose death must be passed to `process_died`."""
+        records = self.records.values()
+        workers = {record.worker_process for record in records if record.worker_process is not None}
+        return workers | {record.creator for record in records if not record.name and record.alive}
+
+    def process_died(self, process: ProcessId, now: Nanoseconds) -> None:
+        for record in list(self.records.values()):
+            if record.worker_process == process:
+                cause = f"its worker {record.worker} was killed or has crashed"
+                self._exited(record, Hosted(record.id, record.incarnation, a.DIED, record.pid, cause), now)
+            elif record.creator == process and not record.name:
+                self.end(record.id, f"its creator, process {process.pid}, has exited")
+
+    def reported(self, worker: ProcessId, reports: Iterable[Hosted], now: Nanoseconds) -> None:
+        """Apply a worker's HOSTED."""
+        for report in reports:
+            record = self.records.get(report.id)
+            if record is None or record.worker_process != worker or record.incarnation != report.incarnation:
+                self.outdated.add(worker)  # so that it drops this incarnation
+            elif report.exited:
+                self._exited(record, report, now)
+            else:
+                state = a.RUNNING if report.phase == a.SERVING and record.alive else record.state
+                if (state, report.pid) != (record.state, record.pid):
+                    self._update(record, state=state, pid=report.pid)
+
+    def _exited(self, record: ActorRecord, report: Hosted, now: Nanoseconds) -> None:
+        assert record.worker_process is not None
+        self.outdated.add(record.worker_process)
+        if record.state == a.ENDING:
+            self._bury(record, record.cause)
+        elif report.phase == a.EVICTED and not report.pid:  # nothing has run
+            self._place_again(record, 0)
+        elif report.phase == a.EVICTED and record.restarts:
+            self._place_again(record, 0, state=a.RESTARTING, cause=report.cause)
+        elif record.deaths >= record.restarts or (report.phase == a.RAISED and record.state == a.STARTING):
+            self._bury(record, report.cause, report.exception)
+        else:
+            due = now + self._next_backoff(record.id, now)
+            self._place_again(record, due, state=a.RESTARTING, cause=report.cause, deaths=record.deaths + 1)
+
+    def _next_backoff(self, actor_id: str, now: Nanoseconds) -> Nanoseconds:
+        was_steady = now - self._placed_at.get(actor_id, now) >= STEADY_NS
+        previous_ns = 0 if was_steady else self._backoff_ns.get(actor_id, 0)
+        backoff_ns = self._backoff_ns[actor_id] = min(max(BACKOFF_NS, 2 * previous_ns), BACKOFF_NS_MAX)
+        return backoff_ns
+
+    # -- placing ------------------------------------------------------------------------------------------------------
+    def next_due(self) -> Nanoseconds:
+        """Return from when an actor waits for `place`."""
+        return min(self._due.values()) if self._due else NEVER
+
+    def place(self, workers: Mapping[ProcessId, str], now: Nanoseconds) -> None:
+        """Give each waiting actor to the worker that has the fewest. `workers`: the usable ones, with their names."""
+        counts = Counter(record.worker_process for record in self.records.values())
+        for actor_id, due in list(self._due.items()) if workers else ():
+            if due <= now:
+                worker = min(workers, key=lambda candidate: (counts[candidate], workers[candidate]))
+                counts[worker] += 1
+                del self._due[actor_id]
+                self._placed_at[actor_id] = now
+                self.outdated.add(worker)
+                self._update(self.records[actor_id], worker=workers[worker], worker_process=worker)
+
+    def placements(self, worker: ProcessId) -> list[Placement]:
+        """Return the body of HOST for a worker."""
+        hosted = (record for record in self.records.values() if record.worker_process == worker)
+        return [Placement(record.id, record.incarnation, end=not record.alive) for record in hosted]
+
+    # -- changing records ---------------------------------------------------------------------------------------------
+    def _update(self, record: ActorRecord, **changes: Any) -> ActorRecord:
+        record = self.records[record.id] = self.changed[record.id] = msgspec.structs.replace(record, **changes)
+        return record
+
+    def _place_again(self, record: ActorRecord, due: Nanoseconds, **changes: Any) -> None:
+        self._due[record.id] = due
+        self._update(record, incarnation=record.incarnation + 1, worker="", worker_process=None, pid=0, **changes)
+
+    def _bury(self, record: ActorRecord, cause: str, exception: bytes = b"") -> None:
+        self._update(record, state=a.DEAD, cause=cause, exception=exception, worker_process=None, pid=0)
+        for table in (self.records, self._due, self._placed_at, self._backoff_ns):
+            table.pop(record.id, None)

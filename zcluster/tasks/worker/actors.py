@@ -1,0 +1,228 @@
+"""The actors that a worker hosts: each is a runner of its own, beside the runners of tasks.
+
+    HOST --> read the recipe --> a new runner, with one task --constructed--> SERVING --> the runner exits
+                                     '--------------- every change is sent as HOSTED ---------------'
+
+Such a runner has a running-task record that no router reads, so it takes no task slot and no limit of tasks applies to
+it. Its output goes the way of a task's output, to the log and to the actor's creator. Calls do not pass through the
+worker. The router decides whether an actor is constructed again.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from zcluster.tasks import actor_records as a
+from zcluster.tasks import protocol as p
+from zcluster.tasks.actor_files import ActorFiles
+from zcluster.tasks.actor_records import Hosted, Placement
+from zcluster.tasks.running import RunningTask
+from zcluster.tasks.worker.inbox import Task
+from zcluster.tasks.worker.outbox import Frames, Outbox
+from zcluster.tasks.worker.output import OutputRelay
+from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
+from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, EventLoop, Runners
+from zcluster.types import NEVER, Nanoseconds
+
+EXCEPTION_BYTES_MAX: Final = 1 << 20
+"""Of a larger exception of a constructor, only the text is reported."""
+
+
+class _Incarnation:
+    """One process of an actor.
+
+    Attributes:
+        report: what the router is told now.
+        last_report: what it will be told when the runner has exited, if the worker is ending the runner.
+    """
+
+    def __init__(self, placement: Placement) -> None:
+        self.report = Hosted(placement.id, placement.incarnation)
+        self.last_report: Hosted | None = None
+        self.runner: RunnerProcess | None = None
+        self.record: RunningTask | None = None
+        self.starts = 0
+
+    def with_exit(self, phase: a.Phase, cause: str, exception: bytes = b"") -> Hosted:
+        return msgspec.structs.replace(self.report, phase=phase, cause=cause, exception=exception)
+
+
+class Actors:
+    """All incarnations of one worker.
+
+    Attributes:
+        kill_at: when the loop must call `kill_overdue`.
+    """
+
+    def __init__(
+        self,
+        worker: str,
+        files: ActorFiles,
+        runners: Runners,
+        relay: OutputRelay,
+        outbox: Outbox,
+        loop: EventLoop,
+        send: Callable[[Frames], None],
+    ) -> None:
+        self.kill_at: Nanoseconds = NEVER
+        self._worker = worker
+        self._files = files
+        self._runners = runners
+        self._relay = relay
+        self._outbox = outbox
+        self._loop = loop
+        self._send = send
+        self._incarnations: dict[tuple[str, int], _Incarnation] = {}
+        self._stopping = False
+
+    # -- the router ---------------------------------------------------------------------------------------------------
+    def host(self, placements: list[Placement]) -> None:
+        """Handle HOST: start the new incarnations, and end those that are to end or are not listed."""
+        wanted = {(placement.id, placement.incarnation): placement for placement in placements}
+        for key, incarnation in list(self._incarnations.items()):
+            if key not in wanted and incarnation.report.exited:
+                del self._incarnations[key]
+            elif key not in wanted or wanted[key].end:
+                self._end(incarnation, a.DIED, "it was ended")
+        new = [key for key in wanted if key not in self._incarnations]
+        for key in new:
+            incarnation = self._incarnations[key] = _Incarnation(wanted[key])
+            if wanted[key].end or self._stopping:
+                incarnation.report = incarnation.with_exit(a.EVICTED, "it was not started")
+            else:
+                self._start(incarnation)
+        if new:
+            self.report()
+
+    def report(self) -> None:
+        """Send HOSTED, behind the output that has been collected."""
+        if self._incarnations:
+            self._outbox.flush()
+            self._send([p.pack(p.HOSTED, [incarnation.report for incarnation in self._incarnations.values()])])
+
+    # -- starting -----------------------------------------------------------------------------------------------------
+    def _start(self, incarnation: _Incarnation) -> None:
+        incarnation.starts += 1
+        try:
+            recipe = self._files.read_recipe(incarnation.report.id)
+            context, definitions = recipe.context, {definition.key: definition for definition in recipe.definitions}
+            incarnation.record = RunningTask.in_memory(self._worker)
+            runner = incarnation.runner = self._runners.launch(definitions[context.program], incarnation.record)
+            for descriptor in runner.descriptors:
+                self._loop.watch(descriptor, partial(self._on_event, incarnation, runner))
+            runner.output.client, runner.output.mode = recipe.task.id.client, context.options.output
+            runner.give([Task(recipe.task, recipe.buffers)], {context.key: context}, definitions)
+        except (OSError, ValueError) as error:
+            self._release(incarnation)
+            incarnation.report = incarnation.with_exit(a.DIED, f"{self._worker} cannot start its process: {error}")
+
+    # -- the runners' events ------------------------------------------------------------------------------------------
+    def _on_event(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
+        """Handle whatever an actor's runner has sent: notices, output, or the exception of its task."""
+        if runner.closed:
+            return
+        before = incarnation.report
+        finished = runner.receive()
+        if runner.pid != before.pid:
+            incarnation.report = msgspec.structs.replace(before, pid=runner.pid)
+            if runner.parent is None:
+                runner.give_up()
+            else:
+                self._loop.watch(runner.parent, partial(self._give_up, incarnation, runner))
+        if runner.constructed and before.phase == a.CONSTRUCTING:
+            incarnation.report = msgspec.structs.replace(incarnation.report, phase=a.SERVING)
+        if output := runner.output.read(partial=bool(finished) or runner.exit_code is not None):
+            self._relay.forward(runner.output, output, None)
+            self._outbox.flush()  # the replies to calls take a shorter way, and should not be far ahead
+        while runner.output.hung_up:
+            self._loop.unwatch(runner.output.hung_up[-1])
+            os.close(runner.output.hung_up.pop())
+        for task in finished:
+            self._on_finished(incarnation, runner, task.result)
+        if runner.exit_code is not None or runner.failed_to_start():
+            self._on_exit(incarnation, runner)
+        if incarnation.report != before:
+            self.report()
+
+    def _on_finished(self, incarnation: _Incarnation, runner: RunnerProcess, result: p.RunResult) -> None:
+        """End a runner whose task has ended, which only an exception brings about."""
+        text = "an exception"
+        for _, failure in runner.failed:
+            self._relay.report_failure(None, failure, f"of the actor {incarnation.report.id}")
+            text = failure.exception
+        if runner.constructed:
+            self._end(incarnation, a.DIED, f"it stopped taking calls after {text}", busy=False)
+        else:
+            exception = result.payload if len(result.payload) <= EXCEPTION_BYTES_MAX else b""
+            self._end(incarnation, a.RAISED, f"its constructor raised {text}", exception, busy=False)
+
+    def _on_exit(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
+        self._release(incarnation)
+        if incarnation.last_report is not None:
+            incarnation.report = msgspec.structs.replace(incarnation.last_report, pid=runner.pid)
+        elif runner.pid:
+            cause = f"its process on {self._worker} died ({describe_exit(runner.exit_code or 0)})"
+            incarnation.report = incarnation.with_exit(a.DIED, cause)
+        elif incarnation.starts < FAILED_STARTS_MAX:  # the zygote or the template exited before it read the request
+            self._start(incarnation)
+        else:
+            cause = f"no process could be started for it on {self._worker}; see that worker's log"
+            incarnation.report = incarnation.with_exit(a.DIED, cause)
+
+    def _release(self, incarnation: _Incarnation) -> None:
+        if incarnation.runner is not None:
+            for descriptor in incarnation.runner.descriptors:
+                self._loop.unwatch(descriptor)
+            incarnation.runner.close()
+        if incarnation.record is not None:
+            incarnation.record.close()
+        incarnation.runner = incarnation.record = None
+
+    # -- ending -------------------------------------------------------------------------------------------------------
+    def _end(
+        self, incarnation: _Incarnation, phase: a.Phase, cause: str, exception: bytes = b"", *, busy: bool = True
+    ) -> None:
+        """Make a runner clean up and exit, unless that has begun. `busy`: it is in a task, which is interrupted."""
+        runner = incarnation.runner
+        if runner is None or incarnation.last_report is not None:
+            return
+        incarnation.last_report = incarnation.with_exit(phase, cause, exception)
+        if busy:
+            runner.interrupt(Ending(p.ENDED, cause))
+        runner.leave()
+        runner.kill_at = time.monotonic_ns() + a.CLEANUP_NS
+        self.kill_at = min(self.kill_at, runner.kill_at)
+
+    def _give_up(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
+        """Kill a runner whose time for cleaning up is over, or whose parent can no longer report its exit."""
+        if not runner.closed:
+            runner.give_up()
+            self._on_event(incarnation, runner)
+
+    def kill_overdue(self, now: Nanoseconds) -> None:
+        self.kill_at = NEVER
+        for incarnation in self._incarnations.values():
+            runner = incarnation.runner
+            if runner is not None and now >= runner.kill_at:
+                self._give_up(incarnation, runner)
+            elif runner is not None:
+                self.kill_at = min(self.kill_at, runner.kill_at)
+
+    def evict_all(self) -> None:
+        """End all actors, and start no more, because the worker is stopping."""
+        self._stopping = True
+        for incarnation in self._incarnations.values():
+            self._end(incarnation, a.EVICTED, f"its worker {self._worker} was stopped")
+
+    def has_processes(self) -> bool:
+        return any(incarnation.runner is not None for incarnation in self._incarnations.values())
+
+    def has_unacknowledged(self) -> bool:
+        """Return whether there is an incarnation whose exit the router has not confirmed."""
+        return bool(self._incarnations)
