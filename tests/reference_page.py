@@ -91,7 +91,11 @@ class Fields:
         return self.missing(kind, list(value.values()) if is_map else value)
 
 
-SLOW_FIELDS: Final = {"demo": set(Fields().known["demo"]), "bench kv": {"engines", "failover", "rounds"}}
+SLOW_FIELDS: Final = {
+    "demo": set(Fields().known["demo"]),
+    "bench kv": {"engines", "failover", "rounds"},
+    "mapreduce": set(Fields().known["mapreduce"]),
+}
 """Fields that take clusters of their own to print. The tests of these commands check them with `assert_documented`."""
 
 

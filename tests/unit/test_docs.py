@@ -25,6 +25,8 @@ PAGES = [
 ]
 CLIENT_ATTRIBUTES = ("client.aio", "client.services")
 """These belong to a `Client` object, not to the package `client`."""
+OTHER_DOTTED_NAMES = ("reference.md", "hadoop-streaming.md")
+"""The dotted names on these pages are JSON fields, and Hadoop's properties."""
 
 
 def anchors(page: Path) -> set[str]:
@@ -54,7 +56,7 @@ def exists(name: str) -> bool:
     return spec is not None or hasattr(importlib.import_module(parent), last)
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if page.name != "reference.md"], ids=str)  # has fields instead
+@pytest.mark.parametrize("page", [page for page in PAGES if page.name not in OTHER_DOTTED_NAMES], ids=str)
 def test_modules_exist(page: Path) -> None:
     named = re.findall(rf"`((?:{'|'.join(PACKAGES)})\.[a-z_.]+)`", page.read_text())
     modules = [name for name in named if not name.endswith(".py") and not name.startswith(CLIENT_ATTRIBUTES)]

@@ -44,12 +44,12 @@ _OTHER_SUFFIXES: Final = (".br", ".deflate", ".lz4", ".lzma", ".snappy")
 
 
 # -- finding ----------------------------------------------------------------------------------------------------------
-def find_files(pattern: str, *, hidden: tuple[str, ...] = ()) -> list[str]:
+def find_files(pattern: str, *, hidden: tuple[str, ...] = (), required: bool = True) -> list[str]:
     """Return the absolute paths of the files that a path, a directory or a glob pattern stands for, in sorted order.
 
     Args:
         hidden: prefixes of the names that wildcards do not match, besides the dot.
-    Raises: InvalidInput, if there is none.
+    Raises: InvalidInput, if there is none and one is `required`.
     """
     if not pattern or "\0" in pattern:
         raise InvalidInput(f"{pattern!r} is not a path")
@@ -60,11 +60,11 @@ def find_files(pattern: str, *, hidden: tuple[str, ...] = ()) -> list[str]:
         root = next(parent for parent in path.parents if os.path.lexists(parent))
         names = glob.glob(str(path.relative_to(root)), root_dir=root, recursive=True)
         matches = [str(root / name) for name in sorted(names) if not os.path.basename(name).startswith(hidden)]
-    if not matches:
+    if not matches and required:
         problem = "no file matches" if re.search(r"[*?[]", pattern) else "there is no file or directory"
         raise InvalidInput(f"{problem} {path}")
     files = dict.fromkeys(file for match in matches for file in _files_below(match, frozenset()))
-    if not files:
+    if not files and required:
         raise InvalidInput(f"there are no files in {path}; names that begin with . or _ do not count")
     return list(files)
 

@@ -1,0 +1,83 @@
+"""The files and archives that a job places in its scripts' working directory (--file, --archive)."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import tarfile
+import zipfile
+import zlib
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from zcluster.errors import InvalidInput
+from zcluster.mapreduce.files import reporting
+
+COPY_BYTES_MAX: Final = 16 << 20
+"""Larger files are linked. Scripts are copied, to make them executable and to let Python import their neighbours."""
+
+
+class Shipped(NamedTuple):
+    source: Path
+    is_archive: bool
+
+
+def local_path(location: str) -> str:
+    """Return the path of a path or a `file:` URI. Raises: InvalidInput, for any other URI."""
+    if location.startswith(("file:///", "file://localhost/")):
+        return "/" + location.split("/", 3)[3]
+    if "://" in location:
+        raise InvalidInput(f"{location} is not a local path; only this machine's files can be used")
+    return location.removeprefix("file:") if location.startswith("file:/") else location
+
+
+def choose_shipped(files: Iterable[str], archives: Iterable[str]) -> dict[str, Shipped]:
+    """Return the sources by their names in the working directory. Each argument is PATH[#NAME][,PATH[#NAME]...].
+
+    Raises: InvalidInput.
+    """
+    chosen: dict[str, Shipped] = {}
+    for arguments, is_archive in ((files, False), (archives, True)):
+        for entry in (each for text in arguments for each in ([text] if os.path.exists(text) else text.split(","))):
+            location, _, name = (entry, "", "") if os.path.exists(entry) else entry.partition("#")
+            source = Path(os.path.abspath(os.path.expanduser(local_path(location))))
+            name = name or source.name
+            if not location or not (source.is_file() or source.is_dir()) or not os.access(source, os.R_OK):
+                raise InvalidInput(f"cannot give {location!r} to the scripts: there is no such readable file")
+            if "/" in name or name in ("", ".", ".."):
+                raise InvalidInput(f"in {entry}, a plain file name must follow the #")
+            if chosen.setdefault(name, Shipped(source, is_archive)) != (source, is_archive):
+                raise InvalidInput(f"{chosen[name].source} and {source} are both named {name}; rename one: PATH#NAME")
+    return chosen
+
+
+def stage(shipped: dict[str, Shipped], directory: Path) -> None:
+    """Create a directory with these files and the unpacked archives. Raises: InvalidInput, StorageError."""
+    with reporting("create", directory):
+        directory.mkdir()
+        for name, (source, is_archive) in shipped.items():
+            target = directory / name
+            if is_archive:
+                _unpack(source, target)
+            elif source.is_dir() or source.stat().st_size > COPY_BYTES_MAX:
+                target.symlink_to(source)
+            else:
+                shutil.copyfile(source, target)
+                target.chmod(stat.S_IRWXU)
+
+
+def _unpack(archive: Path, directory: Path) -> None:
+    directory.mkdir()
+    try:
+        if tarfile.is_tarfile(archive):
+            with tarfile.open(archive) as tar:
+                tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
+                tar.extractall(directory)
+        else:
+            with zipfile.ZipFile(archive) as zip_file:
+                for member in zip_file.infolist():
+                    os.chmod(zip_file.extract(member, directory), stat.S_IRWXU)
+    except (tarfile.TarError, zipfile.BadZipFile, zlib.error, EOFError, IsADirectoryError, RuntimeError) as error:
+        raise InvalidInput(f"cannot unpack {archive} as a tar, zip or jar archive: {error}") from None
