@@ -44,6 +44,8 @@ Transport = Literal["ipc", "tcp"]
 Durability = Literal["fsync", "none"] | str  # or "interval:10ms", with any number: no type can say that
 ENGINES: Final[tuple[str, ...]] = get_args(Engine)
 BALANCERS: Final[tuple[str, ...]] = get_args(Balance)
+FALLBACK_BALANCE: Final = "least_loaded"
+"""Places the tasks for which a user's policy fails."""
 TRANSPORTS: Final[tuple[str, ...]] = get_args(Transport)
 NODES_MAX: Final = 9
 WORKERS_MAX: Final = 64
@@ -65,7 +67,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     engine: str = "raft"
     accept_quorum: int = 0  # Paxos: how many nodes accept a write before it counts (phase-2 quorum); 0: a majority
     durability: str = "fsync"
-    balance: str = "round_robin"
+    balance: str = "round_robin"  # one of BALANCERS, or "module:function"
     transport: str = "ipc"
     preferred_leader: str = ""  # a node's name: it leads whenever it can
     election_timeout_ms: int = 600
@@ -122,6 +124,7 @@ class ClusterSpec(msgspec.Struct, frozen=True, kw_only=True):
     )
     replica_ids_used: int = 0  # the highest one ever given to a node, at least; none is given twice
     created: bool = False  # True once every replica's store exists: from then on a missing one is an error
+    balance_paths: tuple[str, ...] = ()  # where to look for the module of a user's balancing policy
     worker_numbers: dict[str, int] = {}  # the exceptions that scaling has made; see `worker_number`
     ephemeral: bool = False
     directory: str = ""
@@ -228,7 +231,21 @@ _RANGES: Final[dict[str, tuple[int, int]]] = {
     "attempts_max": (1, 100),
     "worker_memory_bytes": (0, 1 << 50),
 }
-_CHOICES: Final[dict[str, tuple[str, ...]]] = {"engine": ENGINES, "balance": BALANCERS, "transport": TRANSPORTS}
+_CHOICES: Final[dict[str, tuple[str, ...]]] = {"engine": ENGINES, "transport": TRANSPORTS}
+
+
+def _check_balance(balance: object) -> None:
+    """Check the form of the setting. `tasks.balancing` checks that a user's policy exists. Raises: InvalidInput."""
+    if balance in BALANCERS:
+        return
+    module, _, function = balance.partition(":") if isinstance(balance, str) else ("", "", "")
+    if function and module.endswith(".py"):
+        name = f"{os.path.basename(module).removesuffix('.py')}:{function}"
+        raise InvalidInput(f"balance {balance!r} names a file; start from its directory, and name the module: {name}")
+    if module == "__main__":
+        raise InvalidInput(f"balance {balance!r}: another process imports the policy, so put it in a module of its own")
+    if not all(part.isidentifier() for part in f"{module}.{function}".split(".")):
+        raise InvalidInput(f"balance must be one of {', '.join(BALANCERS)}, or 'module:function', not {balance!r}")
 
 
 def make_settings(**values: Any) -> Settings:
@@ -243,6 +260,8 @@ def make_settings(**values: Any) -> Settings:
                 raise InvalidInput(f"{name} must be a whole number from {low} to {high}, not {value!r}")
         elif name in _CHOICES and value not in _CHOICES[name]:
             raise InvalidInput(f"{name} must be one of {', '.join(_CHOICES[name])}, not {value!r}")
+        elif name == "balance":
+            _check_balance(value)
         elif name == "durability":
             if not isinstance(value, str):
                 raise InvalidInput(f"durability must be text such as 'fsync', not {value!r}")

@@ -230,6 +230,31 @@ def _said(name: str, value: Any) -> str:
     return "a majority" if name == "accept_quorum" and not value else repr(value)
 
 
+def _balance_paths(spec: ClusterSpec | None, given: str | None) -> tuple[str, ...]:
+    """Return where to look for a user's policy: where this process would if it names one, and where it was before."""
+    stored = spec.settings.balance if spec is not None else Settings().balance
+    if (given or stored) in config.BALANCERS:
+        return ()
+    earlier = spec.balance_paths if spec is not None and given in (None, stored) else ()
+    if earlier and given is None:
+        return earlier
+    from zcluster.tasks.balancing import search_paths
+
+    return search_paths(earlier)
+
+
+def check_balance(given: Mapping[str, Any], spec: ClusterSpec | None = None) -> None:
+    """Check that a user's policy among the given settings can be imported. Raises: InvalidInput.
+
+    Args:
+        spec: the cluster that is to use it, if it exists already.
+    """
+    if "balance" in given and make_settings(balance=given["balance"]).balance not in config.BALANCERS:
+        from zcluster.tasks.balancing import check_policy
+
+        check_policy(given["balance"], _balance_paths(spec, given["balance"]))
+
+
 def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
     """Make a stopped cluster ready to start, with new values of the changeable settings if any were given. What was
     desired of the nodes of its last run has ended with that, however that ended.
@@ -245,6 +270,7 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
         settings=make_settings(**merged),
         socket_directory=str(config.socket_directory(spec.path)),
         place=config.place_of(spec.path),
+        balance_paths=_balance_paths(spec, given.get("balance")),
         worker_numbers={},
     )
     if given.get("preferred_leader"):

@@ -19,6 +19,7 @@ from zcluster.admin import report
 from zcluster.admin.access import ANSWER_MARGIN_S, Control
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import (
+    check_balance,
     create,
     differences,
     find,
@@ -63,8 +64,11 @@ def up(
     except NotRunning:
         if os.sep in name:
             raise
+        check_balance(settings_given)
         spec = _create_or_find(name, settings_given)
         created = not spec.created
+    else:
+        check_balance(settings_given, spec)
     control = Control(directory)
     try:
         found = control.running() or not control.start_stopped(settings_given)

@@ -23,7 +23,7 @@ import msgspec
 
 from zcluster.admin.access import Control
 from zcluster.admin.cluster import Cluster
-from zcluster.admin.directory import create, ephemeral_directory
+from zcluster.admin.directory import check_balance, create, ephemeral_directory
 from zcluster.admin.operations import wait_started
 from zcluster.config import Balance, ClusterSpec, Durability, Engine, Settings, Transport, load_spec, make_settings
 from zcluster.errors import Conflict, Error, NotRunning
@@ -75,7 +75,8 @@ class LocalCluster(Cluster):
         engine: the consensus protocol, raft or paxos. With paxos, the setting `accept_quorum` is the number of nodes
             that must accept a write; a new proposer then needs nodes - accept_quorum + 1. Default: majorities.
         durability: when writes are synced to disk: fsync, interval:10ms or none.
-        balance: how tasks are spread over workers: round_robin, random, least_loaded or power_of_two.
+        balance: how tasks are spread over workers: round_robin, random, least_loaded, power_of_two, or
+            "module:function" for a policy of your own (see `zcluster.tasks.balancing`).
         transport: ipc, or tcp (127.0.0.1, encrypted).
         data_dir: a directory that keeps the data, so that a later LocalCluster can continue with it. Default: a
             private directory in $ZCLUSTER_HOME or the temporary directory, removed at the end.
@@ -93,7 +94,7 @@ class LocalCluster(Cluster):
         workers: int = 1,
         engine: Engine = "raft",
         durability: Durability = "fsync",
-        balance: Balance = "round_robin",
+        balance: Balance | str = "round_robin",
         transport: Transport = "ipc",
         data_dir: str | os.PathLike[str] | None = None,
         restore: str | os.PathLike[str] | None = None,
@@ -110,6 +111,7 @@ class LocalCluster(Cluster):
             **settings,
         }
         wanted = make_settings(**given)
+        check_balance(given)
         self._creator_pid = os.getpid()
         self._closed = True
         self._closing = threading.Lock()

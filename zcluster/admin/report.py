@@ -381,7 +381,7 @@ def explain(report: Map) -> tuple[list[Problem], list[Fix]]:
         problems.append(quota)
         larger = 2 * max(quota.facts["store_bytes"], quota.facts["quota_bytes"])
         fixes.append(Fix("up", ("--quota-bytes", str(larger)), "delete_keys"))
-    for more_problems, more_fixes in (_segment_problems(report), explain_jobs(report)):
+    for more_problems, more_fixes in (_segment_problems(report), _balance_problems(report), explain_jobs(report)):
         problems += more_problems
         fixes += more_fixes
     return problems, fixes
@@ -402,6 +402,16 @@ def _segment_problems(report: Map) -> tuple[list[Problem], list[Fix]]:
     if damaged := tuple(name for name, of in files.items() if of["damaged"] > of["lost"]):
         problems.append(Problem("segments_damaged", damaged))
     return problems, fixes
+
+
+def _balance_problems(report: Map) -> tuple[list[Problem], list[Fix]]:
+    """Return the warning about a user's balancing policy that has failed, and its fix."""
+    policy = (report["router"] or {}).get("policy")
+    if not policy or not policy["failures"]:
+        return [], []
+    facts = {"policy": report["balance"], "fallback": config.FALLBACK_BALANCE, "failures": policy["failures"]}
+    code = "balance_failing" if policy["active"] else "balance_replaced"
+    return [Problem(code, (), facts | {"reason": policy["error"]})], [Fix("restart", ("router",), "mend_policy")]
 
 
 def _quota_problem(report: Map) -> Problem | None:

@@ -34,7 +34,7 @@ import msgspec
 from zcluster import config, events
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
-from zcluster.admin.directory import ASIDE, MADE, Aside, create, staging_directory
+from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, staging_directory
 from zcluster.admin.operations import Progress as Steps
 from zcluster.config import ClusterSpec, NodeSpec, Settings, make_settings, save_spec, with_fitting_quorum
 from zcluster.errors import Conflict, DamagedBackup, Error, StorageError
@@ -84,6 +84,7 @@ def restore(
             f"there is already a cluster {name!r}; restore under another name (-c NAME), or discard that one and its "
             f"data first: {config.command(directory)} down --purge"
         )
+    check_balance(settings_given)
     with received(source, directory.parent, copying) as path:
         _, manifest = seed_from_backup(path, name, directory, settings_given, copying=copying)
     seeded(manifest)

@@ -4,6 +4,7 @@
     loops         closed and open loops: N callers, each request measured; what one run measured
     scratch       the keys of a run: a prefix of their own, removed at the end
     workload      what a cluster is asked for by them: `run_kv`, `run_tasks`
+    balancing     balancing policies side by side, on tasks of mixed lengths
     streams       the workload of `bench streams`
     report        a result as text, as JSON, and judged against service-level objectives
     comparison    measurements side by side: ratios, and whether one is worse

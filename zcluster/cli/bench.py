@@ -5,8 +5,9 @@ Results are shown however a run ends: completed rounds and steps count, and an i
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -31,6 +32,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 BOTH: Final = "both"
 ROUNDS: Final = 3
 KILLS: Final = 5
+POLICY_WORKERS: Final = 4
 OF_PRIVATE_CLUSTERS: Final = {
     "nodes": "-n",
     "durability": "--durability",
@@ -140,11 +142,85 @@ def kv(ctx: click.Context, app: App, /, read_ratio: float, value_size: int, **gi
 
 @bench.command("tasks")
 @load_options
+@click.option(
+    "--balance",
+    multiple=True,
+    metavar="POLICY",
+    help="Compare this policy, such as module:function, with the built-in ones. Repeatable.",
+)
+@click.option("-w", "--workers", type=int, metavar="N", help="When comparing policies: number of workers (default 4).")
 @pass_app
 @click.pass_context
-def tasks(ctx: click.Context, app: App, /, **given: Any) -> None:
-    """Measure the round trip of no-op tasks, through the router to the workers and back."""
+def tasks(ctx: click.Context, app: App, /, balance: tuple[str, ...], workers: int | None, **given: Any) -> None:
+    """Measure the round trip of no-op tasks on the running cluster, or compare balancing policies.
+
+    Policies are compared if you pass --balance, or if the cluster has a policy of your own. Each policy then gets a
+    temporary cluster and the same sequence of sleeping tasks of mixed lengths. Ctrl-C shows the completed runs. The
+    exit code is 8 if a policy fails.
+
+    With --json, each policy's figures are under `policies`. The top-level figures and --slo are the first policy's.
+    """
+    from zcluster.config import BALANCERS
+
+    _understood(given)
+    if balance:
+        ctx.exit(_compare_policies(app, given, balance, workers))
+    spec = app.cluster().spec
+    if spec.settings.balance not in BALANCERS:
+        sys.path += spec.balance_paths  # the temporary cluster must find the module where this one does
+        home = next((path for path in spec.balance_paths if Path(path).is_dir()), ".")
+        ctx.exit(_compare_policies(app, given, (spec.settings.balance,), workers, home))
+    if workers is not None:
+        raise click.UsageError(f"--workers needs --balance; to change the cluster: {app.command} scale --workers N")
     ctx.exit(_measure(app, given, None))
+
+
+def _compare_policies(
+    app: App, given: dict[str, Any], chosen: tuple[str, ...], workers: int | None, directory: str = "."
+) -> int:
+    """Measure the chosen policies, whose modules are in `directory`, and the built-in ones. Returns: the exit code."""
+    from zcluster.admin.directory import check_balance
+    from zcluster.bench import balancing, check_objectives
+    from zcluster.bench.report import progress_line
+    from zcluster.config import FALLBACK_BALANCE, WORKERS_MAX, make_settings
+    from zcluster.errors import Error
+
+    load, objectives = _understood(given)
+    workers = POLICY_WORKERS if workers is None else workers
+    if not 2 <= workers <= WORKERS_MAX:
+        raise click.UsageError(f"--workers must be from 2 to {WORKERS_MAX}, so that a policy has a choice")
+    policies = balancing.with_built_in(chosen)
+    trials: list[balancing.Trial] = []
+    cut_short: BaseException | None = None
+
+    def on_progress(progress: Progress) -> None:
+        check_reader()
+        app.transient(f"   {policies[len(trials)]} {progress_line(progress)}")
+
+    with chdir(directory):
+        for policy in chosen:
+            check_balance({"balance": policy})
+        loop = plural(load.callers, "caller") + ("" if load.rate is None else f" at {load.rate:,.0f}/s")
+        app.show(f"mixed tasks ({balancing.MIX_TEXT}) · {workers} workers · {loop} · {load.duration_s:g}s per policy")
+        try:
+            for policy in policies:
+                app.transient(f"   {policy} …")
+                settings = make_settings(nodes=1, workers=workers, durability="none", balance=policy)
+                trials.append(balancing.run_trial(settings, load, on_progress))
+                app.step(policy, f"{len(trials)} of {len(policies)}")
+        except (KeyboardInterrupt, Error) as error:
+            if not trials:
+                raise
+            cut_short = error
+    app.show("\n".join(plain_table(*balancing.trials_table(trials))))
+    first, failed = trials[0].result, [trial for trial in trials if trial.failure]
+    missed = check_objectives(first, objectives)
+    code = _conclude(app, given, balancing.trials_to_json(trials), missed, nothing=not first.operations)
+    for trial in failed if not app.json else ():
+        app.error(f"{trial.policy} failed, so its figures are partly those of {FALLBACK_BALANCE}: {trial.failure}")
+    if cut_short is not None:
+        raise cut_short
+    return CHECK_FAILED if failed else code
 
 
 @bench.command("streams")

@@ -49,7 +49,8 @@ SETTING_FLAGS: Final = (
 @click.option(
     "--balance",
     metavar="POLICY",
-    help="How tasks are spread over workers: round_robin (default), random, least_loaded, power_of_two.",
+    help="How tasks are spread over workers: round_robin (default), random, least_loaded, power_of_two, or your own "
+    "module:function.",
 )
 @click.option("--transport", metavar="KIND", help="Socket type: ipc (default), tcp.")
 @click.option(

@@ -498,7 +498,7 @@ def _manifest_fields(file: str, manifest: Manifest) -> dict[str, Any]:
 @click.option(
     "--balance",
     metavar="POLICY",
-    help="How tasks are spread over workers: round_robin, random, least_loaded, power_of_two.",
+    help="How tasks are spread over workers: round_robin, random, least_loaded, power_of_two, module:function.",
 )
 @click.option("--transport", metavar="KIND", help="Socket type: ipc, tcp.")
 @quota_option

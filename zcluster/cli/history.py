@@ -253,6 +253,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "deployed": lambda e: f"deployed {e['module']}",
     "deploy_failed": lambda e: f"{e['module']} was not deployed: {e['reason']}",
     "undeployed": lambda e: f"undeployed {e['module']}",
+    "balance_failed": lambda e: f"{e['policy']} {'failed' if e['active'] else 'is out of service'}: {e['reason']}",
     "replica_started": _replica_started,
     "election": lambda e: f"{'prepares' if e[_ENGINE] == words.PAXOS else 'stands for election in'} {_term(e)}",
     "leader": _leader,

@@ -140,6 +140,8 @@ _PROBLEMS: Final = {
     "no_successor": "Proposer",
     "no_proposer": "Proposer",
     "workers_missing": "Workers",
+    "balance_failing": "Balance",
+    "balance_replaced": "Balance",
     "states_differ": "DIVERGED",
     "quota_near": "Quota",
     "quota_reached": "Quota",
@@ -227,6 +229,7 @@ def footer(status: Map, command: str) -> list[str]:
             plural(registered, "worker") + (f" ({' '.join(draining)} draining)" if draining else ""),
             f"{status['queued']:,} queued",
             f"{status.get('tasks_per_s', 0):,.0f} tasks/s",
+            *([f"balance {status['balance']}"] if ":" in status.get("balance", "") else []),
         ]
         lines.append("Router: " + " · ".join(figures))
         if status["queued"] and status.get("workers_expected") == 0:

@@ -20,6 +20,7 @@ Imports go from `client` to `worker` to `shipping`; the router imports none of t
 
     options       the task options, each declared once; `router.gates` lets an option hold a task back
     queries       questions to the router from the CLI, the dashboard and metrics
+    balancing     a user's balancing policy: what it sees, and the process that runs it
     running       the running-task record, which tells what a worker ran even after its death
     direct        small results that go straight from the runner to the client
     shared_files  large arguments and results in shared memory

@@ -13,10 +13,12 @@ from tests.unit.bench.test_engines import measured_as
 from tests.unit.bench.test_sweep import CURVE, step
 from tests.unit.cli.conftest import FakeCluster, Run
 from zcluster.bench import Summary
+from zcluster.bench.balancing import Trial
 from zcluster.bench.engines import Measured, Plan
 from zcluster.bench.failover import Outage
 from zcluster.bench.loops import Load, Progress, Result
 from zcluster.bench.workload import KvWork
+from zcluster.config import BALANCERS, Settings
 from zcluster.errors import Timeout
 
 SETTINGS = {
@@ -375,3 +377,26 @@ def test_compare_refuses_other_files(run: Run) -> None:
     assert done.exit_code == 2
     assert done.stderr.startswith("error: a.txt is not a benchmark result")
     assert run("bench", "compare", "a.txt", "absent").exit_code == 2
+
+
+def test_policies_are_compared(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def trial(settings: Settings, load: Load, on_progress: Any) -> Trial:
+        assert settings.workers == 3
+        if settings.balance == "power_of_two" and load.callers == 1:
+            raise KeyboardInterrupt
+        failure = "ValueError: \x1b[2J" if settings.balance == "mine:bad" else None
+        return Trial(settings.balance, FakeBench().tasks(None, load, on_progress), failure)
+
+    monkeypatch.setattr("zcluster.bench.balancing.run_trial", trial)
+    monkeypatch.setattr("zcluster.tasks.balancing.check_policy", lambda policy, paths: None)
+    command = ("bench", "tasks", "-w", "3", "--balance")
+    done = run(*command, "mine:good", "--json")
+    report = json.loads(done.stdout)
+    assert (done.exit_code, list(report["policies"])) == (0, ["mine:good", *BALANCERS])
+    assert report["throughput_per_s"] == report["policies"]["mine:good"]["throughput_per_s"] == 500
+    failed = run(*command, "mine:bad")
+    assert failed.exit_code == 8 and "mine:bad (failed)" in failed.stdout
+    assert "partly those of least_loaded: ValueError" in failed.stderr and "\x1b" not in failed.stderr
+    interrupted = run(*command, "random", "--callers", "1")
+    assert interrupted.exit_code == 130 and "least_loaded" in interrupted.stdout
+    assert run("bench", "tasks", "--balance", "random", "-w", "1").exit_code == 2

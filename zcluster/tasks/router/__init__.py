@@ -9,6 +9,7 @@ of modules below touches sockets, processes or the clock.
                        sockets        what the two sockets share: admission and refusal
                        queries        answers to status requests and queries
                        actors         the actors' files, their workers, and the evidence of deaths
+                       user_policy    asks the process that runs a user's balancing policy
     decisions          task           the task record, its states and the table of transitions. Start here
                        dispatcher     events in, `actions` out
                        gates          the seam for task options: hold a task ahead of the queue

@@ -92,7 +92,7 @@ class Frontend(PeerSocket):
     def __init__(self, common: Common, backend: Backend, actors: Actors) -> None:
         super().__init__(CLIENT, common)
         self._backend = backend
-        self._reporter = Reporter(self.dispatcher, backend, actors, time.monotonic_ns())
+        self.reporter = Reporter(self.dispatcher, backend, actors, time.monotonic_ns())
         self._by_identity: dict[bytes, ClientPeer] = {}
         self._peers: dict[int, ClientPeer] = {}  # by client id
 
@@ -176,9 +176,9 @@ class Frontend(PeerSocket):
         kind, request = wire.HEAD.unpack(message[0])
         asked = queries.decode(kind, message[1] if len(message) > 1 else b"")
         now = time.monotonic_ns()
-        answer = self._reporter.status(self.dropped_garbage + self._backend.dropped_garbage, now)
+        answer = self.reporter.status(self.dropped_garbage + self._backend.dropped_garbage, now)
         for query in asked:
-            answer |= self._reporter.answer(query, {peer.id: peer.watch.pid for peer in self._peers.values()}, now)
+            answer |= self.reporter.answer(query, {peer.id: peer.watch.pid for peer in self._peers.values()}, now)
         self.send(identity, [wire.pack_head(wire.RESULT, request), wire.encode(answer)])
 
     # -- sending ------------------------------------------------------------------------------------------------------
@@ -208,7 +208,7 @@ class Frontend(PeerSocket):
 
     def tick(self, now: Nanoseconds) -> None:
         """Retry unsent messages, and drop clients that have disconnected without BYE. Called once a second."""
-        self._reporter.measure_rate(now)
+        self.reporter.measure_rate(now)
         shared_files.sweep(self.spec.directory, self.spec.socket_directory, self._peers)
         for peer in list(self._peers.values()):
             self._send_waiting(peer)

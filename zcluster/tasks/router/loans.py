@@ -73,7 +73,7 @@ class Loans:
         if streak is None or streak.loan != loan:
             streak = self._streaks[client] = _Streak(loan)
         streak.length += 1
-        if streak.length >= self.IN_A_ROW and not worker.silent:
+        if streak.length >= self.IN_A_ROW and not worker.silent and self._placement.chooser is None:
             streak.length = 0
             worker.borrower = client
             worker.out.loan = loan

@@ -20,11 +20,11 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import zmq
 
-from zcluster.config import ClusterSpec, load_spec
+from zcluster.config import BALANCERS, FALLBACK_BALANCE, ClusterSpec, load_spec
 from zcluster.tasks import shared_files
 from zcluster.tasks.router.actors import Actors
 from zcluster.tasks.router.backend import Backend
@@ -37,6 +37,9 @@ from zcluster.transport.liveness import exit_with_owner
 from zcluster.transport.sockets import Security, serve_authentication
 from zcluster.transport.waiting import AdaptiveSpin, Wakeup
 from zcluster.types import MS
+
+if TYPE_CHECKING:
+    from zcluster.tasks.router.user_policy import UserPolicy
 
 TICK_NS: Final = 1_000 * MS
 SWITCH_INTERVAL_S: Final = 0.0005
@@ -74,9 +77,10 @@ class Router:
     def __init__(self, spec: ClusterSpec) -> None:
         settings = spec.settings
         rng = random.Random()
+        built_in = settings.balance if settings.balance in BALANCERS else FALLBACK_BALANCE
         self.dispatcher = Dispatcher(
-            make_policy(settings.balance, rng),
-            make_policy(settings.balance, rng),
+            make_policy(built_in, rng),
+            make_policy(built_in, rng),
             queue_max=settings.queue_max,
             attempts_max=settings.attempts_max,
         )
@@ -96,6 +100,12 @@ class Router:
         self._workers = Backend(common)
         self._actors = Actors(self._workers)
         self._clients = Frontend(common, self._workers, self._actors)
+        self._user_policy: UserPolicy | None = None
+        if built_in != settings.balance:
+            from zcluster.tasks.router import user_policy
+
+            self._user_policy = user_policy.UserPolicy(spec, self.dispatcher, self._epoll)
+            self._clients.reporter.describe_policy = self._user_policy.describe
         self._admission = Admission(spec.path, "router")
         for descriptor in (self._wakeup.fd, self._workers.fd, self._clients.fd):
             self._epoll.register(descriptor, select.EPOLLIN)
@@ -142,6 +152,8 @@ class Router:
             self._admission.look(len(dispatcher.clients))
         now = time.monotonic_ns()
         workers.judge_dead(now)
+        if self._user_policy is not None:
+            self._user_policy.turn(is_tick=now >= self._next_tick)
         if now >= self._next_tick:
             self._next_tick = now + TICK_NS
             if not dispatcher.queued:
@@ -166,6 +178,8 @@ class Router:
 
     def close(self) -> None:
         self._actors.close()
+        if self._user_policy is not None:
+            self._user_policy.close()
         self._clients.close()
         self._workers.close()
         shared_files.remove_directory(self._spec.directory, self._spec.socket_directory)

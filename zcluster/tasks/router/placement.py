@@ -3,13 +3,15 @@
 A worker normally holds one task. Tasks that have been measured to be short (`Durations`) are prefetched: a worker may
 hold several of them, up to PREFETCH_NS of expected work. A `policy` chooses among the eligible workers, with two
 exceptions for idle ones: a worker that already has a runner for the program is preferred, and a lent worker comes last.
+
+A `Chooser` replaces all of this. Its choice is final: no task is prefetched, recalled as stuck, or sent under a loan.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import islice
-from typing import Final
+from typing import Final, Protocol
 
 from zcluster.tasks.protocol import CHUNK
 from zcluster.tasks.router.policy import LeastLoaded, Policy
@@ -46,6 +48,13 @@ class Durations:
         self._chunks.pop(function, None)
 
 
+class Chooser(Protocol):
+    """Chooses the worker for each task. `user_policy` implements it."""
+
+    def choose(self, task: Task, expected_ns: Nanoseconds) -> Worker | None:
+        """Return the worker for the first queued task, or None if the task has to wait. The next turn asks again."""
+
+
 class Placement:
     """Indexes the workers by load.
 
@@ -54,6 +63,7 @@ class Placement:
         busy: chooses among the workers that may prefetch more.
 
     Attributes:
+        chooser: a user's policy, while it works.
         occupied: keys of the workers that hold a task.
         unannounced: keys of the occupied workers that may run a task without its client knowing.
         prefetching: the workers that hold more than one task.
@@ -67,6 +77,7 @@ class Placement:
 
     def __init__(self, idle: Policy, busy: Policy) -> None:
         self.idle, self.busy = idle, busy
+        self.chooser: Chooser | None = None
         self.occupied: set[int] = set()
         self.unannounced: set[int] = set()
         self.prefetching: dict[int, Worker] = {}
@@ -144,7 +155,9 @@ class Placement:
         return min(self.PREFETCH_MAX - len(worker.assigned), by_time)
 
     def _can_rebalance(self) -> bool:
-        return bool(self.prefetching) and (self.idle.pick() is not None or self._lent.pick() is not None)
+        if not self.prefetching or self.chooser is not None:
+            return False
+        return self.idle.pick() is not None or self._lent.pick() is not None
 
     def stuck(self, now: Nanoseconds) -> list[Worker]:
         """Return the workers whose prefetched tasks wait behind a long one while another worker is idle."""

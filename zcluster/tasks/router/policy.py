@@ -3,8 +3,8 @@
 A policy knows the workers that may take a task now, each with its load (tasks it holds); `Placement` adds, removes
 and updates them. `pick` costs O(1) or O(log n).
 
-The central queue assigns tasks late, so the policies differ little when tasks are equally long. With mixed durations
-the tail latency is best with least_loaded, followed by power_of_two, round_robin and random.
+The central queue assigns tasks late, so the policies differ little; `zcluster bench tasks --balance` measures them. A
+user's own policy takes another path: see `user_policy`.
 """
 
 from __future__ import annotations

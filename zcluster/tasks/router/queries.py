@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, assert_never
 
 from zcluster.tasks import queries
@@ -37,6 +37,7 @@ class Reporter:
         self._dispatcher = dispatcher
         self._backend = backend
         self._actors = actors
+        self.describe_policy: Callable[[], Answer | None] = lambda: None  # replaced if there is a user's policy
         self._rate = 0.0
         self._rate_done = 0
         self._rate_at = now
@@ -73,6 +74,7 @@ class Reporter:
             **self._dispatcher.describe(),
             "tasks_per_s": round(self._rate, 1),
             "dropped_garbage": dropped_garbage,
+            "policy": self.describe_policy(),
         }
 
     def answer(self, query: queries.Query, pids: Pids, now: Nanoseconds) -> Answer:

@@ -156,6 +156,12 @@ class Queue:
                 self._out.finish_unknown(task)
                 continue
             expected_ns = self._durations.expected(task)
+            if placement.chooser is not None:
+                chosen = placement.chooser.choose(task, expected_ns)
+                if chosen is None:
+                    return
+                self._assign_batch(chosen, 1, task, expected_ns)
+                continue
             key = placement.pick_idle(context.program)
             if key is None:
                 if expected_ns >= short_ns:

@@ -1,0 +1,32 @@
+"""A user's balancing policy on a real cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from tests.polling import until
+from zcluster.cli.status import plain
+
+
+def test_policy_places_tasks_until_its_file_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def nested() -> int | None:
+        with zcluster.connect() as client:
+            return client.submit(zcluster.worker_number).result(60)
+
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mine.py").write_text("def last(task, workers):\n    return workers[-1]\n")
+    with zcluster.LocalCluster(1, 2, durability="none", balance="mine:last") as cluster, cluster.connect() as client:
+        assert {client.submit(zcluster.worker_number).result(60) for _ in range(30)} == {1}
+        assert client.submit(nested).result(60) == 1, "a task that waits behind its parent is no deadlock"
+        assert cluster.status()["router"]["policy"] == {"active": True, "failures": 0, "error": None}
+
+        (tmp_path / "mine.py").unlink()
+        cluster.kill("router")
+        assert client.submit(abs, -1).result(60) == 1
+        until(lambda: cluster.status()["state"] == "healthy")
+        shown = plain(cluster.status())
+        assert "Balance: mine:last is out of service, and least_loaded places all tasks: there is no module" in shown
+        assert shown.endswith("restart router")

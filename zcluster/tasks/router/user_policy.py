@@ -1,0 +1,162 @@
+"""Asks a user's balancing policy, which runs in a process of its own (`tasks.balancing`), without ever blocking.
+
+The policy is asked about the first queued task whenever a worker is idle, and may choose any responsive worker. A task
+that goes to a busy worker waits there. So while all workers are busy, tasks stay in the queue, in order of priority.
+
+    the policy raises, or returns nonsense       that task goes to the least loaded worker
+    it hangs, dies, or cannot be imported        FALLBACK_BALANCE places all tasks until the router is restarted
+
+Both are shown in the status. Events and the log get the first failure, and then at most one for each REPORT_NS.
+"""
+
+from __future__ import annotations
+
+import re
+import select
+import sys
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+from zcluster import events
+from zcluster.config import FALLBACK_BALANCE, ClusterSpec
+from zcluster.escaping import escape
+from zcluster.tasks.balancing import IMPORT_S, TEXT_MAX, PolicyProcess, Question, Reply, TaskInfo, WorkerInfo
+from zcluster.tasks.router.dispatcher import Dispatcher
+from zcluster.tasks.router.placement import Placement
+from zcluster.tasks.router.task import Task, Worker
+from zcluster.types import SECOND, Nanoseconds
+
+ANSWER_S: Final = 5
+REPORT_NS: Final = 60 * SECOND
+
+
+class UserPolicy:
+    """The `Placement.chooser` of a cluster with `balance="module:function"`. Its replies wake `epoll`."""
+
+    def __init__(self, spec: ClusterSpec, dispatcher: Dispatcher, epoll: select.epoll) -> None:
+        self._spec, self._dispatcher, self._epoll = spec, dispatcher, epoll
+        self._process: PolicyProcess | None = None
+        self._imported = False
+        self._seconds_left: int | None = IMPORT_S  # for the reply that is due; None if there is none
+        self._task: Task | None = None  # of the last question
+        self._offered: dict[str, Worker] = {}
+        self._chosen: Worker | None = None  # for `_task`
+        self._last_functions: dict[str, str] = {}  # by worker name
+        self._failures = 0
+        self._error = ""
+        self._report_at: Nanoseconds = 0
+        try:
+            self._process = PolicyProcess(spec.settings.balance, spec.balance_paths)
+        except OSError as error:
+            self._give_up(Reply(error=f"its process cannot be started: {error}"))
+            return
+        self._process.socket.setblocking(False)
+        epoll.register(self._process.socket, select.EPOLLIN)
+        dispatcher.placement.chooser = self
+
+    def choose(self, task: Task, expected_ns: Nanoseconds) -> Worker | None:
+        """See `Chooser`."""
+        if self._seconds_left is not None:
+            return None
+        worker, workers = self._chosen, self._dispatcher.workers
+        if worker is not None and task is self._task and not worker.silent:
+            if len(worker.assigned) >= Placement.PREFETCH_MAX:
+                return None
+            self._chosen = self._task = None
+            self._last_functions[worker.name] = self._name(task)
+            return worker
+        self._chosen = None
+        if any(not worker.assigned and not worker.silent for worker in workers.values()):
+            self._ask(task, expected_ns)
+        return None
+
+    def _name(self, task: Task) -> str:
+        return (self._dispatcher.cache.name(task) or "")[:TEXT_MAX]
+
+    def _ask(self, task: Task, expected_ns: Nanoseconds) -> None:
+        assert self._process is not None and task.context is not None
+        responsive = (worker for worker in self._dispatcher.workers.values() if not worker.silent)
+        self._offered = {worker.name: worker for worker in sorted(responsive, key=_position)}
+        self._task, self._seconds_left = task, ANSWER_S
+        priority, queued = task.context.options.priority, self._dispatcher.queued
+        about = TaskInfo(self._name(task), expected_ns / SECOND, priority, task.attempt, queued)
+        with suppress(OSError):  # if the process has died, `_receive` notices; otherwise `_tick` does
+            self._process.ask(Question(about, [self._describe(worker) for worker in self._offered.values()]))
+
+    def _describe(self, worker: Worker) -> WorkerInfo:
+        node, last_function = worker.name.partition(".")[0], self._last_functions.get(worker.name, "")
+        return WorkerInfo(worker.name, node, len(worker.assigned), worker.work_ns / SECOND, worker.done, last_function)
+
+    def turn(self, *, is_tick: bool) -> None:
+        """Take the policy's reply, if there is one. `is_tick` is true once a second."""
+        self._receive()
+        if is_tick:
+            self._tick()
+
+    def _receive(self) -> None:
+        if self._process is None:
+            return
+        try:
+            reply = self._process.receive()
+        except BlockingIOError:
+            return
+        self._seconds_left = None
+        if reply is None:
+            self._give_up(Reply(error="its process has died"))
+        elif not self._imported:
+            self._imported = True
+            if reply.error:
+                self._give_up(reply)
+        elif reply.error:
+            self._chosen = min(self._offered.values(), key=lambda worker: len(worker.assigned))
+            self._note_failure(reply)
+        else:
+            self._chosen = self._offered.get(reply.worker)
+
+    def _tick(self) -> None:
+        """Count one second. Counting ticks, unlike a deadline, does not blame the policy for a paused router."""
+        if self._process is None or self._seconds_left is None:
+            return
+        self._seconds_left -= 1
+        if self._seconds_left < 0:
+            slow = (
+                f"a call took more than {ANSWER_S} s" if self._imported else f"its import took more than {IMPORT_S} s"
+            )
+            self._give_up(Reply(error=slow))
+
+    def _give_up(self, reply: Reply) -> None:
+        self.close()
+        self._dispatcher.placement.chooser = None
+        self._report_at = 0
+        self._note_failure(reply)
+
+    def _note_failure(self, reply: Reply) -> None:
+        self._failures += 1
+        self._error = reply.error
+        now = time.monotonic_ns()
+        if now < self._report_at:
+            return
+        self._report_at = now + REPORT_NS
+        policy, active = self._spec.settings.balance, self._process is not None
+        facts = {"policy": policy, "reason": reply.error, "failures": self._failures, "active": active}
+        events.record(self._spec.path, "balance_failed", None, process="router", **facts)
+        placed = "the task" if active else "all tasks until the router is restarted"
+        with suppress(OSError):
+            failure = f"the balancing policy {policy} failed: {escape(reply.error)}"
+            sys.stderr.write(f"{failure}; {FALLBACK_BALANCE} places {placed}\n{reply.traceback}")
+
+    def describe(self) -> dict[str, Any]:
+        """Return the field `policy` of the router's status."""
+        return {"active": self._process is not None, "failures": self._failures, "error": self._error or None}
+
+    def close(self) -> None:
+        if self._process is not None:
+            self._epoll.unregister(self._process.socket)
+            self._process.close()
+            self._process = None
+
+
+def _position(worker: Worker) -> list[int]:
+    """Sort n1.w2 before n1.w10."""
+    return [int(number) for number in re.findall(r"\d+", worker.name)]
