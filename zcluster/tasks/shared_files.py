@@ -7,22 +7,23 @@
         CLIENT.PID.TICKS/
             a1                          the arguments of one call
             r7.PID.1                    the result of task 7 from that process
+            i2                          a second name for another client's result, which a call of this one needs
             s40000064.a1                a spare: its data is not needed, and the next file reuses its memory
 
 Every file is removed, whichever process dies:
   * All files belong to a client. It releases arguments when their call has ended, and a result when the program has
-    dropped it. Once a second while tasks are in flight, and once after that, it removes the spares and all results of
-    finished tasks. It has either mapped those or will never hear of them, because their runner was killed or another
-    one was faster.
+    dropped its future and its data, and the calls that take it as an input have ended. Once a second while tasks are in
+    flight, and once after that, it removes the spares and the results of finished tasks that it does not hold. It will
+    never hear of those, because their runner was killed or another one was faster.
   * Once a second, the router removes the directories of clients whose process is gone.
   * `run_files.remove_sockets` removes all files together with the cluster's sockets. A client that continues writes the
-    arguments of its unfinished calls again.
+    arguments and inputs of its unfinished calls again, from its own mappings.
 
 A file is written before its name is sent, never changed afterwards, and mapped privately, so a task's changes to its
 arguments stay its own. Its space is reserved first, because touching a mapping without memory behind it would kill the
 process. If there is no space, or no directory that belongs to this user, the data goes through the sockets.
 
-Threads: a client calls everything but `lend` under the lock of its channel.
+Threads: a client calls everything but `lend` and `adopt` under the lock of its channel.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ import os
 import signal
 import stat
 import weakref
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 
 import msgspec
@@ -58,8 +59,8 @@ SPARE_BYTES_MAX: Final = 256 << 20
 """Files of at least the minimum size are kept for reuse, up to the maximum in total."""
 ALIGNMENT: Final = 64
 """Arrays use the parts of a file in place, so the parts must be aligned."""
-MAPPINGS_MAX: Final = 512
-"""A process with this many mapped files reads further ones, because the kernel limits mappings (vm.max_map_count)."""
+MAPPINGS_MAX: Final = 16_384
+"""A process with this many mapped files reads further ones: the kernel allows 65,530 (vm.max_map_count)."""
 
 _mappings: Final[set[int]] = set()  # their addresses
 
@@ -115,18 +116,19 @@ def _write(directory: str, name: str, parts: Sequence[Part]) -> bytes:
             os.close(file)
 
 
-def _map(directory: str, reference: bytes, release: bool = False) -> list[memoryview]:
-    """Return private, writable views of the parts of a file. Raises: OSError.
-
-    Args:
-        release: release the file when this process drops the views.
-    """
+def _locate(directory: str, reference: bytes) -> tuple[str, list[int]]:
+    """Return the path of the file that a reference names, and the sizes of its parts."""
     name, sizes = _decode(memoryview(reference)[1:])
+    return f"{directory}/{name}", sizes
+
+
+def map_path(path: str, sizes: Sequence[int], on_unmap: Callable[[], object] | None = None) -> list[memoryview]:
+    """Return private, writable views of the parts of a file. See `private_copy`. Raises: OSError."""
     offsets = places(sizes)
-    file = os.open(f"{directory}/{name}", os.O_RDONLY | os.O_CLOEXEC)
+    file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        whole = private_copy(file, offsets[-1], f"{directory}/{name}" if release else "")
-        os.stat(f"{directory}/{name}")  # fails if the file is being reused; see below
+        whole = private_copy(file, offsets[-1], on_unmap)
+        os.stat(path)  # fails if the file is being reused; see below
     finally:
         os.close(file)
     return [whole[at : at + size] for at, size in zip(offsets, sizes, strict=False)]
@@ -142,14 +144,13 @@ def _spares(directory: str) -> list[tuple[int, str]]:
     return [(int(name[1:].partition(".")[0]), name) for name in os.listdir(directory) if name[0] == "s"]
 
 
-def _release(path: str, owner: int) -> None:
-    """Turn a file into a spare, or remove it. Does nothing in a forked child of the owner."""
-    if owner != os.getpid():
-        return
+def _release(path: str, may_keep: bool) -> None:
+    """Turn a file into a spare, or remove it."""
     directory, _, name = path.rpartition("/")
     with suppress(OSError):  # it was removed together with all the cluster's files
         size = os.stat(path).st_size
-        if size >= SPARE_BYTES_MIN and size + sum(other for other, _ in _spares(directory)) <= SPARE_BYTES_MAX:
+        is_useful = may_keep and size >= SPARE_BYTES_MIN
+        if is_useful and size + sum(other for other, _ in _spares(directory)) <= SPARE_BYTES_MAX:
             os.rename(path, f"{directory}/s{size}.{name}")
         else:
             os.unlink(path)
@@ -188,22 +189,22 @@ def _libc() -> Any:
     return libc
 
 
-def private_copy(file: int, size: int, path: str = "") -> memoryview:
+def private_copy(file: int, size: int, on_unmap: Callable[[], object] | None = None) -> memoryview:
     """Return a private, writable view of a file: mapped if possible, else read. Raises: OSError.
 
     Args:
-        path: if given, a mapped file is released when the view is dropped; `sweep` removes one that was read.
+        on_unmap: called when the view is dropped, if the file was mapped.
     """
     if len(_mappings) < MAPPINGS_MAX:
         with suppress(OSError):
-            return _map_privately(file, size, path)
+            return _map_privately(file, size, on_unmap)
     content, done = memoryview(bytearray(size)), 0
     while done < size and (count := os.preadv(file, [content[done:]], done)):
         done += count
     return content
 
 
-def _map_privately(file: int, size: int, path: str) -> memoryview:
+def _map_privately(file: int, size: int, on_unmap: Callable[[], object] | None) -> memoryview:
     """Map a file without `mmap.mmap`, which would hold a descriptor as long as the data lives. Raises: OSError."""
     import ctypes
 
@@ -213,15 +214,15 @@ def _map_privately(file: int, size: int, path: str) -> memoryview:
         raise OSError(ctypes.get_errno(), "cannot map a file")
     _mappings.add(address)
     region = (ctypes.c_char * size).from_address(address)
-    weakref.finalize(region, _unmap, address, size, path, os.getpid()).atexit = False
+    weakref.finalize(region, _unmap, address, size, on_unmap).atexit = False
     return memoryview(region).cast("B")
 
 
-def _unmap(address: int, size: int, path: str, owner: int) -> None:
+def _unmap(address: int, size: int, on_unmap: Callable[[], object] | None) -> None:
     _mappings.discard(address)
     _libc().munmap(address, size)
-    if path:
-        _release(path, owner)
+    if on_unmap is not None:
+        on_unmap()
 
 
 # -- the directory of a cluster ----------------------------------------------------------------------------------------
@@ -279,13 +280,63 @@ def _remove(directory: str) -> None:
 
 
 # -- a client's side ---------------------------------------------------------------------------------------------------
-class Lent(list[bytes]):
+class InFile(list[bytes]):
+    """Buffers whose data may be in a file of the client. The client maps the file, but does not touch the mapping.
+
+    Attributes:
+        path: empty if there is no file.
+        sizes: of the file's parts.
+    """
+
+    path = ""
+    sizes: Sequence[int] = ()
+
+    def read(self) -> list[Any]:
+        """Return the data, even if the file has been removed."""
+        return self
+
+    def is_lost(self) -> bool:
+        return bool(self.path) and not os.path.exists(self.path)
+
+    def head(self, size: int) -> bytes:
+        """Return the start of the first part. Reading it leaves no pages in this process, as the mapping would."""
+        with suppress(OSError):
+            file = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                return os.pread(file, min(size, self.sizes[0]), 0)
+            finally:
+                os.close(file)
+        return bytes(self.read()[0][:size])
+
+    def ensure_file(self) -> bool:
+        """Return whether the data is in a file. One that has been removed is written again, if that is possible."""
+        if self.is_lost():
+            directory, _, name = self.path.rpartition("/")
+            try:
+                _write(directory, name, self.read())
+            except OSError:
+                return False
+        return bool(self.path)
+
+
+class SharedResult(InFile):
+    """The parts of a result. The file keeps its name as long as this object lives."""
+
+    def private_parts(self) -> list[Any]:
+        """Return the parts for unpickling. The program may change them, and dependants still get the original."""
+        with suppress(OSError):
+            return map_path(self.path, self.sizes, self[0].__len__)  # the bound method delays the release
+        return [self[0], *map(bytearray, self[1:])]
+
+
+class Lent(InFile):
     """The buffers of a call in flight. Empty if the data is in a file, which lives as long as this object."""
 
     def __init__(self, files: ClientFiles, parts: Sequence[Part]) -> None:
         super().__init__()
-        self._path = ""
+        self.inputs: list[InFile] = []  # the files that the data refers to, which must live as long
         self._mapped: list[memoryview] = []
+        self._release = files.release
         self._key = next(files.keys)
         files.lent[self._key] = sum(map(len, parts))
         weakref.finalize(self, files.lent.pop, self._key, None).atexit = False
@@ -294,17 +345,14 @@ class Lent(list[bytes]):
         """Write the parts to a file, and return the call's payload. Raises: OSError."""
         name = f"a{self._key}"
         payload = _write(directory, name, parts)
-        self._path = f"{directory}/{name}"
-        weakref.finalize(self, _release, self._path, os.getpid()).atexit = False
-        self._mapped = _map(directory, payload)
+        path, self.sizes = _locate(directory, payload)
+        weakref.finalize(self, self._release, path).atexit = False
+        self._mapped = map_path(path, self.sizes)
+        self.path = path
         return payload
 
     def read(self) -> list[Any]:
-        """Return the data, even if the file has been removed."""
         return self._mapped or self
-
-    def is_lost(self) -> bool:
-        return bool(self._path) and not os.path.exists(self._path)
 
 
 class ClientFiles:
@@ -321,6 +369,9 @@ class ClientFiles:
         self._client = client
         self.keys = itertools.count(1)
         self._directory = ""
+        self._pid = os.getpid()
+        self._held: weakref.WeakValueDictionary[str, SharedResult] = weakref.WeakValueDictionary()  # by name
+        self._sweep_follows = False  # otherwise a spare would stay
 
     def open(self, cluster: str, sockets: str) -> None:
         """Create this client's directory, if the cluster has one. Call it for each new router."""
@@ -336,6 +387,7 @@ class ClientFiles:
     def lend(self, parts: Sequence[Part]) -> tuple[bytes, Lent]:
         """Return the payload and the buffers for a call whose arguments are these parts: a pickle and its buffers."""
         lent = Lent(self, parts)
+        self._sweep_follows = True
         if self._directory:
             with suppress(OSError):
                 return lent.write(self._directory, parts), lent
@@ -343,23 +395,55 @@ class ClientFiles:
         return b"", lent
 
     def renew(self, payload: bytes, buffers: Any) -> tuple[bytes, Any]:
-        """Return the same for a call that is submitted again, rewriting its file if that has been removed."""
-        return self.lend(buffers.read()) if isinstance(buffers, Lent) and buffers.is_lost() else (payload, buffers)
+        """Return the same for a call that is submitted again, rewriting its files if they have been removed."""
+        if isinstance(buffers, Lent):
+            inputs = buffers.inputs
+            if buffers.is_lost():
+                payload, buffers = self.lend(buffers.read())
+                buffers.inputs = inputs
+            for one in inputs:
+                one.ensure_file()
+        return payload, buffers
 
     def is_much(self, calls: int, workers: int) -> bool:
         """Return whether so much data is in flight that further calls should wait."""
         return calls >= LENT_PER_WORKER * workers and sum(self.lent.values()) >= LENT_BYTES_MAX
 
     def take(self, reference: bytes) -> list[Any]:
-        """Return the parts of a result. Raises: OSError."""
-        return _map(self._directory, reference, release=True)
+        """Return the parts of a result: a `SharedResult`, or bytes if the file cannot be mapped. Raises: OSError."""
+        self._sweep_follows = True
+        return self._hold(*_locate(self._directory, reference))
+
+    def adopt(self, result: SharedResult) -> list[Any]:
+        """Return another client's result in a form that outlives that client; without a copy, if possible."""
+        if self._directory:
+            with suppress(OSError):
+                os.link(result.path, path := f"{self._directory}/i{next(self.keys)}")
+                return self._hold(path, result.sizes)
+        return list(map(bytes, result))
+
+    def _hold(self, path: str, sizes: Sequence[int]) -> list[Any]:
+        parts: list[Any] = map_path(path, sizes, partial(self.release, path))
+        if type(parts[0].obj) is bytearray:  # read, not mapped
+            self.release(path)
+            return list(map(bytes, parts))
+        result = self._held[path.rpartition("/")[2]] = SharedResult(parts)
+        result.path, result.sizes = path, sizes
+        return result
+
+    def release(self, path: str) -> None:
+        """Give up a file. Safe in any thread; does nothing in a forked child."""
+        if self._pid == os.getpid():
+            _release(path, self._sweep_follows)
 
     def sweep(self, unfinished: Container[int]) -> None:
-        """Remove the spares, and the results of finished tasks."""
+        """Remove the spares, and the results of finished tasks that are not held. Repeat it while any is unfinished."""
+        self._sweep_follows = bool(unfinished)
         if self._directory:
             with suppress(OSError):
                 for name in os.listdir(self._directory):
-                    if name[0] == "s" or (name[0] == "r" and int(name[1:].partition(".")[0]) not in unfinished):
+                    is_stray = name[0] == "r" and name not in self._held
+                    if name[0] == "s" or (is_stray and int(name[1:].partition(".")[0]) not in unfinished):
                         os.unlink(f"{self._directory}/{name}")
 
     def close(self) -> None:
@@ -397,7 +481,7 @@ class RunnerFiles:
 
     def take(self, reference: bytes) -> list[Any]:
         """Return the parts of the arguments. Raises: OSError, if the client is gone."""
-        return _map(self._find(), reference)
+        return map_path(*_locate(self._find(), reference))
 
     def keep(self, parts: Sequence[Part]) -> bytes | None:
         """Write a result, and return the reference to it; None if there is no space."""

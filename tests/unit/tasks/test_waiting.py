@@ -11,6 +11,7 @@ import pytest
 
 from zcluster.errors import Closed
 from zcluster.tasks.client.futures import ClusterFuture
+from zcluster.tasks.client.waiting import WaitingCalls
 from zcluster.tasks.protocol import RETURNED
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.program import Program
@@ -21,7 +22,9 @@ from zcluster.transport import liveness
 class FakeLink:
     """A router that gives tasks back, or whose workers have begun all of them and answer the third look."""
 
+    id = 1
     outbox = ()
+    waiting = WaitingCalls()
     spec = SimpleNamespace(directory="/cluster", ephemeral=False)
 
     def __init__(self, *, begun: bool) -> None:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.tasks.protocol import DEFAULT, Options
+from zcluster.tasks.shipping.pickling.futures import reduce_future
 from zcluster.tasks.shipping.program import Program
 
 T = TypeVar("T")
@@ -25,7 +26,12 @@ class TaskFuture(Future[T]):
     """The future of a task: a `concurrent.futures.Future` that can also stop a running task.
 
     `result` raises the task's own exception, or WorkerDied, TaskTimeout, CancelledError or Closed.
+
+    Among the arguments of another task, the future stands for its result, and that task starts when it is done.
     """
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduce_future(self)
 
     def cancel(self, running: bool = False) -> bool:
         """Cancel the task if it has not started, and return whether the future is cancelled.

@@ -7,11 +7,12 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
-from zcluster.config import ClusterSpec
-from zcluster.errors import Closed
+from zcluster.config import ClusterSpec, load_spec
+from zcluster.errors import Closed, Error
 from zcluster.tasks.client.backend import MapRequest
 from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.connection import ROUTER_S, Link
+from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import ClusterFuture, cancel_calls, wait_for_memory
 from zcluster.tasks.client.map import Chunk, Map
 from zcluster.tasks.client.printing import show_output
@@ -19,6 +20,7 @@ from zcluster.tasks.client.retirement import retire
 from zcluster.tasks.options import CLUSTER
 from zcluster.tasks.protocol import KEYWORDS, Options
 from zcluster.tasks.shipping.payload import NO_ARGUMENTS, dump_atoms
+from zcluster.tasks.shipping.pickling.futures import Futures
 from zcluster.tasks.shipping.program import Program
 from zcluster.transport import liveness
 
@@ -59,7 +61,11 @@ class ClusterTaskBackend:
         return self.spec.directory
 
     def count_workers(self) -> int:
-        return len(self.spec.nodes) * self.spec.settings.workers
+        try:
+            spec = load_spec(self.spec.path)  # `scale` changes it
+        except (Error, OSError):
+            spec = self.spec
+        return len(spec.nodes) * spec.settings.workers
 
     def sibling(self, program: Program | None) -> ClusterTaskBackend:
         return ClusterTaskBackend(self.spec, program)
@@ -100,14 +106,19 @@ class ClusterTaskBackend:
         prepared, buffers = self._program.prepare(function, options), None
         kept: object = function
         data = None if kwargs else dump_atoms(args) if args else NO_ARGUMENTS
+        inputs: Futures | None = None
         if data is None:
-            prepared, data, buffers = self._program.add_arguments(prepared, args, kwargs, link.files)
+            inputs = {}
+            prepared, data, buffers = self._program.add_arguments(prepared, args, kwargs, link.files, inputs)
             kept = (function, args, kwargs) if buffers is None else None  # do not keep large data twice
         future: ClusterFuture[T] = ClusterFuture(link, prepared, data, buffers, flags)
         future.backend, future.arguments = self, kept
         if link.room <= 0:
             link.wait_for_room()
-        link.put(future)
+        if inputs:
+            put_dependant(link, self._program, future, inputs)
+        else:
+            link.put(future)
         return future
 
     def submit_together(
@@ -147,7 +158,7 @@ class ClusterTaskBackend:
         if link is None:
             return
         with link.channel.lock:
-            pending = list(link.calls.values())
+            pending = [*link.calls.values(), *link.waiting.calls]
             for owner in {call.owner for call in pending if isinstance(call, Chunk)}:
                 owner.cancel()
         cancel_calls(link, pending, running)
@@ -158,7 +169,7 @@ class ClusterTaskBackend:
         if link is None:
             return
         link.flush()
-        while not link.channel.wait(lambda: not link.calls and link.callbacks.done(), ROUTER_S):
+        while not link.channel.wait(lambda: link.is_idle() and link.callbacks.done(), ROUTER_S):
             if link.router_lost():
                 break  # the results will never arrive
 

@@ -15,11 +15,13 @@ from zcluster.tasks.client.backend import MapRequest
 from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import reclaim_in_thread
 from zcluster.tasks.client.map import Chunk, Map
 from zcluster.tasks.protocol import KEYWORDS, Buffers, Options
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.definitions import PreparedCall
+from zcluster.tasks.shipping.pickling.futures import Futures
 from zcluster.tasks.worker import runner
 
 T = TypeVar("T")
@@ -163,8 +165,13 @@ class AsyncClusterTaskBackend(ClusterTaskBackend):
             flags |= KEYWORDS
         if link.files.lent:
             await inbox.wait_for_memory(link)
-        call = AsyncCall(inbox, *self._program.prepare_call(function, args, kwargs, options, link.files), flags)
-        link.put(call, gather=True)
+        inputs: Futures = {}
+        prepared = self._program.prepare(function, options)
+        call = AsyncCall(inbox, *self._program.add_arguments(prepared, args, kwargs, link.files, inputs), flags)
+        if inputs:
+            put_dependant(link, self._program, call, inputs, gather=True)
+        else:
+            link.put(call, gather=True)
         if not inbox.flush_planned:
             inbox.flush_planned = True
             inbox.loop.call_soon(_flush, link, inbox)
@@ -174,7 +181,7 @@ class AsyncClusterTaskBackend(ClusterTaskBackend):
         try:
             result: T = await call.future
         except asyncio.CancelledError:
-            link.reclaim(call, lambda _: None)
+            link.drop(call)
             raise
         return result
 

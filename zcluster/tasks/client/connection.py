@@ -9,7 +9,7 @@ While few tasks are in flight, each is sent at once. While the workers have plen
 for longer during a burst of submits, because one message costs each process as much as many small tasks do.
 
 The channel's lock guards all state, including that of the link's parts: `call` (the unfinished calls),
-`sent_definitions`, `cancellation`, `loan`, `output` and `callbacks`.
+`waiting` (those that wait for inputs), `sent_definitions`, `cancellation`, `loan`, `output` and `callbacks`.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from zcluster.tasks.client.cancellation import Cancellations
 from zcluster.tasks.client.loan import Loans, is_loanable
 from zcluster.tasks.client.output import OutputQueue, ShowOutput
 from zcluster.tasks.client.sent_definitions import SentDefinitions
+from zcluster.tasks.client.waiting import Dependant, WaitingCalls
 from zcluster.tasks.direct import answers_endpoint
 from zcluster.tasks.protocol import Buffers
 from zcluster.tasks.shared_files import ClientFiles
@@ -80,6 +81,7 @@ class Link:
         room: number of calls that may be put before the caller should `wait_for_room`.
         workers: number of workers in the cluster; at least 1.
         calls, outbox: see `CallTable`.
+        waiting: the calls that wait for their inputs. They are not in `calls`, have no number, and take no room.
         refused: if set, `put` raises this error.
         on_output: receives the output of tasks, without the lock, before any result that came with it or after it.
     """
@@ -91,6 +93,7 @@ class Link:
         self._table = CallTable()
         self.calls = self._table.unfinished
         self.outbox = self._table.outbox
+        self.waiting = WaitingCalls()
         self.room = 0
         self.workers = 1
         self.closed = False
@@ -143,6 +146,7 @@ class Link:
             self._check_cluster_at,
             self._cancellations.unpark_at,
             self._loans.register_at,
+            self.waiting.release_at,
         )
 
     def _few_in_flight(self) -> bool:
@@ -232,6 +236,73 @@ class Link:
                 self._gather_or_flush()
             elif len(self.outbox) >= self._flush_count or time.monotonic_ns() >= self._flush_at:
                 self._flush_gathered()
+
+    def hold(self, dependant: Dependant, call: Call) -> None:
+        """Keep a call until `release`. Needs no lock, and never blocks."""
+        with self.channel.lock:
+            if self.closed or self.refused is not None:
+                raise self.refused or Closed("this pool is closed")
+            self.waiting.calls[call] = dependant
+            if self._check_cluster_at == NEVER:
+                self._check_cluster_at = time.monotonic_ns() + CHECK_CLUSTER_NS
+                self.channel.kick()
+
+    def release(self, dependant: Dependant, later: bool) -> None:
+        """Submit a call that has all its inputs, or fail one whose input has failed. Needs no lock.
+
+        Args:
+            later: leave it to the end of the channel's turn, for a caller that is settling another call.
+        """
+        with self.channel.lock:
+            if later:
+                self.waiting.make_due(dependant)
+                self.channel.kick()
+            else:
+                self._release(dependant, gather=False)
+
+    def release_due(self) -> None:
+        """Release the calls that are due, and those that become due by that. Needs the lock; the caller flushes."""
+        due = self.waiting.due
+        gather = len(due) > 1
+        while due:
+            self._release(due.popleft(), gather)
+        self.waiting.release_at = NEVER
+
+    def _release(self, dependant: Dependant, gather: bool) -> None:
+        call, failure, on_release = dependant.call, dependant.failure, dependant.on_release
+        if call is None:  # cancelled meanwhile
+            return
+        if failure is None:
+            try:
+                dependant.complete(call, dependant.results)
+                self.put(call, gather)
+            except Error as error:
+                failure = error
+        if failure is None:
+            if call.flags & p.AHEAD and self.outbox and self.outbox[-1] is call:
+                self.outbox.rotate()
+        elif isinstance(failure, BaseException):
+            call.settle_error(failure)
+        elif failure.status == p.ENDED:
+            call.settle_cancelled()
+        else:
+            call.settle(*failure)
+        self.waiting.remove(call)  # last, so that a waiter without the lock finds the call in one of the tables
+        if failure is not None:
+            self.channel.kick(recheck=True)
+        elif on_release is not None:
+            on_release(call)
+
+    def own_files(self) -> ClientFiles:
+        """Return `files`, with its directory made even if no router has answered yet."""
+        with self.channel.lock:
+            if not self.files.flag and not self.closed:
+                self._open_files()
+        return self.files
+
+    def _open_files(self) -> None:
+        if self.spec.settings.transport == "ipc":
+            self.files.open(self.spec.directory, self.spec.socket_directory)
 
     def _gather_or_flush(self) -> None:
         now = time.monotonic_ns()
@@ -466,8 +537,7 @@ class Link:
     def _introduce(self) -> None:
         """Register with a new router and resubmit unfinished tasks."""
         self._listen()  # a cluster that was stopped has removed all sockets
-        if self.spec.settings.transport == "ipc":
-            self.files.open(self.spec.directory, self.spec.socket_directory)
+        self._open_files()
         self._connected = True
         self._hello_again_at = time.monotonic_ns() + HELLO_NS
         self._granted = self._submitted = 0
@@ -531,6 +601,8 @@ class Link:
             self._loans.register_overdue(now)
         if now >= self._cancellations.unpark_at:
             self._cancellations.unpark()
+        if now >= self.waiting.release_at:
+            self.release_due()
         self._flush_gathered()
 
     # -- taking tasks back --------------------------------------------------------------------------------------------
@@ -538,6 +610,12 @@ class Link:
         """Take a task back from the router unless it has started. If that works, call `then(call)` with the lock."""
         with self.channel.lock:
             self._cancellations.reclaim(call, then)
+
+    def drop(self, call: Call) -> None:
+        """Take back a task that has no waiter any more, unless it has started. It is not settled."""
+        with self.channel.lock:
+            if not self.waiting.remove(call):
+                self._cancellations.reclaim(call, lambda _: None)
 
     def cancel(self, calls: Iterable[Call], timeout_s: float, running: bool = False) -> list[Call]:
         """Take back tasks that have not started, and return them. The link does not settle those.
@@ -549,13 +627,16 @@ class Link:
             running: also end tasks that have started. They are settled with ENDED, or with an earlier result.
         """
         with self.channel.lock:
+            calls = list(calls)
+            waiting = [call for call in calls if self.waiting.remove(call)]
             request = self._cancellations.cancel(calls, running)
+            request.taken += waiting
             self._count_room()
         return self._cancellations.wait(request, timeout_s)
 
     # -- closing ------------------------------------------------------------------------------------------------------
     def _fail_all(self, error: BaseException) -> None:
-        calls = self._table.pop_all()
+        calls = self._table.pop_all() + self.waiting.pop_all()
         self._loans.end_all()
         self._cancellations.clear()
         for call in calls:
@@ -569,7 +650,11 @@ class Link:
         with self.channel.lock:
             retires, self._may_retire = self._may_retire, False
             program = self._definitions.program
-            return program.key if retires and program is not None and not self.calls else None
+            return program.key if retires and program is not None and self.is_idle() else None
+
+    def is_idle(self) -> bool:
+        """Return whether no call is unfinished. Safe without the lock."""
+        return not self.waiting.calls and not self.calls
 
     def send(self, message: bytes) -> bool:
         """Send a message of one frame to the router. Return False if there is no connection."""
@@ -597,7 +682,7 @@ class Link:
 
     def count_awaited(self) -> int:
         """Count the submitted tasks that are neither finished nor being cancelled, without the chunks of a `map`."""
-        calls = list(self.calls.values())
+        calls = [*self.calls.values(), *self.waiting.calls]
         return sum(call.number not in self._cancellations.pending and not hasattr(call, "parts") for call in calls)
 
 

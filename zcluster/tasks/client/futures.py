@@ -16,18 +16,19 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from zcluster.errors import Closed
 from zcluster.tasks.client.backend import TaskBackend, TaskFuture
 from zcluster.tasks.client.call import NOT_PREPARED, Call
 from zcluster.tasks.client.connection import ROUTER_S, Link
-from zcluster.tasks.protocol import ENDED, RETURNED, Buffers
+from zcluster.tasks.protocol import ENDED, RETURNED, Buffers, TaskId
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.definitions import PreparedCall
 from zcluster.tasks.worker import runner, startup
 from zcluster.transport import liveness
-from zcluster.types import NEVER
+from zcluster.types import NEVER, Nanoseconds
 
 T = TypeVar("T")
 
@@ -60,6 +61,10 @@ class ClusterFuture(TaskFuture[T]):
     _done_callbacks: Any = ()
     _outcome: tuple[int, bytes, Buffers] | None = None
     _made_condition: threading.Condition | None = None
+    _original: tuple[int, bytes, Buffers] | None = (
+        None  # `_outcome` after decoding, if the program can change the value
+    )
+    _dependants: list[Callable[[Any], None]] | None = None
 
     def __init__(self, link: Link, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int) -> None:
         # The standard constructor is left out on purpose.
@@ -103,6 +108,12 @@ class ClusterFuture(TaskFuture[T]):
         if self._state is PENDING:
             self._finished(CANCELLED)
 
+    def add_dependant(self, on_done: Callable[[Any], None]) -> None:
+        """Call `on_done(self)` when the pending future is settled, with the lock held."""
+        if self._dependants is None:
+            self._dependants = []
+        self._dependants.append(on_done)
+
     def _finished(self, state: str, failed: bool = False) -> None:
         self.prepared, self.payload, self.buffers = NOT_PREPARED, b"", None
         self.arguments = None
@@ -110,7 +121,14 @@ class ClusterFuture(TaskFuture[T]):
             condition = self._made_condition
             if condition is None:
                 self._state = state
-                return
+        if condition is not None:
+            self._notify(condition, state, failed)
+        if self._dependants is not None:
+            dependants, self._dependants = self._dependants, None
+            for on_done in dependants:
+                on_done(self)
+
+    def _notify(self, condition: threading.Condition, state: str, failed: bool) -> None:
         with condition:
             self._state = state
             for waiter in self._waiters:
@@ -166,7 +184,14 @@ class ClusterFuture(TaskFuture[T]):
             with _state_lock:  # the first thread wins, so that all threads get the same object
                 if self._outcome is not None:
                     self._result, self._exception = decoded
+                    if decoded[1] is not None or type(decoded[0]) not in payload.ATOMS:
+                        self._original = encoded
                     self._outcome = None
+
+    def encoded_outcome(self) -> tuple[int, bytes, Buffers] | None:
+        """Return how the task has ended, as it arrived; None if only `result` or `exception` has it."""
+        encoded = self._outcome or self._original
+        return None if encoded is None or type(encoded[2]) is payload.Loaded else encoded
 
     def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
         """Return (done, cancelled, result, exception), which asyncio asks for from Python 3.14 on."""
@@ -217,6 +242,9 @@ def cancel_calls(link: Link, calls: Iterable[Call], running: bool = False) -> No
             try:
                 for call in taken_back:
                     call.settle_cancelled()
+                if link.waiting.due:  # their dependants
+                    link.release_due()
+                    link.flush()
             finally:
                 link.callbacks.here = None
             link.channel.kick(recheck=True)
@@ -252,6 +280,7 @@ def gather(futures: Iterable[Future[T]]) -> list[T]:
 #     started     --> its result will arrive. The request is repeated, because the task is requeued if its worker dies
 #
 # A reclaimed task runs without the channel's lock, and on another thread if the wait has a time limit; see `nested`.
+# If the awaited task still waits for its inputs, the waiting task does the same with those first.
 RECLAIM_INTERVAL_S: Final = 0.5
 
 
@@ -264,19 +293,70 @@ def wait_for(link: Link, call: Call, timeout_s: float | None) -> bool:
     if not runner.inside or not _may_block_workers(link):
         return link.channel.wait(call.done, timeout_s)
     deadline = NEVER if timeout_s is None else time.monotonic_ns() + int(timeout_s * 1e9)
+    if call in link.waiting.calls and not _wait_for_inputs(link, call, deadline):
+        return call.done()
+    return _wait_and_reclaim(link, call, deadline, call.done)
+
+
+def _wait_and_reclaim(link: Link, call: Call, deadline: Nanoseconds, done: Callable[[], bool]) -> bool:
+    """Wait until `done()`, and run the call if the router gives it back. Return False at the deadline."""
     reclaimed: list[Call] = []
-    while not call.done():
-        for part in getattr(call, "parts", ()) or (call,):
-            link.reclaim(part, reclaimed.append)
-        left_s = (deadline - time.monotonic_ns()) / 1e9
-        link.channel.wait(lambda: bool(reclaimed) or call.done(), max(0.0, min(RECLAIM_INTERVAL_S, left_s)))
-        if reclaimed and timeout_s is None:
-            _run_here(link, reclaimed.pop())
-        elif reclaimed:
-            _run_in_thread(link, reclaimed.pop())
-        elif left_s <= 0:
-            return call.done()
+    asking = True
+
+    def take(part: Call) -> None:
+        if asking:
+            reclaimed.append(part)
+        else:  # the reply came after the wait had ended
+            _run_in_thread(link, part)
+
+    try:
+        while not done():
+            for part in getattr(call, "parts", ()) or (call,):
+                link.reclaim(part, take)
+            left_s = (deadline - time.monotonic_ns()) / 1e9
+            link.channel.wait(lambda: bool(reclaimed) or done(), max(0.0, min(RECLAIM_INTERVAL_S, left_s)))
+            if reclaimed and deadline == NEVER:
+                _run_here(link, reclaimed.pop())
+            elif reclaimed:
+                _run_in_thread(link, reclaimed.pop())
+            elif left_s <= 0:
+                return done()
+        return True
+    finally:
+        with link.channel.lock:
+            asking = False
+        for part in reclaimed:
+            _run_in_thread(link, part)
+
+
+def _wait_for_inputs(link: Link, call: Call, deadline: Nanoseconds) -> bool:
+    """Wait until a dependant is submitted or done, reclaiming its inputs depth first. Return False at the deadline."""
+    waiting = link.waiting
+    stack = [call]
+
+    def is_over() -> bool:
+        return call not in waiting.calls
+
+    while not is_over():
+        top = stack[-1]
+        if top not in waiting.calls:
+            in_time = _wait_and_reclaim(link, top, deadline, lambda: top.done() or is_over())  # noqa: B023
+            stack.pop()
+        elif inputs := _own_inputs(link, top):
+            stack += reversed(inputs)
+            continue
+        else:  # it is due, or its inputs are not this connection's
+            left_s = None if deadline == NEVER else max(0.0, (deadline - time.monotonic_ns()) / 1e9)
+            in_time = link.channel.wait(lambda: top not in waiting.calls or is_over(), left_s)  # noqa: B023
+        if not in_time:
+            return False
     return True
+
+
+def _own_inputs(link: Link, call: Call) -> list[Call]:
+    """Return the unfinished inputs on this connection. One on another is reclaimed when it gets its done-callback."""
+    inputs = link.waiting.inputs_of(call)
+    return [one for one in inputs if type(one) is ClusterFuture and one._link is link and not one.done()]
 
 
 def _may_block_workers(link: Link) -> bool:
@@ -298,8 +378,18 @@ def wait_for_memory(link: Link) -> None:
 
 def reclaim_in_thread(link: Link, call: Call) -> None:
     """Reclaim a nested task and run it on a new thread, for waiters that do not go through `wait_for`."""
-    if _may_block_workers(link):
-        link.reclaim(call, lambda reclaimed: _run_in_thread(link, reclaimed))
+    if not _may_block_workers(link):
+        return
+    with link.channel.lock:
+        calls = [call]
+        while calls:
+            one = calls.pop()
+            dependant = link.waiting.calls.get(one)
+            if dependant is None:
+                link.reclaim(one, partial(_run_in_thread, link))
+            elif dependant.on_release is None:
+                dependant.on_release = partial(reclaim_in_thread, link)
+                calls += _own_inputs(link, one)
 
 
 def _run_in_thread(link: Link, call: Call) -> None:
@@ -310,7 +400,7 @@ def _run_here(link: Link, call: Call) -> None:
     """Run a reclaimed task in this thread as a worker would, and settle it."""
     from zcluster.tasks.worker import nested  # only tasks need it
 
-    outcome = nested.run(link.spec, call.prepared, call.payload, call.buffers, call.flags)
+    outcome = nested.run(link.spec, TaskId(link.id, call.number), call.prepared, call.payload, call.buffers, call.flags)
     with link.channel.lock:
         call.settle(*outcome)
         link.channel.kick(recheck=True)

@@ -21,9 +21,11 @@ from zcluster.errors import Error, Unpicklable
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import cancel_calls, wait_for
 from zcluster.tasks.protocol import CHUNK, LOST, OVER_MEMORY, RETURNED, Buffers
 from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.pickling.futures import Futures
 from zcluster.tasks.shipping.program import Program
 from zcluster.types import MS
 
@@ -60,6 +62,8 @@ class Chunk:
 
     Attributes:
         count: the number of items taken. It is less than the number offered only if the items are large.
+        inputs: the futures in its item. Several items that include a future count as unpicklable, so each of them
+            becomes a chunk of its own, which waits and fails alone.
     """
 
     number = 0
@@ -79,10 +83,11 @@ class Chunk:
         self._decoded: Results | None = None
         self.payload: bytes = b""
         self.buffers: Buffers = None
+        self.inputs: Futures | None = {} if len(items) == 1 else None
         try:
             arguments = owner.arguments_for(items)
             self.prepared, self.payload, self.buffers = owner.program.add_arguments(
-                owner.prepared, arguments, {}, owner.files
+                owner.prepared, arguments, {}, owner.files, self.inputs
             )
             if arguments and type(arguments[0]) is payload.Separate:
                 self.count = arguments[0].count
@@ -118,7 +123,7 @@ class Chunk:
         if self._state is not None:
             return
         self._state = state
-        self.prepared, self.items, self.payload, self.buffers = NOT_PREPARED, [], b"", None
+        self.prepared, self.items, self.payload, self.buffers, self.inputs = NOT_PREPARED, [], b"", None, None
         whole = self._whole
         if whole is None:
             self.owner.chunk_done(self)
@@ -274,7 +279,10 @@ class Map:
             del items[taken:]
             for chunk in chunks:
                 if not chunk.done():
-                    self._link.put(chunk, gather=True)
+                    if chunk.inputs:
+                        put_dependant(self._link, self.program, chunk, chunk.inputs, gather=True)
+                    else:
+                        self._link.put(chunk, gather=True)
                     self._in_flight += 1
                 self._chunks.append(chunk)
                 self._unread += chunk.count
@@ -370,5 +378,5 @@ class Map:
             with self._link.channel.lock:
                 for chunk in self._chunks:
                     for part in chunk.parts or (chunk,):
-                        self._link.reclaim(part, lambda _: None)  # take it back and drop it
+                        self._link.drop(part)
             self._chunks.clear()

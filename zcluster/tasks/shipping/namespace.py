@@ -175,8 +175,9 @@ class Namespace:
     def _dump_by_value(self, value: Any, keep: Keep | None, lenient: bool) -> bytes:
         """Pickle a result that contains functions or classes of the program or of the task."""
         file = io.BytesIO()
-        ResultPickler(file, self._binder.function_names(), keep, lenient=lenient).dump(value)
-        return file.getvalue()
+        pickler = ResultPickler(file, self._binder.function_names(), keep, lenient=lenient)
+        pickler.dump(value)
+        return pickler.with_listing(file.getvalue())
 
     # -- contexts -----------------------------------------------------------------------------------------------------
     def _enter_context(self, context: Context) -> None:

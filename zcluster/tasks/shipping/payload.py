@@ -34,6 +34,7 @@ from zcluster.tasks.protocol import (
     UNPREPARED,
     Buffers,
 )
+from zcluster.tasks.shared_files import SharedResult
 from zcluster.tasks.shipping.pickling.plain import Keep, dump_plain
 
 _loads = pickle.loads
@@ -355,7 +356,10 @@ class Loaded(list[bytes]):
 
 def load_if_urgent(data: bytes, buffers: Buffers) -> Buffers:
     """Unpickle a result now if it depends on its runner, and return it as `Loaded`. Otherwise return `buffers`."""
-    pickled = bytes(buffers[0][:SEARCHED_BYTES_MAX]) if buffers else data
+    if type(buffers) is SharedResult:
+        pickled = buffers.head(SEARCHED_BYTES_MAX)
+    else:
+        pickled = bytes(buffers[0][:SEARCHED_BYTES_MAX]) if buffers else data
     return Loaded(data, buffers) if pickled.find(HANDED_OVER) >= 0 else buffers
 
 
@@ -365,7 +369,9 @@ def outcome(status: int, data: bytes, buffers: Buffers) -> tuple[Any, BaseExcept
         return buffers.outcome
     if status == RETURNED:
         try:
-            return _loads(data) if buffers is None else load(data, buffers), None
+            if buffers is None:
+                return _loads(data), None
+            return load(data, buffers.private_parts() if type(buffers) is SharedResult else buffers), None
         except (Exception, SystemExit) as error:
             failure = Unpicklable(f"the result of the task cannot be unpickled here: {error}")
             failure.__cause__ = error

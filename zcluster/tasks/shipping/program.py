@@ -34,7 +34,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from zcluster.errors import Unpicklable
 from zcluster.tasks.protocol import DEFAULT, NAME_MAX, SHARED, Buffers, Context, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles, Lent
-from zcluster.tasks.shipping import calls, description, payload
+from zcluster.tasks.shipping import calls, description, inputs, payload
 from zcluster.tasks.shipping.calls import Outcome
 from zcluster.tasks.shipping.definitions import MAIN, UNNAMED, GlobalName, Kind, PreparedCall, ResolvedContext, pack
 from zcluster.tasks.shipping.globals.changes import ChangeDetector, Snapshot, all_unchanged
@@ -44,6 +44,7 @@ from zcluster.tasks.shipping.globals.selection import Selection
 from zcluster.tasks.shipping.globals.variables import LIGHT_BYTES_MAX, Variable, Variables
 from zcluster.tasks.shipping.pickling import rebuild
 from zcluster.tasks.shipping.pickling.bytecode import CODES_MAX
+from zcluster.tasks.shipping.pickling.futures import Futures, current
 from zcluster.tasks.shipping.pickling.modules import forget_old_modules, globals_of, is_importable
 from zcluster.tasks.shipping.pickling.pickler import TaskPickler, dump_for_here
 from zcluster.tasks.shipping.pickling.placeholders import FORK
@@ -152,6 +153,7 @@ class Program:
         self._log_code_reads = False  # the log code refers to globals of the program
         self._first_log_number = 0
         self._given_objects: set[bytes] = set()  # keys of the functions that were called with objects of the program
+        self._closed_are_wanted = False  # the whole selection has all that the closed ones have
         self._whole: dict[bool, Selection] = {}  # the selections of all functions, by `reflective`
         self._closed: OrderedDict[tuple[GlobalName, ...], Selection] = OrderedDict()
         self._targets: OrderedDict[int, Target] = OrderedDict()
@@ -224,12 +226,18 @@ class Program:
         return self.add_arguments(self.prepare(function, options), args, kwargs, files)
 
     def add_arguments(
-        self, prepared: PreparedCall, args: tuple[Any, ...], kwargs: dict[str, Any], files: ClientFiles | None = None
+        self,
+        prepared: PreparedCall,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        files: ClientFiles | None = None,
+        futures: Futures | None = None,
     ) -> tuple[PreparedCall, bytes, Buffers]:
         """Pickle the arguments for a prepared function.
 
         Args:
             files: where to put large arguments.
+            futures: receives the futures among the arguments. If there are any, the call needs `join_results`.
 
         Returns:
             The call, with a wider context if the arguments need one, then the data and the buffers of the arguments.
@@ -241,16 +249,21 @@ class Program:
             return prepared, payload.NO_ARGUMENTS, None
         args = payload.set_apart(args)
         value = (args, kwargs) if kwargs else args
+        references = None
+        outer, current.futures = current.futures, futures  # `collecting`, inlined
         try:
             data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
+            if _BY_VALUE in data:
+                with recording() as references:
+                    data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
         except Exception as error:
             name = prepared.function.name.rpartition(":")[2]
             culprit = payload.culprit(args, kwargs, self._variables.dump_by_value)
             raise Unpicklable(f"{culprit} of {name}() cannot be pickled: {error}") from error
-        if _BY_VALUE in data:
-            with recording() as references:
-                data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
-            prepared = self._widen(prepared, data, references)
+        finally:
+            current.futures = outer
+        if references is not None or futures:
+            prepared = self._widen(prepared, data, references or References(), has_inputs=bool(futures))
         elif payload.BY_NAME in data or (self._variables.others and self._variables.may_name_own_code(data)):
             prepared = self._widen(prepared, data, References())
         if views is None:
@@ -258,6 +271,29 @@ class Program:
         if files is None:
             return prepared, b"", [data, *map(bytes, views)]
         return prepared, *files.lend([data, *views])
+
+    def dump_result(self, value: Any) -> inputs.Encoded:
+        """Pickle the result of a future that has no encoded form, for `join_results`. Raises: Unpicklable."""
+        try:
+            with recording() as references:
+                encoded = payload.dump(value, self._variables.dump_by_value)
+            if references.handles:
+                raise Unpicklable("it holds a handle from scatter(); pass that as an argument of its own")
+        except Exception as error:
+            kind = type(value).__name__
+            raise Unpicklable(
+                f"the result of a future among the arguments (a {kind}) cannot be pickled: {error}"
+            ) from error
+        return encoded
+
+    def join_results(
+        self, data: bytes, buffers: Buffers, results: Iterable[inputs.Encoded], files: ClientFiles | None = None
+    ) -> inputs.Encoded:
+        """Return arguments from `add_arguments` with the results of their futures, in order. Raises: Unpicklable."""
+        try:
+            return inputs.join((data, buffers), results, self._variables.dump_by_value, files)
+        except Exception as error:
+            raise Unpicklable(f"the result of a future among the arguments cannot be sent: {error}") from error
 
     def scatter(self, value: Any, name: str = "") -> Any:
         """Return a `Scattered` handle for a value that is sent only once to each runner. Raises: Unpicklable."""
@@ -437,6 +473,7 @@ class Program:
             return self._select_whole(reached, target.reflective)
         selection = self._closed.get(target.reads)
         if selection is None or selection.variables != reached:
+            self._closed_are_wanted = False
             selection = self._closed[target.reads] = Selection(reached)
             if len(self._closed) > TARGETS_MAX:
                 self._closed.popitem(last=False)
@@ -506,14 +543,23 @@ class Program:
         return context
 
     # -- arguments that refer to the program ---------------------------------------------------------------------------
-    def _widen(self, prepared: PreparedCall, data: bytes, references: References) -> PreparedCall:
-        """Return the call with a context that also has what its pickled arguments refer to."""
+    def _widen(
+        self, prepared: PreparedCall, data: bytes, references: References, has_inputs: bool = False
+    ) -> PreparedCall:
+        """Return the call with a context that also has what its pickled arguments refer to.
+
+        Args:
+            has_inputs: the arguments will include results of tasks, which may refer to all that those could reach.
+        """
         reads = references.reads
         context, handles = prepared.context, references.handles
-        if reads or self._variables.may_name_own_code(data):
+        if reads or has_inputs or self._variables.may_name_own_code(data):
             whole = next((one for one in list(self._whole.values()) if context in one.contexts.values()), None)
-            if reads or whole is None or whole.lacks(data):
+            if reads or whole is None or whole.lacks(data) or (has_inputs and not self._closed_are_wanted):
                 with _lock:
+                    if has_inputs:
+                        self._variables.wanted.update((name, None) for names in self._closed for name in names)
+                        self._closed_are_wanted = True
                     self._mark_given_objects(prepared.function)
                     self._variables.scan()
                     own = next((t for t in list(self._targets.values()) if t.definition is prepared.function), None)

@@ -1,8 +1,8 @@
 """Running a nested task that no worker has started, for the task that waits for it (see `client.futures`).
 
-Most such tasks run in the waiting process. A task with a timeout must be killable, and one with an initializer needs a
-process of its own. For these the waiting process acts as a worker: it asks the node's zygote for an extra runner, gives
-it the one task, and ends it. If the waiting process dies, so does the extra runner.
+Most such tasks run in the waiting process. A task with a timeout must be killable, one with an initializer needs a
+process of its own, and an actor's process runs no tasks. For these the waiting process acts as a worker: it asks the
+node's zygote for an extra runner, gives it the one task, and ends it. If the waiting process dies, so does that runner.
 """
 
 from __future__ import annotations
@@ -13,12 +13,11 @@ import time
 from contextlib import ExitStack, closing, suppress
 from typing import Final
 
-from zcluster import syscalls
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
 from zcluster.tasks.protocol import Buffers
-from zcluster.tasks.running import SIZE_BYTES, SUFFIX, RunningTask
+from zcluster.tasks.running import RunningTask
 from zcluster.tasks.shared_files import Lent
 from zcluster.tasks.shipping.calls import Outcome
 from zcluster.tasks.shipping.definitions import Kind, PreparedCall
@@ -30,17 +29,18 @@ from zcluster.tasks.worker.runner_process import RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import LEAVE_NS, cluster_environment
 from zcluster.types import NEVER, Nanoseconds
 
-_TASK_ID: Final = p.TaskId(1, 1)
 _POLL_MS: Final = 10
 
 
-def run(spec: ClusterSpec, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int) -> Outcome:
+def run(
+    spec: ClusterSpec, task_id: p.TaskId, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int
+) -> Outcome:
     """Run a call with its timeout and its retries."""
     options = prepared.context.wire.options
     retried = 0
     while True:
-        if options.timeout_ns or _needs_initializer(prepared):
-            outcome = _run_in_extra_runner(spec, prepared, data, buffers, flags)
+        if options.timeout_ns or startup.actor_id or _needs_initializer(prepared):
+            outcome = _run_in_extra_runner(spec, task_id, prepared, data, buffers, flags)
         else:
             outcome = Program.current().run_here(prepared, data, buffers, flags)
         if interrupt.requested:  # the signal was meant for the waiting task
@@ -59,7 +59,7 @@ def _needs_initializer(prepared: PreparedCall) -> bool:
 
 
 def _run_in_extra_runner(
-    spec: ClusterSpec, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int
+    spec: ClusterSpec, task_id: p.TaskId, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int
 ) -> Outcome:
     context = prepared.context.wire
     definitions = {definition.key: definition for definition in (*prepared.context.definitions, prepared.function)}
@@ -67,23 +67,15 @@ def _run_in_extra_runner(
         data, buffers = b"", buffers.read()
     try:
         with ExitStack() as opened:
-            record = _new_record(opened)
+            record = opened.enter_context(closing(RunningTask.in_memory(startup.worker_name)))
             runner = opened.enter_context(closing(RunnerProcess(definitions[context.program], record)))
             with zygote.connect(zygote.socket_path(load_spec(startup.directory), startup.worker_name)) as connection:
                 runner.start(connection, cluster_environment(spec), "")
-            task = p.Assignment(_TASK_ID, prepared.function.key, context.key, data, flags, len(buffers or ()))
+            task = p.Assignment(task_id, prepared.function.key, context.key, data, flags, len(buffers or ()))
             runner.give([Task(task, buffers)], {context.key: context}, definitions)
             return _supervise(runner, record, context.options.timeout_ns)
     except OSError as error:
         return Outcome(p.LOST, f"{startup.worker_name} cannot start a process for the task: {error}".encode(), None)
-
-
-def _new_record(opened: ExitStack) -> RunningTask:
-    """Return a running-task record that no router reads, under the worker's name."""
-    file = syscalls.memfd_create(f"/{startup.worker_name}{SUFFIX}")
-    opened.callback(os.close, file)
-    os.ftruncate(file, SIZE_BYTES)
-    return RunningTask(file)
 
 
 def _supervise(runner: RunnerProcess, record: RunningTask, timeout_ns: Nanoseconds) -> Outcome:

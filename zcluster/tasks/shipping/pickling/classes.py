@@ -10,6 +10,7 @@ from __future__ import annotations
 import abc
 import enum
 import functools
+import pickle
 import re
 import sys
 import types
@@ -42,6 +43,39 @@ class Parts(NamedTuple):
     args: tuple[Any, ...]
     attributes: dict[str, Any]
     members: dict[str, dict[str, Any]]  # of an enumeration: the attributes of each
+
+
+# -- the classes in a result -------------------------------------------------------------------------------------------
+# A result that becomes the input of another task is not unpickled on its way, so its pickle begins with a list of the
+# classes in it. Unpicklers push that list and pop it again.
+#
+#     | PROTO 5 | BINBYTES | length u32 | class numbers, as text | POP | the pickle itself |
+_LISTING: Final = pickle.PROTO + b"\x05" + pickle.BINBYTES
+_LISTING_START: Final = len(_LISTING) + 4
+
+
+class Listed(NamedTuple):
+    """The numbers of the classes that a pickle refers to by number, and of those that it carries by value."""
+
+    referred: list[str]
+    carried: list[str]
+
+
+def listing(referred: Iterable[type], carried: Iterable[type]) -> bytes:
+    """Return the bytes that go in front of a pickle with these classes; none if there are no classes."""
+    text = ";".join(" ".join(map(cloudpickle_internals.class_number, some)) for some in (referred, carried))
+    return b"" if text == ";" else _LISTING + len(text).to_bytes(4, "little") + text.encode() + pickle.POP
+
+
+def listed_in(head: bytes) -> Listed | None:
+    """Return the listing at the start of a pickle, if it has one."""
+    if not head.startswith(_LISTING):
+        return None
+    length = int.from_bytes(head[len(_LISTING) : _LISTING_START], "little")
+    if head[_LISTING_START + length : _LISTING_START + length + 1] != pickle.POP:  # large `bytes`, which have no frame
+        return None
+    referred, _, carried = head[_LISTING_START : _LISTING_START + length].decode().partition(";")
+    return Listed(referred.split(), carried.split())
 
 
 # -- taking apart ------------------------------------------------------------------------------------------------------

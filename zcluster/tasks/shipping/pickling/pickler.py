@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from zcluster.tasks.shipping.definitions import MAIN, UNNAMED, GlobalName
 from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals, rebuild, reducers, special_types
 from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.futures import is_future, reduce_future
 from zcluster.tasks.shipping.pickling.modules import (
     MAIN_MODULES,
     attribute,
@@ -200,6 +201,7 @@ class Pickler(pickle.Pickler):
     Attributes:
         reads: the globals that the receiver will need.
         functions, classes: those that were written by value.
+        numbered: the classes that a result refers to by number.
         referred: the value of each global that was written as a reference.
         exports: finds the objects to write as references into imported modules.
         inheritance: finds the objects that the receiver has from a fork.
@@ -229,6 +231,7 @@ class Pickler(pickle.Pickler):
         self.reads: dict[GlobalName, None] = {}
         self.functions: list[types.FunctionType] = []
         self.classes: list[type] = []
+        self.numbered: list[type] = []
         self.referred: dict[GlobalName, Any] = {}
         self._names = names
         self._root = root
@@ -267,6 +270,8 @@ class Pickler(pickle.Pickler):
                     raise
                 reason = f"a {kind.__name__} of the program is not available here: {error}. {REMEDY}"
                 return Unavailable, (reason,)
+        if is_future(value):
+            return reduce_future(value)
         return self._reduce_in_global(value) if self._shares_data else NotImplemented
 
     def _name_of(self, value: Any) -> GlobalName | None:
@@ -300,6 +305,8 @@ class Pickler(pickle.Pickler):
         return special_types.reduce_to_dictionary(value)
 
     def _reduce(self, value: Any) -> Any:
+        if is_future(value):
+            return reduce_future(value)
         if self._shares_data and (reduced := self._reduce_in_global(value)) is not NotImplemented:
             return reduced
         reducer = self.dispatch_table.get(type(value))
@@ -404,6 +411,14 @@ class Pickler(pickle.Pickler):
         if not cls.__flags__ & HEAP_TYPE:
             return cloudpickle_internals.builtin_type_reduction(cls)
         return self._class_by_value(cls, name)
+
+    def _by_number(self, cls: type) -> Any:
+        self.numbered.append(cls)
+        return by_number(cls)
+
+    def with_listing(self, data: bytes) -> bytes:
+        """Return the pickle of a result that this pickler has written, with the list of its classes in front."""
+        return classes.listing(self.numbered, self.classes) + data
 
     def _class_by_value(self, cls: type, name: GlobalName) -> Any:
         parts = classes.take_apart(cls)
@@ -516,18 +531,20 @@ class LocalPickler(Pickler):
     """Writes for this process itself, which has all the classes."""
 
     def _class(self, cls: type, name: GlobalName) -> Any:
-        return by_number(cls) if cls.__flags__ & HEAP_TYPE and not is_importable(cls) else super()._class(cls, name)
+        is_own = cls.__flags__ & HEAP_TYPE and not is_importable(cls)
+        return self._by_number(cls) if is_own else super()._class(cls, name)
 
 
 def dump_for_here(value: Any, keep: Callable[[pickle.PickleBuffer], Any] | None, lenient: bool) -> bytes:
     """Implement `payload.DumpByValue` for the result of a task that ran in the process that submitted it."""
     file = io.BytesIO()
-    LocalPickler(file, {}, keep, lenient=lenient).dump(value)
-    return file.getvalue()
+    pickler = LocalPickler(file, {}, keep, lenient=lenient)
+    pickler.dump(value)
+    return pickler.with_listing(file.getvalue())
 
 
 class ResultPickler(Pickler):
     """Writes a runner's results. Classes that came from the program go back as the program's own."""
 
     def _class(self, cls: type, name: GlobalName) -> Any:
-        return by_number(cls) if cls in classes.received else super()._class(cls, name)
+        return self._by_number(cls) if cls in classes.received else super()._class(cls, name)

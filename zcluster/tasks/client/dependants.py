@@ -1,0 +1,99 @@
+"""Submit a call that has futures among its arguments: hand it the result of each *input* when that is done.
+
+    input                                its result reaches the dependant
+    a task of the same connection        as it arrived: the pickle, or the name of its shared file
+    a task of another connection         the same, from a done-callback; a shared file gets a second name
+    any other future                     pickled from `result()`, in a done-callback
+
+A dependant waits in its client (`waiting`), which owns the results and keeps each call's arguments until the call has
+ended. So the death of a runner, a worker or the router costs no finished input, and the router needs no graph.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from zcluster.errors import Closed, Unpicklable
+from zcluster.tasks.client.call import Call
+from zcluster.tasks.client.connection import Link
+from zcluster.tasks.client.futures import ClusterFuture
+from zcluster.tasks.client.waiting import Dependant, Failure
+from zcluster.tasks.protocol import AHEAD, ENDED, RETURNED
+from zcluster.tasks.shared_files import SharedResult
+from zcluster.tasks.shipping.calls import Outcome
+from zcluster.tasks.shipping.pickling.futures import Futures, when_done
+from zcluster.tasks.shipping.program import Program
+from zcluster.transport import liveness
+
+_CANCELLED: Final = Outcome(ENDED, b"", None)
+
+
+def put_dependant(link: Link, program: Program, call: Call, inputs: Futures, gather: bool = False) -> None:
+    """Like `Link.put`, for a call with inputs. With `gather`, the call is never settled before this returns.
+
+    Raises: Closed; Unpicklable, for an input that can never be done.
+    """
+    own, others = [], []
+    for future in inputs:
+        if type(future) is ClusterFuture and future._link is link:
+            own.append(future)
+        elif type(future) is ClusterFuture and future._link.forks != link.forks and not future.done():
+            raise Closed("a future among the arguments belongs to the parent process; wait for it there")
+        else:
+            others.append(future)
+    dependant = Dependant(call, inputs, partial(_complete, link, program))
+    on_done = partial(_on_input_done, link, program, dependant)
+    link.hold(dependant, call)
+    try:
+        for future in others:
+            when_done(future, on_done)
+        with link.channel.lock:
+            for future in own:
+                if not future.done():
+                    future.add_dependant(on_done)
+                elif _supply(link, program, dependant, future):
+                    link.release(dependant, later=gather)
+    except BaseException:
+        link.drop(call)
+        raise
+
+
+def _on_input_done(link: Link, program: Program, dependant: Dependant, future: Any) -> None:
+    if link.forks == liveness.forks and _supply(link, program, dependant, future):
+        link.release(dependant, later=True)
+
+
+def _supply(link: Link, program: Program, dependant: Dependant, future: Any) -> bool:
+    """Give the dependant the outcome of an input that is done. Return whether it needs no further one."""
+    if dependant.call is None:
+        return False
+    outcome = _outcome_of(link, program, future)
+    with link.channel.lock:
+        return link.waiting.supply(dependant, future, outcome)
+
+
+def _outcome_of(link: Link, program: Program, future: Any) -> Failure:
+    if future.cancelled():
+        return _CANCELLED
+    encoded = future.encoded_outcome() if type(future) is ClusterFuture else None
+    if encoded is not None:
+        status, data, buffers = encoded
+        if type(buffers) is SharedResult and future._link is not link:
+            buffers = link.own_files().adopt(buffers)
+        return Outcome(status, data, buffers)
+    error: BaseException | None = future.exception()
+    if error is not None:
+        return error
+    try:
+        return Outcome(RETURNED, *program.dump_result(future.result()))
+    except Unpicklable as refusal:
+        return refusal
+
+
+def _complete(link: Link, program: Program, call: Call, results: list[Outcome]) -> None:
+    call.payload, call.buffers = program.join_results(
+        call.payload, call.buffers, [result[1:] for result in results], link.files
+    )
+    if any(result.buffers is not None for result in results):
+        call.flags |= AHEAD

@@ -1,0 +1,94 @@
+"""The calls that wait for their inputs, ahead of the connection's outbox. No I/O; needs the channel's lock.
+
+    add --> waiting --supply, for the last input or a failed one--> due --`Link.release_due`--> outbox, or failed
+
+The router learns of a dependant only when it can run, and then as of any other task. Supplying an input only queues the
+dependant, so a chain of any length completes, fails or is cancelled in one loop, without recursion.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from zcluster.tasks.client.call import Call
+from zcluster.tasks.protocol import RETURNED
+from zcluster.tasks.shipping.calls import Outcome
+from zcluster.types import NEVER, Nanoseconds
+
+Failure = Outcome | BaseException
+Complete = Callable[[Call, list[Outcome]], None]
+"""Adds the results of a call's inputs to its arguments."""
+
+
+class Dependant:
+    """A call and its inputs. Once the call has left the table, this record refers to neither.
+
+    Attributes:
+        unfinished: the inputs that are not done, each with the index of its result.
+        failure: how the first input that failed has ended.
+        on_release: called when the call has been submitted.
+    """
+
+    __slots__ = ("call", "complete", "failure", "on_release", "results", "unfinished")
+
+    def __init__(self, call: Call, inputs: dict[Any, int], complete: Complete) -> None:
+        self.call: Call | None = call
+        self.unfinished = inputs
+        self.complete = complete
+        self.results: list[Any] = [None] * len(inputs)
+        self.failure: Failure | None = None
+        self.on_release: Callable[[Call], None] | None = None
+
+
+class WaitingCalls:
+    """The dependants of one connection.
+
+    Attributes:
+        calls: all of them, in the order of their submission. Never replaced.
+        due: those that can be submitted, or must fail. May include some that have been removed.
+        release_at: when the connection must call `release_due`.
+    """
+
+    def __init__(self) -> None:
+        self.calls: dict[Call, Dependant] = {}
+        self.due: deque[Dependant] = deque()
+        self.release_at: Nanoseconds = NEVER
+
+    def supply(self, dependant: Dependant, future: Any, outcome: Failure) -> bool:
+        """Note how an input has ended. Return whether that has made the dependant due."""
+        if dependant.call is None or dependant.failure is not None:
+            return False
+        index = dependant.unfinished.pop(future)
+        if isinstance(outcome, BaseException) or outcome.status != RETURNED:
+            dependant.failure = outcome
+        else:
+            dependant.results[index] = outcome
+            if dependant.unfinished:
+                return False
+        return True
+
+    def make_due(self, dependant: Dependant) -> None:
+        self.due.append(dependant)
+        self.release_at = 0
+
+    def inputs_of(self, call: Call) -> list[Any]:
+        """Return the futures that a call still waits for. Safe without the lock."""
+        dependant = self.calls.get(call)
+        return [] if dependant is None else list(dependant.unfinished)
+
+    def remove(self, call: Call) -> bool:
+        """Forget a call, and release its inputs. Return whether it was waiting."""
+        dependant = self.calls.pop(call, None)
+        if dependant is None:
+            return False
+        dependant.call = dependant.failure = dependant.on_release = None
+        dependant.unfinished, dependant.results = {}, []
+        return True
+
+    def pop_all(self) -> list[Call]:
+        calls = list(self.calls)
+        for call in calls:
+            self.remove(call)
+        return calls
