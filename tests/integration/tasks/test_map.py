@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -47,7 +47,7 @@ class QuickLink:
             results = [n for (n,) in items]
             chunk.settle(RETURNED, *payload.dump((10**9 * len(results), results, None)))
 
-    def reclaim(self, chunk: Chunk, then: Callable[[Any], None]) -> None:
+    def drop(self, chunk: Chunk) -> None:
         pass
 
     def is_loaded(self) -> bool:
