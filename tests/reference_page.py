@@ -94,6 +94,9 @@ class Fields:
 SLOW_FIELDS: Final = {
     "demo": set(Fields().known["demo"]),
     "bench kv": {"engines", "failover", "rounds"},
+    "bench tasks": {"policies", "policy_error"},
+    "actors": {*Fields().known["actors"], *Fields().known["actor"]},
+    "actors end": set(Fields().known["actors end"]),
     "mapreduce": set(Fields().known["mapreduce"]),
 }
 """Fields that take clusters of their own to print. The tests of these commands check them with `assert_documented`."""

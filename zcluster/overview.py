@@ -1,4 +1,4 @@
-"""Jobs and streams as plain data, for the status, the command line, the dashboard and the metrics.
+"""Jobs, streams and actors as plain data, for the status, the command line, the dashboard and the metrics.
 
 Every result can be written as JSON. Nothing here imports a user's code, joins a group or changes the store.
 """
@@ -8,7 +8,8 @@ from __future__ import annotations
 import base64
 import math
 from collections.abc import Mapping
-from datetime import date, time
+from datetime import UTC, date, datetime, time
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -92,6 +93,37 @@ def streams(client: Client, timeout: float) -> list[Map]:
         info._asdict() | {"records": info.end - info.first, "groups": [_group(g) for g in groups.get(info.name, ())]}
         for info in infos
     ]
+
+
+def actors(directory: Path, *, ended: bool = False) -> list[Map]:
+    """Describe the actors of the cluster in `directory`, the oldest first. `ended`: also those that died recently."""
+    from zcluster.system.process import read_usage
+    from zcluster.tasks.actor_files import ActorFiles
+    from zcluster.tasks.actor_records import DEAD
+
+    now = datetime.now(UTC).timestamp()
+    described = []
+    for record in ActorFiles(directory).read_all():
+        pid, worker = (0, "") if record.state == DEAD else (record.pid, record.worker)
+        if ended or record.state != DEAD:
+            described.append(
+                {
+                    "id": record.id,
+                    "name": record.name or None,
+                    "class": record.class_name,
+                    "state": record.state,
+                    "node": worker.partition(".")[0] or None,
+                    "worker": worker or None,
+                    "pid": pid or None,
+                    "creator_pid": record.creator.pid,
+                    "restarts": record.deaths,
+                    "restarts_max": record.restarts,
+                    "age_seconds": round(max(0.0, now - record.created_at), 1),
+                    "rss_bytes": (read_usage(pid)[1] or None) if pid else None,
+                    "cause": record.cause or None,
+                }
+            )
+    return described
 
 
 def _group(group: GroupInfo) -> Map:

@@ -8,7 +8,11 @@ import pytest
 
 import zcluster
 from tests.polling import until
+from tests.reference_page import assert_documented
+from zcluster.bench import balancing
+from zcluster.bench.loops import Load
 from zcluster.cli.status import plain
+from zcluster.config import make_settings
 
 
 def test_policy_places_tasks_until_its_file_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,3 +34,14 @@ def test_policy_places_tasks_until_its_file_is_gone(tmp_path: Path, monkeypatch:
         shown = plain(cluster.status())
         assert "Balance: mine:last is out of service, and least_loaded places all tasks: there is no module" in shown
         assert shown.endswith("restart router")
+
+
+def test_benchmark_reports_a_failing_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "mine.py").write_text("def nothing(task, workers):\n    pass\n")
+    settings = make_settings(nodes=1, durability="none", balance="mine:nothing")
+    report = balancing.trials_to_json([balancing.run_trial(settings, Load(callers=2, duration_s=0.2, warmup_s=0))])
+    assert (report["errors"], report["settings"]["task"]) == (0, "mixed")
+    assert "it returned None" in report["policies"]["mine:nothing"]["policy_error"]
+    assert_documented("bench tasks", report)
+    assert balancing.task_sequence() == balancing.task_sequence()

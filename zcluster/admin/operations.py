@@ -45,7 +45,7 @@ def look(access: Access, *, measured: bool, jobs: bool = False) -> dict[str, Any
 
     Args:
         measured: include the processor time and memory of each process.
-        jobs: include the queues of jobs, which are read from the store.
+        jobs: include the queues of jobs, which are read from the store, and the actors.
     """
     spec = load_spec(access.directory)
     try:
@@ -58,6 +58,10 @@ def look(access: Access, *, measured: bool, jobs: bool = False) -> dict[str, Any
     answers = access.ask_status(able)
     job_queues = _job_queues(spec, find_leader(spec, answers)[0]) if jobs else None
     found = report.describe(spec, supervisor, answers, measured=measured, job_queues=job_queues)
+    if jobs and (spec.path / "run" / "actors").exists():  # a cluster without actors needs none of their imports
+        from zcluster import overview
+
+        found["actors"] = overview.actors(spec.path)
     verified = found["verified"]
     if verified is not None and not verified["equal"]:
         tell_difference(access.directory, verified["index"], verified["odd"])

@@ -97,6 +97,7 @@ def describe(
         "queued": router.get("queued", 0),
         "tasks_per_s": router.get("tasks_per_s", 0.0),
         "router": router or None,
+        "actors": [],
         "job_queues": job_queues,
         "job_runners": (supervisor or {}).get("job_runners", []),
         "deployments_ignored": (supervisor or {}).get("deployments_ignored"),

@@ -83,6 +83,7 @@ SECTIONS: Final[dict[str, dict[str, Place]]] = {
         "recover": Place("data", "recover", "Rebuild a cluster from one node after losing the majority"),
         "submit": Place("tasks", "submit", "Run a function on a worker"),
         "tasks": Place("tasks", "tasks", "Show running and queued tasks"),
+        "actors": Place("actors", "actors", "List actors; actors end"),
         "mapreduce": Place("mapreduce", "mapreduce", "Run Hadoop Streaming scripts as a map-reduce job"),
         "jobs": Place("jobs", "jobs", "Show durable jobs; jobs deploy, enqueue, list, show, retry, …"),
         "shell": Place("tasks", "shell", "Open a Python prompt connected to the cluster"),

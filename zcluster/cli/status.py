@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final
@@ -236,6 +237,7 @@ def footer(status: Map, command: str) -> list[str]:
             lines.append(f"Workers: none, so the queued tasks wait; add some: {command} scale --workers 1")
     else:
         lines.append("Router: ✗ restarting")
+    lines += _actor_summary(status)
     lines += _job_summary(status)
     lines += job_lines(status)
     lines += quorum_lines(status)
@@ -256,6 +258,11 @@ def footer(status: Map, command: str) -> list[str]:
     if verified is not None and verified["equal"]:
         lines.append(f"Verified: equal states of {' '.join(verified['nodes'])} at entry {verified['index']:,}")
     return lines + _advice(status, command)
+
+
+def _actor_summary(status: Map) -> list[str]:
+    states = Counter(actor["state"] for actor in status.get("actors", ()))
+    return ["Actors: " + " · ".join(f"{count:,} {state}" for state, count in sorted(states.items()))] if states else []
 
 
 def _job_summary(status: Map) -> list[str]:

@@ -7,10 +7,15 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
 from zcluster import engine_words as words
+from zcluster.escaping import escape
 from zcluster.events import Event, is_of_this_boot
-from zcluster.status import ClusterStatus, Fix, text
+from zcluster.formatting import shorten
+from zcluster.status import ClusterStatus, Fix, age_text, text
 
 Map = dict[str, Any]
+
+ACTORS_LISTED: Final = 50
+ACTOR_CHARACTERS_MAX: Final = 200
 
 
 class ClusterControls(Protocol):
@@ -72,6 +77,7 @@ def describe(status: Map, language: Language, cpu: Mapping[str, float | None] | 
     engine, router = status["engine"], status.get("router") or {}
     running = {worker["name"]: worker["running"] for worker in router.get("workers", ())}
     nodes = [_describe_node(node, engine) for node in status["nodes"]]
+    actors = status.get("actors", [])
     for node in nodes:
         node["cpu_percent"] = (cpu or {}).get(node["name"])
     return {
@@ -90,11 +96,22 @@ def describe(status: Map, language: Language, cpu: Mapping[str, float | None] | 
         ],
         "queued": status["queued"],
         "tasks_per_s": status["tasks_per_s"],
+        "actors": {"total": len(actors), "listed": [_describe_actor(actor) for actor in actors[:ACTORS_LISTED]]},
         "job_queues": status.get("job_queues"),
         "job_runners": status.get("job_runners", []),
         "streams": max((node.get("streams", 0) for node in status["nodes"]), default=0),
         "problems": [text(problem) for problem in judged.problems],
         "fix": [_describe_fix(fix, language.command) for fix in judged.fixes],
+    }
+
+
+def _describe_actor(actor: Map) -> Map:
+    texts = {"label": actor["name"] or actor["id"], "class": actor["class"], "cause": actor["cause"] or ""}
+    return {
+        **{field: escape(shorten(value, ACTOR_CHARACTERS_MAX)) for field, value in texts.items()},
+        **{field: actor[field] for field in ("state", "worker", "pid", "rss_bytes")},
+        "restarts": f"{actor['restarts']} of {actor['restarts_max']}",
+        "age": age_text(actor["age_seconds"]),
     }
 
 

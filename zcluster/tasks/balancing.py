@@ -36,7 +36,7 @@ IMPORT_S: Final = 30
 MESSAGE_BYTES_MAX: Final = 1 << 20
 TEXT_MAX: Final = 200
 """Function names and error messages are cut to this many characters."""
-_INSIDE: Final = "ZCLUSTER_POLICY_PROCESS"
+_is_policy_process = False
 _PACKAGE_ROOT: Final = os.path.abspath(__file__).rsplit(os.sep, 3)[0]
 _MAIN: Final = f"import sys; sys.path.append({_PACKAGE_ROOT!r}); from {__name__} import main; main(*sys.argv[1:])"
 
@@ -112,7 +112,6 @@ class PolicyProcess:
                 stdout=output,
                 stderr=output,
                 pass_fds=[theirs.fileno()],
-                env=os.environ | {_INSIDE: "1"},
             )
         except OSError:
             self.socket.close()
@@ -154,7 +153,7 @@ def search_paths(earlier: Iterable[str] = ()) -> tuple[str, ...]:
 
 def check_policy(policy: str, paths: Sequence[str]) -> None:
     """Import a policy in a process of its own, and check its signature. Raises: InvalidInput."""
-    if _INSIDE in os.environ:
+    if _is_policy_process:
         raise InvalidInput('the module starts a cluster when it is imported; put that under if __name__ == "__main__"')
     process = PolicyProcess(policy, paths, quiet=True)
     try:
@@ -220,6 +219,8 @@ def _failure(error: BaseException) -> Reply:
 
 def main(descriptor: str, policy: str, *paths: str) -> None:
     """Import the policy, and answer questions until the parent closes the socket."""
+    global _is_policy_process
+    _is_policy_process = True
     parent = socket.socket(fileno=int(descriptor))
     parent.set_inheritable(False)
     encode, decode = msgspec.msgpack.encode, msgspec.msgpack.Decoder(Question).decode

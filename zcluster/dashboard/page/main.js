@@ -68,6 +68,7 @@ function draw() {
   drawButtons();
   drawJobs();
   drawStreams();
+  drawActors();
 }
 
 function useState(found) {

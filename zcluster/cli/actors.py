@@ -1,0 +1,99 @@
+"""The `actors` commands: the list, and end.
+
+NAME   ID            CLASS        STATE    WORKER  PID    RESTARTS  AGE  MEMORY
+model  3fa1c09b27de  serve:Model  running  n1.w1   41207  0/3       2h   1.2G
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import click
+
+from zcluster import overview
+from zcluster.cli.app import App, pass_app
+from zcluster.cli.data import not_found
+from zcluster.cli.main import LITERAL, VerbGroup
+from zcluster.escaping import escape
+from zcluster.formatting import plain_table, plural, shorten, size_text
+from zcluster.status import age_text
+
+Map = Mapping[str, Any]
+
+HEADER: Final = ("NAME", "ID", "CLASS", "STATE", "WORKER", "PID", "RESTARTS", "AGE", "MEMORY")
+CELL_CHARACTERS_MAX: Final = 60
+CAUSE_CHARACTERS_MAX: Final = 300
+CAUSE: Final = "it was ended with `zcluster actors end`"
+
+
+@click.group("actors", cls=VerbGroup, invoke_without_command=True)
+@click.option("--ended", is_flag=True, help="Also list the actors that have ended recently, with the causes.")
+@pass_app
+@click.pass_context
+def actors(ctx: click.Context, app: App, ended: bool) -> None:
+    """List the actors, the oldest first. RESTARTS shows how many an actor has used, and how many it is allowed."""
+    if ctx.invoked_subcommand is not None:
+        return
+    cluster = app.running_cluster()
+    described = overview.actors(cluster.directory, ended=ended)
+    app.emit({"actors": described})
+    if not described:
+        app.show('No actors. A program creates one with: client.options(name="model").actor(Model)')
+        return
+    notes = [
+        escape(f"{_label(actor)}: {shorten(actor['cause'], CAUSE_CHARACTERS_MAX)}")
+        for actor in described
+        if actor["cause"]
+    ]
+    if cluster.spec.settings.workers == 0 and any(actor["state"] != "dead" for actor in described):
+        notes.append(f"Actors need a worker, and the cluster has none; add some: {app.command} scale --workers 1")
+    app.show("\n".join([*plain_table(HEADER, [_row(actor) for actor in described]), *([""] if notes else []), *notes]))
+
+
+def _label(actor: Map) -> str:
+    return str(actor["name"] or actor["id"])
+
+
+def _row(actor: Map) -> list[str]:
+    return [
+        shorten(actor["name"] or "-", CELL_CHARACTERS_MAX),
+        actor["id"],
+        shorten(actor["class"], CELL_CHARACTERS_MAX),
+        actor["state"],
+        actor["worker"] or "-",
+        str(actor["pid"] or "-"),
+        f"{actor['restarts']}/{actor['restarts_max']}",
+        age_text(actor["age_seconds"]),
+        size_text(actor["rss_bytes"]),
+    ]
+
+
+@actors.command("end", context_settings=LITERAL)
+@click.argument("names", nargs=-1, metavar="[NAME_OR_ID]...")
+@click.option("--all", "every", is_flag=True, help="End all actors.")
+@pass_app
+def end(app: App, names: tuple[str, ...], every: bool) -> None:
+    """End actors for good, whatever restarts they have left. Their state is lost, and their calls raise ActorDied.
+
+    An actor has 5 s for its `finally` blocks and exit handlers. If a name is unknown, no actor is ended, and the exit
+    code is 9.
+    """
+    from zcluster.actors import control
+
+    if bool(names) == every:
+        raise click.UsageError("give either the names or ids of actors, or --all")
+    cluster = app.running_cluster("the actors to end")
+    living = control.list_actors(cluster.spec)
+    known = {record.id: record for record in living} | {record.name: record for record in living if record.name}
+    if unknown := [name for name in names if name not in known]:
+        message = f"no actor {' or '.join(map(repr, unknown))}; list them: {app.command} actors"
+        app.emit({"error": {"type": "NotFound", "message": message}})
+        not_found(app, message)
+    chosen = {record.id: record for record in (living if every else [known[name] for name in names])}
+    if chosen:
+        whom = next(iter(chosen.values())).label if len(chosen) == 1 else plural(len(chosen), "actor")
+        app.confirm(f"End {whom}? The state is lost.")
+        control.end_all(cluster.spec, chosen, CAUSE)
+    app.emit({"ended": [{"id": record.id, "name": record.name or None} for record in chosen.values()]})
+    app.show("\n".join(escape(f"Ended {record.label}") for record in chosen.values()) or "No actors")
