@@ -15,6 +15,7 @@ from zcluster.mapreduce.codec import Codec
 from zcluster.mapreduce.job import Job, Layout, Outcome, Split, map_task, reduce_task
 from zcluster.mapreduce.output import Output
 from zcluster.mapreduce.scratch import Scratch, default_place
+from zcluster.system.run_files import remove_tree
 from zcluster.tasks.client.backend import TaskFuture
 from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.client.progress import bar
@@ -119,15 +120,13 @@ class Run:
         )
         self._run_all(calls, self._layout.partitions, "reduce", collect)
 
-    def commit(self) -> None:
-        """Publish the output directory, if there is one. Raises: Conflict, StorageError."""
+    def commit(self, suffix: str = "") -> None:
+        """Publish the output directory, if there is one; see `Output.commit`. Raises: Conflict, StorageError."""
         if self._output is not None:
-            self._output.commit([part for _, part in sorted(self._parts.items())])
+            self._output.commit([part for _, part in sorted(self._parts.items())], suffix)
 
     def keep_results(self) -> Scratch:
         """Remove all but the files in `Layout.results`, and leave the removal of those to the caller."""
-        from zcluster.system.run_files import remove_tree
-
         assert self._scratch is not None
         remove_tree(self.directory)
         scratch, self._scratch = self._scratch, None

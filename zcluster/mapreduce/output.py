@@ -28,13 +28,13 @@ class Output:
             raise self._exists()
         self.staging = Scratch(next(parent for parent in path.parents if os.path.lexists(parent)))
 
-    def commit(self, parts: Sequence[Path]) -> None:
-        """Publish these synced files as part-00000 and so on. Raises: Conflict, StorageError."""
+    def commit(self, parts: Sequence[Path], suffix: str) -> None:
+        """Publish these synced files as part-00000 and so on, each name ending in `suffix`. Raises: Conflict, StorageError."""
         whole = self.staging.path / "whole"
         with files.reporting("create", self.path):
             whole.mkdir()
             for number, part in enumerate(parts):
-                part.rename(whole / f"part-{number:05d}")
+                part.rename(whole / f"part-{number:05d}{suffix}")
             (whole / SUCCESS).touch()
             _sync(whole)
             self.path.parent.mkdir(parents=True, exist_ok=True)
