@@ -14,6 +14,8 @@ from __future__ import annotations
 TYPE_CHECKING = False  # type checkers treat it as true; importing `typing` would take longer than this module
 if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type checkers
     from zcluster import objects
+    from zcluster.actors.backend import ActorFuture
+    from zcluster.actors.handle import ActorHandle
     from zcluster.admin.local import LocalCluster
     from zcluster.api import Client, connect
     from zcluster.client.kv.blocking import bounded
@@ -22,6 +24,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.errors import (
         ActorDied,
         Busy,
+        CallCycle,
         Closed,
         Compacted,
         Conflict,
@@ -49,6 +52,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
         Timeout,
         TooLarge,
         Unknown,
+        UnknownActor,
         UnknownJob,
         Unpicklable,
         WorkerDied,
@@ -68,7 +72,10 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
 
 __all__ = [
     "ActorDied",
+    "ActorFuture",
+    "ActorHandle",
     "Busy",
+    "CallCycle",
     "Change",
     "Client",
     "Closed",
@@ -104,6 +111,7 @@ __all__ = [
     "Timeout",
     "TooLarge",
     "Unknown",
+    "UnknownActor",
     "UnknownJob",
     "Unpicklable",
     "Versioned",
@@ -124,6 +132,8 @@ __all__ = [
 __version__ = "0.1.0"
 
 _MODULES = {
+    "ActorFuture": "zcluster.actors.backend",
+    "ActorHandle": "zcluster.actors.handle",
     "Change": "zcluster.client.kv.watch",
     "Client": "zcluster.api",
     "Executor": "zcluster.executor",

@@ -29,6 +29,9 @@ from zcluster.transport.limits import CLIENT_DESCRIPTORS, check_descriptors
 if TYPE_CHECKING:
     import asyncio
 
+    from zcluster.actors.backend import ActorBackend
+    from zcluster.actors.client import Actors, AsyncActors
+    from zcluster.actors.handle import ActorHandle
     from zcluster.client.kv.aio import AsyncKV
     from zcluster.client.kv.blocking import KV
     from zcluster.client.kv.lease import AsyncLease, Lease
@@ -57,6 +60,13 @@ def _outdated(spec: ClusterSpec, version: int) -> str:
     from zcluster.system.ask import outdated
 
     return outdated(spec, version)
+
+
+def _end_actors(tasks: TaskPool | AsyncTasks | None) -> None:
+    """End the actors without a name that were created through a facade that is about to be closed."""
+    lifetime = sys.modules.get("zcluster.actors.lifetime")  # not imported: no actor was ever created
+    if lifetime is not None and tasks is not None:
+        lifetime.end_owned(tasks.backend)
 
 
 class Client:
@@ -238,6 +248,30 @@ class Client:
 
         return map_reduce(self.pool, mapper, reducer, inputs, combine, partitions, output, scratch, progress)
 
+    def actor(self, cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> ActorHandle[T]:
+        """Construct `cls(*args, **kwargs)` in a process of its own, and return a handle whose methods return futures.
+
+        The call does not wait for the constructor. The options `name`, `restarts`, `retries` and `output` apply; see
+        docs/actors.md.
+
+        Raises: WrongType, InvalidInput, Unpicklable, NotSupported; Conflict (an actor of another class has the name).
+        """
+        return self.actors.create(cls, *args, **kwargs)
+
+    @property
+    def actors(self) -> Actors:
+        """The cluster's actors: `get(name)`, `list()` and `end(actor)`."""
+        from zcluster.actors.client import Actors
+
+        return Actors(self.actor_backend, self.pool.task_options)
+
+    @property
+    def actor_backend(self) -> ActorBackend:
+        """The backend behind `actor` and `actors`."""
+        from zcluster.actors.cluster import ClusterActors
+
+        return ClusterActors(self.pool.backend)
+
     @overload
     def options(self, **options: Unpack[TaskOptions]) -> Client: ...
     @overload  # only for editors that cannot expand `Unpack`, such as Jedi; a new option works without a line here
@@ -291,12 +325,14 @@ class Client:
         return cast("tuple[set[F], set[F]]", concurrent.futures.wait(futures, timeout, return_when))
 
     def close(self) -> None:
-        """Stop this client's job runners, release its locks and close its connections. Idempotent."""
+        """End this client's job runners, unnamed actors, locks and connections. Idempotent."""
         if (job_runners := sys.modules.get("zcluster.jobs.runner")) is not None:
             job_runners.stop_runners(self)
         holdings = sys.modules.get("zcluster.coordination.holdings")  # not imported: no lock was ever used
         if holdings is not None and not self._closed and self._origin is None:
             holdings.release_at_close((self._kv, self._aio and self._aio._kv), lambda: self.kv)
+        if self._origin is None:
+            _end_actors(self._pool)
         self._closed = True
         for part in (*self._registrations, self._kv, self._pool, self._aio):
             if part is not None and self._forks == liveness.forks and self._origin is None:
@@ -431,6 +467,24 @@ class AsyncClient:
         """
         return self.tasks.map(function, *iterables, timeout=timeout, chunksize=chunksize)
 
+    async def actor(self, cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> ActorHandle[T]:
+        """Like `Client.actor`. The handle is the same: its futures can be awaited."""
+        return await self.actors.create(cls, *args, **kwargs)
+
+    @property
+    def actors(self) -> AsyncActors:
+        """Like `Client.actors`."""
+        from zcluster.actors.client import AsyncActors
+
+        return AsyncActors(self.actor_backend, self.tasks.task_options)
+
+    @property
+    def actor_backend(self) -> ActorBackend:
+        """Like `Client.actor_backend`."""
+        from zcluster.actors.cluster import ClusterActors
+
+        return ClusterActors(self.tasks.backend)
+
     async def scatter(self, value: T) -> T:
         """Like `Client.scatter`."""
         return self.tasks.scatter(value)
@@ -461,6 +515,8 @@ class AsyncClient:
         return await wait(awaitables, timeout, return_when)
 
     def close(self) -> None:
+        if self._origin is None:
+            _end_actors(self._tasks)
         for part in (self._kv, self._tasks):
             if part is not None and self._origin is None:
                 part.close()

@@ -190,6 +190,18 @@ class UnknownJob(Error, LookupError):
     exit_code = 9
 
 
+class UnknownActor(Error, LookupError):
+    """No living actor has this name."""
+
+    exit_code = 9
+
+
+class CallCycle(Error):
+    """A call of an actor was refused before it started, because the actor waits for it, directly or through others."""
+
+    exit_code = 10
+
+
 class ActorDied(Error):
     """The actor has ended, or its process died during the call. An exception of its constructor is the `__cause__`."""
 

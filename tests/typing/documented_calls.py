@@ -239,3 +239,18 @@ def replicated_objects(client: zcluster.Client) -> None:
     assert_type(tickets.take("ada"), int)
     assert_type(tickets.names(), list[str])
     tickets.take(1)  # rejected
+
+
+class Model:
+    def __init__(self, weight: float) -> None:
+        self.weight = weight
+
+
+async def actors(client: zcluster.Client) -> None:
+    model = client.options(restarts=1).actor(Model, 2.0)
+    assert_type(model, zcluster.ActorHandle[Model])
+    assert_type(await client.aio.actor(Model, weight=2.0), zcluster.ActorHandle[Model])
+    client.gather([model.predict(1), client.actors.get("model").predict(await model.predict(2))])
+    assert_type([actor.name for actor in await client.aio.actors.list()], list[str])
+    client.actor(Model, "heavy")  # rejected
+    client.actors.end(1)  # rejected

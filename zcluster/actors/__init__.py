@@ -1,1 +1,26 @@
-"""Actors: objects that live in processes of their own."""
+"""Actors: objects that live in processes of their own, and whose methods other processes call.
+
+Purpose: keep state, such as a loaded model, in one place, and call it at the cost of one local round trip. Not the
+purpose: durability or replication of that state (see `zcluster.objects`). Actors do not use consensus.
+
+    caller                                                  actor: a runner that takes no task
+    handle.predict(x) --> Link ---Request, on a socket---> Server --> the instance
+               future <--      <--Reply-------------------
+                           '-- reads where the actor is --> its record <-- written by the router, which restarts it
+
+The router and a worker start and restart the process (`tasks.router.actors`, `tasks.worker.actors`). They see no call.
+
+    client, handle, backend    the facades, and the interface that a cluster, Dask and Ray implement
+    cluster                    that interface for a cluster
+    lifetime, control          create, find and end actors
+    process                    the entry point in the actor's process
+    link, server               the two sides of calls
+    connection, pickling       messages and sockets; arguments and results as bytes
+    monitor, stacks, cycles    turning call cycles into errors
+
+Guarantees:
+  * The calls of one process start in the order in which they were made, and plain methods run one at a time.
+  * A call runs at most once, unless `retries` asks for more. If the actor dies, its unanswered calls raise ActorDied.
+  * A call blocks while too many of its process's calls to the actor are unanswered.
+  * If waits for futures form a cycle, one call that has not started is refused with CallCycle.
+"""

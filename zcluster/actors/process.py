@@ -14,7 +14,7 @@ from zcluster.transport import liveness
 
 def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
     """Run until the actor is ended. Raises: the constructor's exception; Interrupted."""
-    from zcluster.actors import server  # type: ignore[attr-defined,unused-ignore]
+    from zcluster.actors import server  # the creator imports this module too, and needs no server
 
     def construct() -> object:
         instance = cls(*args, **kwargs)

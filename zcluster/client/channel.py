@@ -524,6 +524,7 @@ class Channel:
         self._inner = open_epoll()
         self._sockets = SocketSet(self._inner, security, probe=probe, message_bytes_max=message_bytes_max)
         self._after: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
+        self._watchers: dict[int, Callable[[int], None]] = {}
         self._waiters = Waiters()
         self._driver = 0  # thread id of the waiter that drives
         self._turning = 0  # thread id of the thread that is inside a turn
@@ -569,6 +570,20 @@ class Channel:
         if self._forks == liveness.forks:
             with self.lock:
                 self._sockets.remove(key)
+
+    def watch(self, descriptor: int, events: int, on_ready: Callable[[int], None]) -> None:
+        """Call `on_ready` with the epoll events of a plain descriptor, or replace what is watched. Needs the lock.
+
+        Raises: Closed.
+        """
+        self._check()
+        (self._inner.modify if descriptor in self._watchers else self._inner.register)(descriptor, events)
+        self._watchers[descriptor] = on_ready
+
+    def unwatch(self, descriptor: int) -> None:
+        """Stop watching a descriptor, before it is closed. Needs the lock."""
+        if self._watchers.pop(descriptor, None) is not None and not self.closed:
+            self._inner.unregister(descriptor)
 
     def send(self, key: int, parts: Sequence[Part]) -> bool:
         """Send one message to `key` without blocking. Needs the lock.
@@ -686,9 +701,11 @@ class Channel:
         self._until = 0
         try:
             sockets = self._sockets
-            for descriptor, _ in ready:
+            for descriptor, events in ready:
                 if descriptor == self._bell:
                     self._silence_bell()
+                elif descriptor in self._watchers:
+                    self._watchers[descriptor](events)
                 else:
                     sockets.announced(descriptor)
             if sockets.unread:

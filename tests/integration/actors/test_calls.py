@@ -1,0 +1,343 @@
+"""Calls of actors on a real cluster: order, failures, async methods and cycles."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import os
+import pickle
+import random
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import zcluster
+from tests.depth import SEED, deep
+from tests.integration.actors.subjects import AsyncSubject, CallsInConstructor, Subject, wait_for_file
+from tests.polling import until
+from zcluster.actors import link, monitor
+
+LIMIT_S = 60
+LONGER_THAN_A_CHECK_S = 4 * monitor.CHECK_S
+
+
+@pytest.fixture(scope="module")
+def client():
+    with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as connected:
+        yield connected
+
+
+@pytest.fixture(scope="module")
+def a(client):
+    return client.actor(Subject)
+
+
+@pytest.fixture(scope="module")
+def b(client):
+    return client.actor(Subject)
+
+
+@pytest.fixture(scope="module")
+def overlapping(client):
+    return client.actor(AsyncSubject)
+
+
+@pytest.fixture
+def gate(tmp_path: Path):
+    """A file that methods wait for. It exists at the latest after the test, so that the shared actors go on."""
+    yield tmp_path / "gate"
+    (tmp_path / "gate").touch()
+
+
+# -- calls ------------------------------------------------------------------------------------------------------------
+def test_calls_wait_for_the_constructor_and_keep_the_actor_alive(client, gate) -> None:
+    future = client.actor(Subject, gate).echo(1)  # the handle is dropped at once
+    with pytest.raises(TimeoutError):
+        future.result(0.05)
+    gate.touch()
+    assert future.result(LIMIT_S) == 1
+
+
+def test_each_thread_sees_its_calls_in_order(a) -> None:
+    def call(thread: int) -> None:
+        futures = [a.note((thread, number)) for number in range(200)]
+        futures[-1].result(LIMIT_S)
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(call, range(4)))
+    notes = a.take_notes().result()
+    for thread in range(4):
+        assert [number for noted_by, number in notes if noted_by == thread] == list(range(200))
+
+
+def test_call_that_waits_for_an_argument_holds_back_later_calls(a) -> None:
+    given, failing, cancelled = Future(), Future(), Future()
+    changed_later = [given]
+    calls = [a.note(failing), a.note(cancelled), a.note(changed_later), a.note("last")]
+    changed_later.clear()
+    failing.set_exception(KeyError("no input"))
+    cancelled.cancel()
+    assert not concurrent.futures.wait(calls[2:], timeout=0.05).done
+    given.set_result("first")
+
+    assert a.take_notes().result(LIMIT_S) == [["first"], "last"]
+    assert isinstance(calls[0].exception(), KeyError)
+    assert calls[1].cancelled()
+
+
+def test_futures_and_handles_pass_between_tasks_and_actors(client, a, b) -> None:
+    assert a.echo({"x": client.submit(pow, 2, 5), "y": b.echo(1)}).result(LIMIT_S) == {"x": 32, "y": 1}
+    assert client.submit(abs, a.echo(-3)).result(LIMIT_S) == 3
+    assert a.echo(client.scatter([1, 2])).result(LIMIT_S) == [1, 2]
+    assert client.submit(lambda handle: handle.echo(handle).result(), a).result(LIMIT_S) == a != b
+
+
+def test_futures_work_with_the_standard_library(client, a) -> None:
+    futures = [a.echo(number) for number in range(3)]
+    assert sorted(future.result() for future in client.as_completed(futures, LIMIT_S)) == [0, 1, 2]
+    failing = a.run(divmod, 1, 0)
+    assert failing in client.wait([Future(), failing], LIMIT_S, "FIRST_EXCEPTION")[0]
+    called_back = Future()
+    a.echo(1).add_done_callback(lambda future: called_back.set_result(a.echo(future.result() + 1).result()))
+    assert called_back.result(LIMIT_S) == 2
+
+    async def await_twice() -> list[int]:
+        future = a.echo(7)
+        return [*await asyncio.gather(future, asyncio.wrap_future(future)), *await client.aio.gather([a.echo(8)])]
+
+    assert asyncio.run(await_twice()) == [7, 7, 8]
+
+
+def test_failures_of_a_call_leave_the_actor_running(a) -> None:
+    pid = a.run(os.getpid).result()
+    error = a.run(divmod, 1, 0).exception()
+    assert isinstance(error, ZeroDivisionError)
+    assert "subjects.py" in str(error.__cause__)
+    assert "server.py" not in str(error.__cause__)
+    assert isinstance(a.run(sys.exit, 3).exception(), SystemExit)
+    with pytest.raises(zcluster.Unpicklable, match=r"result of Subject.run\(\) \(a lock\)"):
+        a.run(threading.Lock).result()
+    with pytest.raises(zcluster.Unpicklable, match=r"argument 1 \(lock\) of echo\(\)"):
+        a.echo(threading.Lock())
+    assert a.run(os.getpid).result() == pid
+
+
+def test_large_values_in_both_directions_do_not_block_each_other(a) -> None:
+    values = [os.urandom(1 << 20) * 3 for _ in range(3)]
+    assert [future.result(LIMIT_S) for future in [a.echo(value) for value in values]] == values
+
+
+def test_only_calls_that_have_not_started_are_cancelled(a, gate) -> None:
+    running, queued, unsent = a.run(wait_for_file, gate), a.note("queued"), a.note(Future())
+    until(running.running)
+    assert unsent.cancel()
+    queued.cancel()
+    until(queued.cancelled)
+    assert not running.cancel(running=True)
+    gate.touch()
+    assert a.take_notes().result(LIMIT_S) == []
+    with pytest.raises(CancelledError):
+        queued.result()
+
+
+def test_submitting_blocks_while_too_many_calls_are_unanswered(a, gate, monkeypatch) -> None:
+    monkeypatch.setattr(link, "CALLS_MAX", 5)
+    futures = [a.run(wait_for_file, gate)]
+    with ThreadPoolExecutor(1) as thread:
+        submitting = thread.submit(lambda: [futures.append(a.echo(number)) for number in range(20)])
+        until(lambda: len(futures) >= 5 and futures[0].running())
+        count = len(futures)
+        gate.touch()
+        submitting.result(LIMIT_S)
+    assert count == 5
+    assert futures[-1].result(LIMIT_S) == 19
+
+
+def test_script_passes_its_classes_and_functions_and_forks(client, tmp_path) -> None:
+    named = client.options(name="notes").actor(Subject)
+    script = Path(__file__).with_name("script.py")
+    command = [sys.executable, "-W", "error", "-W", "ignore:This process", str(script), client.spec.directory]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    until(lambda: named.take_notes().result() == [b"x" * (1 << 20)])
+    assert client.actors.end(named)
+    with pytest.raises(zcluster.ActorDied, match="ended"):
+        named.echo(1).result(LIMIT_S)
+
+
+# -- async methods ----------------------------------------------------------------------------------------------------
+def test_async_methods_start_in_order_and_overlap(overlapping) -> None:
+    waiting = [overlapping.wait_for_release(number) for number in range(50)]
+    assert overlapping.release().result(LIMIT_S) == list(range(50))
+    assert [future.result(LIMIT_S) for future in waiting] == list(range(50))
+    assert isinstance(overlapping.run_async(divmod, 1, 0).exception(LIMIT_S), ZeroDivisionError)
+    assert isinstance(overlapping.run_async(sys.exit).exception(LIMIT_S), SystemExit)
+
+
+def test_running_async_method_can_be_cancelled(overlapping) -> None:
+    future = overlapping.run_async(asyncio.sleep, 1000)
+    overlapping.release().result(LIMIT_S)
+    assert not future.cancel()
+    future.cancel(running=True)
+    until(future.cancelled)
+
+
+# -- deaths -----------------------------------------------------------------------------------------------------------
+def test_death_fails_unanswered_calls_and_later_ones_reach_the_successor(client, gate) -> None:
+    actor = client.options(restarts=1).actor(Subject)
+    pid = actor.run(os.getpid).result(LIMIT_S)
+    unanswered = [actor.run(wait_for_file, gate), actor.note("lost")]
+    os.kill(pid, signal.SIGKILL)
+    for future in unanswered:
+        with pytest.raises(zcluster.ActorDied, match="died during the call"):
+            future.result(LIMIT_S)
+    assert actor.take_notes().result(LIMIT_S) == []
+    assert isinstance(actor.run(os._exit, 7).exception(LIMIT_S), zcluster.ActorDied)
+    with pytest.raises(zcluster.ActorDied, match="7"):
+        pickle.loads(pickle.dumps(actor)).echo(1).result(LIMIT_S)
+
+
+@pytest.mark.parametrize("retries", [0, 1000])
+def test_under_random_kills_calls_keep_their_order_and_repeat_only_if_asked(client, tmp_path, retries) -> None:
+    actor, log = client.options(restarts=1000, retries=retries).actor(Subject), tmp_path / "log"
+    draw, futures = random.Random(SEED), []
+    for _ in range(deep(2)):
+        pid = actor.run(os.getpid).result(LIMIT_S)
+        kill_at = len(futures) + draw.randrange(100)
+        for number in range(len(futures), len(futures) + 100):
+            futures.append(actor.append_line(str(log), number))
+            if number == kill_at:
+                os.kill(pid, signal.SIGKILL)
+        actor.echo(None).exception(LIMIT_S)  # the caller has now noticed the death
+
+    logged = [int(line) for line in log.read_text().split()] if log.exists() else []
+    errors = [future.exception(LIMIT_S) for future in futures]
+    if retries:
+        assert not any(errors)
+        assert list(dict.fromkeys(logged)) == list(range(len(futures)))
+    else:
+        assert logged == sorted(set(logged))
+        assert all(isinstance(error, zcluster.ActorDied) or number in logged for number, error in enumerate(errors))
+
+
+# -- cycles -----------------------------------------------------------------------------------------------------------
+def ask(*actors):
+    """Call the first actor and wait, while it does the same with the others."""
+    return actors[0].run(ask, *actors[1:]).result() if actors else "answer"
+
+
+def through_a_task(actor):
+    return zcluster.connect().submit(ask, actor).result()
+
+
+def through_a_dependent_task(actor):
+    client = zcluster.connect()
+    return client.submit(str, client.submit(ask, actor)).result()
+
+
+def through_a_map(actor):
+    return list(zcluster.connect().map(ask, [actor]))
+
+
+def through_an_argument(actor):
+    return zcluster.connect().actor(Subject).echo(actor.echo(1)).result()
+
+
+def through_a_constructor(actor):
+    return zcluster.connect().actor(CallsInConstructor, actor).outcome().result()
+
+
+def through_a_subtask(actor):
+    return zcluster.connect().submit(through_a_task, actor).result()
+
+
+def through_a_coroutine(actor):
+    async def submit():
+        return await zcluster.connect().aio.submit(ask, actor)
+
+    return asyncio.run(submit())
+
+
+def test_cycle_is_an_error_that_names_its_members(a, b) -> None:
+    with pytest.raises(zcluster.CallCycle) as raised:
+        a.run(ask, b, a).result(LIMIT_S)
+    assert str(raised.value).count("the actor Subject") == 2
+    assert a.run(ask, b).result(LIMIT_S) == "answer"
+
+
+@pytest.mark.deep(keep=["ask", "through_a_task"])
+@pytest.mark.parametrize(
+    "way",
+    [
+        ask,
+        through_a_task,
+        through_a_dependent_task,
+        through_a_map,
+        through_an_argument,
+        through_a_constructor,
+        through_a_subtask,
+        through_a_coroutine,
+    ],
+)
+def test_actor_that_waits_for_itself_gets_an_error(a, way) -> None:
+    assert isinstance(a.run(way, a).exception(LIMIT_S), zcluster.CallCycle)
+
+
+def test_crossing_calls_fail_only_one_of_the_two_callers(a, b, gate) -> None:
+    def cross(other):
+        wait_for_file(gate)
+        return ask(other)
+
+    futures = [a.run(cross, b), b.run(cross, a)]
+    until(lambda: all(future.running() for future in futures))
+    gate.touch()
+    assert {type(future.exception(LIMIT_S)) for future in futures} == {zcluster.CallCycle, type(None)}
+
+
+def test_cycle_through_an_async_method_and_a_plain_one(a, overlapping) -> None:
+    future = a.run(lambda: overlapping.run_async(lambda: a.echo(1)).result())
+    assert isinstance(future.exception(LIMIT_S), zcluster.CallCycle)
+
+
+def test_no_alarm_without_a_cycle(a, b, overlapping) -> None:
+    def call_back_without_waiting():
+        a.note("called back")
+        time.sleep(LONGER_THAN_A_CHECK_S)
+
+    def wait_for_either():
+        with ThreadPoolExecutor(1) as thread:
+            pause = thread.submit(time.sleep, LONGER_THAN_A_CHECK_S)
+            concurrent.futures.wait([a.note("either"), pause], return_when=FIRST_COMPLETED)
+
+    def slow_call_back():
+        return overlapping.run_async(asyncio.sleep, LONGER_THAN_A_CHECK_S, "served").result()
+
+    a.run(lambda: (b.run(call_back_without_waiting).result(), wait_for_either())).result(LIMIT_S)
+    assert a.take_notes().result(LIMIT_S) == ["called back", "either"]
+    assert overlapping.run_async(lambda: b.run(slow_call_back)).result(LIMIT_S) == "served"
+
+
+def test_actor_may_send_itself_more_calls_than_the_limit(client) -> None:
+    def flood(itself):
+        link.CALLS_MAX = 10
+        for number in range(15):
+            itself.note(number)
+
+    actor = client.actor(Subject)
+    actor.run(flood, actor).result(LIMIT_S)
+    notes = []
+    until(lambda: notes.extend(actor.take_notes().result()) or notes == list(range(15)))
+
+
+def test_task_waits_for_an_actor_that_waits_for_a_task_on_a_full_pool(client, a) -> None:
+    def pid_of_a_task():
+        return zcluster.connect().submit(os.getpid).result()
+
+    pid = client.submit(lambda: a.run(pid_of_a_task).result()).result(LIMIT_S)
+    assert pid != a.run(os.getpid).result()

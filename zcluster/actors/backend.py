@@ -1,0 +1,97 @@
+"""The interface between the actor facades and the systems that host actors.
+
+    Actors (blocking) ------.                     .-- ClusterActors   a zcluster cluster
+                             >-- ActorBackend ---<
+    AsyncActors (asyncio) --'         |           '-- Dask or Ray     (zcluster.adapters)
+    ActorHandle ----------------- ActorRef
+
+The facades own what is the same everywhere: argument checks, the names of methods, and messages. A backend creates,
+finds and ends actors, and its references carry calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+
+from zcluster.tasks.client.backend import TaskFuture
+
+if TYPE_CHECKING:
+    from zcluster.tasks.protocol import Options
+
+T = TypeVar("T")
+
+
+class ActorFuture(TaskFuture[T]):
+    """The future of a call of an actor's method: a `concurrent.futures.Future` that coroutines can also await.
+
+    `result` raises the method's own exception, or ActorDied, CallCycle or CancelledError.
+    """
+
+    def __await__(self) -> Generator[Any, None, T]:
+        import asyncio
+
+        return asyncio.wrap_future(self).__await__()
+
+
+class ActorInfo(NamedTuple):
+    """An entry of `client.actors.list()`.
+
+    Attributes:
+        name: empty for an actor without a name.
+        class_name: as `module:Class`.
+        state: "starting", "running", "restarting" or "ending".
+        pid: of the actor's process; 0 if it has none at present, or if the backend does not say.
+        restarted: how often the actor has been constructed again.
+    """
+
+    id: str
+    name: str
+    class_name: str
+    state: str
+    pid: int = 0
+    restarted: int = 0
+
+
+class ActorRef(Protocol):
+    """A backend's reference to one actor. Picklable, and safe for many threads."""
+
+    @property
+    def id(self) -> str:
+        """The same text in every reference to this actor, also after a restart."""
+
+    @property
+    def name(self) -> str:
+        """Empty for an actor without a name."""
+
+    @property
+    def class_name(self) -> str:
+        """As `module:Class`."""
+
+    @property
+    def methods(self) -> Sequence[str]:
+        """The names that `ActorBackend.create` was given."""
+
+    def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorFuture[Any]:
+        """Call a method after this process's earlier calls. Raises: Unpicklable."""
+
+
+class ActorBackend(Protocol):
+    """The actors of one cluster. Safe for many threads; every method may block."""
+
+    def create(
+        self, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, methods: Sequence[str]
+    ) -> ActorRef:
+        """Start an actor, or return the one that has `options.name`. Need not wait for the constructor.
+
+        Raises: InvalidInput, Conflict, Unpicklable, NotSupported.
+        """
+
+    def find(self, name: str, options: Options) -> ActorRef | None:
+        """Return the living actor of this name, if there is one. `options.retries` applies to its calls."""
+
+    def describe(self) -> list[ActorInfo]:
+        """Describe the living actors."""
+
+    def end(self, actor: ActorRef) -> bool:
+        """End an actor and wait until it has ended. Return False if it had ended before."""

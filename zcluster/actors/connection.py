@@ -1,0 +1,220 @@
+"""The messages between a caller and an actor, and the socket that carries them.
+
+    caller -> actor   Hello      once; the actor refuses the calls of another protocol or version of Python
+                      Request    a call
+                      Cancel     take a call back. The answer is its Reply, or Started if that is too late
+    actor -> caller   Reply      the outcome of a call, with a status of `tasks.protocol`
+                      Started    the call is running; sent only for slow calls
+
+    | length u32 | message: MessagePack | the buffers whose sizes the message lists |
+
+Neither side ever blocks in a write, so two full socket buffers cannot deadlock. All connections of a process share one
+`Channel`: a waiting thread does the I/O, or else the channel's background thread, also while a method runs.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from struct import Struct
+from typing import Final
+
+import msgspec
+
+from zcluster.client.channel import Channel
+from zcluster.types import NEVER
+
+PROTOCOL: Final = 1
+_LENGTH: Final = Struct("<I")
+_READ_BYTES: Final = 64 << 10
+
+Buffer = bytes | bytearray | memoryview
+
+
+class Message(msgspec.Struct, array_like=True, gc=False):
+    """The base of all messages."""
+
+
+class Hello(Message, tag=0):
+    protocol: int
+    python: str
+    pid: int
+
+
+class Request(Message, tag=1):
+    """`number` is unique in the calling process."""
+
+    number: int
+    method: str
+    data: bytes
+    sizes: list[int]
+
+
+class Cancel(Message, tag=2):
+    number: int
+    running: bool  # also cancel an async method that has started
+
+
+class Reply(Message, tag=3):
+    number: int
+    status: int
+    data: bytes
+    sizes: list[int]
+
+
+class Started(Message, tag=4):
+    number: int
+    is_async: bool  # so it can still be cancelled
+
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(Hello | Request | Cancel | Reply | Started).decode
+
+_channels: dict[int, Channel] = {}
+_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+
+
+def process_channel() -> Channel:
+    """Return the channel that drives all actor connections of this process."""
+    pid = os.getpid()
+    channel = _channels.get(pid)
+    if channel is None:
+        created = Channel({}, None, lambda *_: None, lambda _: None, lambda: NEVER, quick=lambda: True)
+        channel = _channels.setdefault(pid, created)  # no lock, which could be held across a fork
+        if channel is not created:
+            created.close()
+    return channel
+
+
+def _after_fork() -> None:
+    """Close the child's copies of the sockets, which would hide the parent's death from its peers."""
+    for inherited in list(_sockets):
+        inherited.close()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+class Connection:
+    """One end of a connection. All methods need the channel's lock, and the callbacks are called with it.
+
+    Args:
+        on_message: receives each message with its buffers, if it has any.
+        on_closed: called once, after the last message of a peer that has gone.
+
+    Attributes:
+        unsent: what the socket has not accepted yet.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        peer: socket.socket,
+        on_message: Callable[[Message, list[bytearray] | None], None],
+        on_closed: Callable[[], None],
+    ) -> None:
+        self.unsent: deque[memoryview] = deque()
+        self._channel = channel
+        self._socket = peer
+        self._on_message = on_message
+        self._on_closed = on_closed
+        self._unread = b""
+        self._incomplete: tuple[Message, list[bytearray]] | None = None  # a message whose buffers are arriving
+        self._unfilled: deque[memoryview] = deque()
+        peer.setblocking(False)
+        _sockets.add(peer)
+        channel.watch(peer.fileno(), select.EPOLLIN, self._on_ready)
+
+    def send(self, message: Message, buffers: Sequence[bytes] | None = None) -> bool:
+        """Send a message, or queue it. Return False if the peer has gone and none of it was sent."""
+        body = _encode(message)
+        frame = _LENGTH.pack(len(body)) + body
+        sent = 0
+        if not self.unsent:
+            try:
+                sent = self._socket.send(frame, socket.MSG_NOSIGNAL)
+            except BlockingIOError:
+                pass
+            except OSError:
+                return False
+            if sent == len(frame) and not buffers:
+                return True
+            self._channel.watch(self._socket.fileno(), select.EPOLLIN | select.EPOLLOUT, self._on_ready)
+        self.unsent.extend(memoryview(part) for part in (frame[sent:], *(buffers or ())) if part)
+        return True
+
+    def _on_ready(self, events: int) -> None:
+        if events & select.EPOLLOUT:
+            self._write()
+        if events != select.EPOLLOUT:
+            self._read()
+
+    def _write(self) -> None:
+        unsent = self.unsent
+        try:
+            while unsent:
+                rest = unsent[0][self._socket.send(unsent[0], socket.MSG_NOSIGNAL) :]
+                if rest:
+                    unsent[0] = rest
+                else:
+                    unsent.popleft()
+        except BlockingIOError:
+            return
+        except OSError:  # the peer has gone, but its last messages must still be read
+            unsent.clear()
+        self._channel.watch(self._socket.fileno(), select.EPOLLIN, self._on_ready)
+
+    def _read(self) -> None:
+        """Read once. The descriptor signals again if there is more."""
+        try:
+            if self._unfilled:
+                count = self._socket.recv_into(self._unfilled[0])
+                self._mark_filled(count)
+            else:
+                data = self._socket.recv(_READ_BYTES)
+                count = len(data)
+                self._unread += data
+        except BlockingIOError:
+            return
+        except OSError:
+            count = 0
+        if count:
+            self._deliver()
+            return
+        self._channel.unwatch(self._socket.fileno())
+        self._socket.close()
+        self.unsent.clear()
+        self._on_closed()
+
+    def _mark_filled(self, count: int) -> None:
+        rest = self._unfilled.popleft()[count:]
+        if rest:
+            self._unfilled.appendleft(rest)
+
+    def _deliver(self) -> None:
+        """Pass on the messages that are complete."""
+        data, offset = memoryview(self._unread), 0
+        while True:
+            while self._unfilled and offset < len(data):
+                part = data[offset : offset + len(self._unfilled[0])]
+                self._unfilled[0][: len(part)] = part
+                self._mark_filled(len(part))
+                offset += len(part)
+            if self._incomplete is not None and not self._unfilled:
+                complete, self._incomplete = self._incomplete, None
+                self._on_message(*complete)
+            start = offset + _LENGTH.size
+            if start > len(data) or (end := start + _LENGTH.unpack_from(data, offset)[0]) > len(data):
+                break
+            message, offset = _decode(data[start:end]), end
+            if sizes := getattr(message, "sizes", None):
+                buffers = [bytearray(size) for size in sizes]
+                self._incomplete = message, buffers
+                self._unfilled.extend(memoryview(buffer) for buffer in buffers if buffer)
+            else:
+                self._on_message(message, None)
+        self._unread = self._unread[offset:]

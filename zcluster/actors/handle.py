@@ -1,0 +1,95 @@
+"""The handle through which a program calls an actor's methods."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partialmethod, singledispatchmethod
+from typing import Any, Generic, TypeVar
+
+from zcluster.actors.backend import ActorFuture, ActorRef
+from zcluster.errors import WrongType
+
+T_co = TypeVar("T_co", covariant=True)
+
+
+def method_names(cls: type) -> list[str]:
+    """Return the methods that a handle offers: `__call__`, and all whose names do not begin with two underscores."""
+    attributes = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
+    return sorted(
+        name
+        for name, value in attributes.items()
+        if (name == "__call__" or not name.startswith("__"))
+        and (callable(value) or isinstance(value, (classmethod, partialmethod, singledispatchmethod)))
+        and not inspect.isclass(value)
+    )
+
+
+class ActorMethod:
+    """One method of an actor. Calling it returns a future at once, unless too many calls are unanswered."""
+
+    __slots__ = ("_actor", "_name")
+
+    def __init__(self, actor: ActorRef, name: str) -> None:
+        self._actor = actor
+        self._name = name
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> ActorFuture[Any]:
+        return self._actor.call(self._name, args, kwargs)
+
+    def __reduce__(self) -> tuple[type[ActorMethod], tuple[ActorRef, str]]:
+        return ActorMethod, (self._actor, self._name)
+
+    def __repr__(self) -> str:
+        return f"<method {self._name} of the actor {_describe(self._actor)}>"
+
+
+class ActorHandle(Generic[T_co]):
+    """Stands for an actor: `handle.method(...)` calls the method in the actor's process, and returns a future.
+
+    A handle has no attributes of its own, so it hides no method. It is safe for many threads, works in a forked child,
+    and can be passed to tasks and to other actors. Handles of the same actor are equal.
+    """
+
+    __slots__ = ("__actor__", "__weakref__")
+
+    def __init__(self, actor: ActorRef) -> None:
+        self.__actor__ = actor
+
+    def __getattr__(self, name: str) -> Callable[..., ActorFuture[Any]]:
+        if name.startswith("__"):
+            raise AttributeError(f"an actor's handle has no attribute {name!r}")
+        actor = self.__actor__
+        if name not in actor.methods:
+            public = ", ".join(method for method in actor.methods if not method.startswith("_")) or "none"
+            raise AttributeError(
+                f"the actor {_describe(actor)} has no method {name!r}. A handle offers only the methods of the class "
+                f"({public}); to read an attribute, add a method that returns it",
+                name=name,
+                obj=self,
+            )
+        return ActorMethod(actor, name)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> ActorFuture[Any]:
+        if "__call__" not in self.__actor__.methods:
+            raise WrongType(f"the actor {_describe(self.__actor__)} is not callable; call one of its methods")
+        return self.__actor__.call("__call__", args, kwargs)
+
+    def __dir__(self) -> list[str]:
+        return list(self.__actor__.methods)
+
+    def __eq__(self, other: object) -> bool:
+        return self.__actor__.id == other.__actor__.id if isinstance(other, ActorHandle) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self.__actor__.id)
+
+    def __reduce__(self) -> tuple[type[ActorHandle[Any]], tuple[ActorRef]]:
+        return ActorHandle, (self.__actor__,)
+
+    def __repr__(self) -> str:
+        return f"<zcluster.ActorHandle of {_describe(self.__actor__)}>"
+
+
+def _describe(actor: ActorRef) -> str:
+    return f"{actor.class_name.rpartition(':')[2]} {repr(actor.name) if actor.name else actor.id}"

@@ -1,0 +1,402 @@
+"""The caller's side of calls: one `Link` for each actor that this process calls, and the futures of its calls.
+
+    submit --> unsent --------------------> sent --Reply--> done
+               waits for its inputs, for      |
+               earlier calls, or for the      '--the connection breaks--> ActorDied; with retries, unsent again
+               actor to be constructed
+
+All threads of a process share the link, and calls leave it in the order of their submission. The channel's lock guards
+all links and is taken before a future's condition.
+"""
+
+from __future__ import annotations
+
+import atexit
+import itertools
+import os
+import socket
+import sys
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from zcluster.actors import control
+from zcluster.actors.backend import ActorFuture
+from zcluster.actors.connection import (
+    PROTOCOL,
+    Cancel,
+    Connection,
+    Hello,
+    Message,
+    Reply,
+    Request,
+    Started,
+    process_channel,
+)
+from zcluster.actors.pickling import Arguments, add_inputs
+from zcluster.client.channel import Shield
+from zcluster.config import ClusterSpec
+from zcluster.errors import Closed, Error, LimitReached
+from zcluster.tasks import peers
+from zcluster.tasks.actor_records import ActorRecord
+from zcluster.tasks.client.callbacks import Callbacks
+from zcluster.tasks.client.futures import CANCEL_WAIT_S
+from zcluster.tasks.protocol import ENDED, PYTHON, RETURNED
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.pickling.futures import when_done
+from zcluster.transport import liveness
+
+T = TypeVar("T")
+
+CALLS_MAX: Final = 10_000
+BYTES_MAX: Final = 64 << 20
+"""A call blocks while one actor has this many unanswered calls of this process, or these bytes in unstarted ones."""
+EXIT_S: Final = 10.0
+"""How long an exiting program waits until its calls have been sent."""
+
+_NO_ARGUMENTS: Final = Arguments(b"", None)
+_NOT_DECODED: Final = Error("stands for the exception until a thread asks for it")
+
+
+class CallFuture(ActorFuture[T]):
+    """The future of one call. The outcome is unpickled by the first thread that asks for it, without any lock.
+
+    Args:
+        keeps: stays alive until the call has ended.
+
+    Attributes:
+        missing: the number of futures among the arguments whose results are not in `arguments` yet.
+        size: the bytes that count against BYTES_MAX.
+    """
+
+    link: Link
+    number = 0
+    has_started = False
+    is_async = False
+    _outcome: tuple[int, bytes, Any] | None = None
+
+    def __init__(self, method: str, arguments: Arguments, retries: int, keeps: object) -> None:
+        super().__init__()
+        self.method = method
+        self.arguments = arguments
+        self.retries = retries
+        self.keeps = keeps
+        self.missing = len(arguments.inputs)
+        self.size = len(arguments.data) + sum(map(len, arguments.buffers or ()))
+
+    # -- completion, with the channel's lock held ---------------------------------------------------------------------
+    def settle(self, status: int, data: bytes = b"", buffers: Any = None) -> None:
+        if status == ENDED:
+            Future.cancel(self)
+            self.set_running_or_notify_cancel()
+            return
+        self._outcome = (status, data, buffers)
+        if status == RETURNED:
+            self.set_result(None)  # type: ignore[arg-type]
+        else:
+            self.set_exception(_NOT_DECODED)
+
+    def _invoke_callbacks(self) -> None:
+        if self._done_callbacks:  # type: ignore[attr-defined]
+            self.link.links.callbacks.put(super()._invoke_callbacks)  # type: ignore[misc]
+
+    # -- queries ------------------------------------------------------------------------------------------------------
+    def done(self) -> bool:
+        return self._state != "PENDING"
+
+    def running(self) -> bool:
+        """Return whether the actor has reported the call as started, which it does for calls that take long."""
+        return self.has_started and not self.done()
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        if not self.done():
+            self._wait(timeout)
+        if self.cancelled():
+            raise CancelledError()
+        encoded = self._outcome
+        if encoded is not None:
+            decoded = payload.outcome(*encoded)
+            with self._condition:  # the first thread wins, so that all threads get the same object
+                if self._outcome is not None:
+                    self._result, self._exception = decoded
+                    self._outcome = None
+        return self._exception
+
+    def result(self, timeout: float | None = None) -> T:
+        if self.exception(timeout) is None:
+            return self._result  # type: ignore[return-value]
+        try:
+            raise self._exception  # type: ignore[misc]
+        finally:
+            del self  # breaks a cycle with the traceback
+
+    def _wait(self, timeout: float | None) -> None:
+        if self.link.links.forks != liveness.forks:
+            raise Closed("this future belongs to the parent process; wait for it there")
+        if not self.link.channel.wait(self.done, timeout):
+            raise TimeoutError()
+
+    def cancel(self, running: bool = False) -> bool:
+        """Like `TaskFuture.cancel`. `running` stops only an async method; a plain one always runs to its end."""
+        link = self.link
+        if not self.done() and link.links.forks == liveness.forks:
+            with Shield(), link.channel.lock:
+                link.cancel(self, running)
+            asyncio = sys.modules.get("asyncio")
+            if asyncio is None or asyncio._get_running_loop() is None:
+                link.channel.wait(
+                    lambda: self.done() or (self.has_started and not (running and self.is_async)), CANCEL_WAIT_S
+                )
+        return self.cancelled()
+
+    def __repr__(self) -> str:
+        state = "running" if self.running() else self._state.lower().split("_")[0]
+        return f"<ActorFuture of {self.method}() at {id(self):#x} state={state}>"
+
+
+class Link:
+    """This process's calls to one actor. Methods need the channel's lock, unless they say otherwise.
+
+    Attributes:
+        unsent, sent: the unfinished calls by number, in order.
+    """
+
+    def __init__(self, links: Links, spec: ClusterSpec, actor_id: str) -> None:
+        self.links = links
+        self.channel = links.channel
+        self.actor_id = actor_id
+        self.unsent: OrderedDict[int, CallFuture[Any]] = OrderedDict()
+        self.sent: OrderedDict[int, CallFuture[Any]] = OrderedDict()
+        self._spec = spec
+        self._connection: Connection | None = None
+        self._incarnation = 0  # the last one that was tried
+        self._is_searching = False  # a thread is waiting for the next incarnation
+        self._bytes = 0
+        self._scale = 1  # of the two limits
+
+    # -- back-pressure ------------------------------------------------------------------------------------------------
+    def has_room(self) -> bool:
+        return len(self.unsent) + len(self.sent) < CALLS_MAX * self._scale and self._bytes < BYTES_MAX * self._scale
+
+    def wait_for_room(self) -> None:
+        """Block, without the lock, until another call may be added."""
+        self.channel.wait(self.has_room)
+
+    def raise_limits(self, cycle: str) -> None:
+        """End a cycle in which a caller waits only for room."""
+        self._scale *= 2
+        self.channel.kick(recheck=True)
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+    def add(self, call: CallFuture[Any]) -> None:
+        call.link = self
+        self.unsent[call.number] = call
+        self._bytes += call.size
+        self._send_ready()
+
+    def _send_ready(self) -> None:
+        unsent = self.unsent
+        while unsent:
+            call = next(iter(unsent.values()))
+            if call.missing:
+                return
+            if self._connection is None and not self._is_searching:
+                self._connect_or_search()
+            data, buffers, _ = call.arguments
+            request = Request(call.number, call.method, data, list(map(len, buffers or ())))
+            if self._connection is None or not self._connection.send(request, buffers):
+                return
+            self.sent[call.number] = unsent.pop(call.number)
+            if not call.retries:
+                call.arguments = _NO_ARGUMENTS
+
+    def _release(self, call: CallFuture[Any]) -> None:
+        """Remove a call that is about to be settled."""
+        self.unsent.pop(call.number, None)
+        self.sent.pop(call.number, None)
+        self._bytes -= call.size
+        call.arguments, call.keeps = _NO_ARGUMENTS, None
+
+    def _fail(self, calls: Iterable[CallFuture[Any]], error: BaseException) -> None:
+        for call in list(calls):
+            self._release(call)
+            call.set_exception(error)
+        self.channel.kick(recheck=True)
+
+    def cancel(self, call: CallFuture[Any], running: bool) -> None:
+        if call.number in self.unsent and not call.has_started:
+            self._release(call)
+            call.settle(ENDED)
+            self.channel.kick(recheck=True)
+            self._send_ready()
+        elif call.number in self.sent and self._connection is not None:
+            self._connection.send(Cancel(call.number, running))
+
+    def _on_message(self, message: Message, buffers: list[bytearray] | None) -> None:
+        if type(message) is Reply:
+            call = self.sent[message.number]
+            self._release(call)
+            call.settle(message.status, message.data, buffers)
+        elif type(message) is Started:
+            call = self.sent[message.number]
+            self._bytes -= call.size
+            call.has_started, call.is_async, call.size = True, message.is_async, 0
+
+    def on_input(self, call: CallFuture[Any], future: Future[Any]) -> None:
+        """Note, without the lock, that a future among a call's arguments is done."""
+        error = None if future.cancelled() else future.exception()
+        with self.channel.lock:
+            if call.done():
+                return
+            if future.cancelled():
+                self.cancel(call, False)
+                return
+            if error is None and call.missing > 1:
+                call.missing -= 1
+                return
+            arguments = call.arguments
+        if error is None:
+            try:
+                arguments = add_inputs(call.method, arguments)
+            except Exception as failure:
+                error = failure
+        with self.channel.lock:
+            if call.done():
+                return
+            if error is None:
+                call.arguments, call.missing = arguments, 0
+            else:
+                self._fail([call], error)
+            self._send_ready()
+
+    def is_flushed(self) -> bool:
+        """Return whether the actor will get all calls even if this process exits."""
+        return not self.unsent and (self._connection is None or not self._connection.unsent)
+
+    # -- finding the actor's process ----------------------------------------------------------------------------------
+    def _connect_or_search(self) -> None:
+        with suppress(Error, OSError):  # the search meets the same error, and fails the calls with it
+            self._connect(control.locate(self._spec, self.actor_id, self._incarnation, timeout_s=0))
+        if self._connection is None:
+            self._start_search(self._search)
+
+    def _connect(self, record: ActorRecord) -> None:
+        """Connect to an incarnation, unless it has died. Raises: LimitReached."""
+        try:
+            peer = peers.connect(record.address, socket.SOCK_STREAM)
+        except (ConnectionError, PermissionError):
+            self._incarnation = record.incarnation
+            return
+        except OSError as error:
+            raise LimitReached(f"cannot connect to {record.label}: {error.strerror}; see ulimit -n") from None
+        self._incarnation = record.incarnation
+        self._connection = Connection(self.channel, peer, self._on_message, self._on_closed)
+        self._connection.send(Hello(PROTOCOL, PYTHON, os.getpid()))
+
+    def _start_search(self, search: Callable[[], None]) -> None:
+        try:
+            threading.Thread(target=search, name="zcluster-find-actor", daemon=True).start()
+            self._is_searching = True
+        except RuntimeError as error:
+            self._fail([*self.sent.values(), *self.unsent.values()], LimitReached(f"cannot reach the actor: {error}"))
+
+    def _on_closed(self) -> None:
+        self._connection = None
+        for call in reversed([call for call in self.sent.values() if call.retries]):
+            call.retries -= 1
+            call.has_started = True  # perhaps it has, so it is too late to cancel it
+            self.unsent[call.number] = self.sent.pop(call.number)
+            self.unsent.move_to_end(call.number, last=False)
+        if self.sent or self.unsent:
+            self._start_search(self._search)
+        else:
+            self.links.forget(self)
+
+    def _search(self) -> None:
+        """Fail the calls that a dead incarnation has not answered, and wait for the next. Runs on its own thread."""
+        try:
+            if self.sent:
+                death = control.explain_death(self._spec, self.actor_id, self._incarnation)
+                with self.channel.lock:
+                    self._fail(self.sent.values(), death)
+            while True:
+                with self.channel.lock:
+                    if not self.unsent:
+                        self._is_searching = False
+                        self.links.forget(self)
+                        return
+                record = control.locate(self._spec, self.actor_id, self._incarnation)
+                with self.channel.lock:
+                    self._connect(record)
+                    if self._connection is not None:
+                        self._is_searching = False
+                        self._send_ready()
+                        self.channel.kick(recheck=True)
+                        return
+        except Exception as error:
+            with self.channel.lock:
+                self._is_searching = False
+                self._fail([*self.sent.values(), *self.unsent.values()], error)
+                self.links.forget(self)
+
+
+class Links:
+    """The links of this process, by the id of the actor."""
+
+    def __init__(self) -> None:
+        self.forks = liveness.forks
+        self.channel = process_channel()
+        self.callbacks = Callbacks(self.channel)
+        self._links: dict[str, Link] = {}
+        self._numbers = itertools.count(1)
+
+    def submit(self, spec: ClusterSpec, actor_id: str, call: CallFuture[Any]) -> None:
+        """Add a call to its actor's link. Blocks while that link is full."""
+        link, inputs = self._links.get(actor_id), call.arguments.inputs
+        if link is not None and not link.has_room():
+            link.wait_for_room()
+        with Shield():
+            with self.channel.lock:
+                link = self._links.get(actor_id)
+                if link is None:
+                    link = self._links[actor_id] = Link(self, spec, actor_id)
+                call.number = next(self._numbers)
+                link.add(call)
+            try:
+                for future in inputs:
+                    when_done(future, partial(link.on_input, call))
+            except Error:
+                call.cancel()
+                raise
+
+    def forget(self, link: Link) -> None:
+        """Drop a link that has neither calls nor a connection. Needs the lock."""
+        del self._links[link.actor_id]
+
+    def flush(self) -> None:
+        """Wait until all calls have been sent, and report those that were not."""
+        if not self.channel.wait(lambda: all(link.is_flushed() for link in list(self._links.values())), EXIT_S):
+            actors = ", ".join(link.actor_id for link in list(self._links.values()) if not link.is_flushed())
+            sys.stderr.write(
+                f"zcluster: the program exits before all its calls have reached the actor {actors}; "
+                "wait for their results to be sure that they run\n"
+            )
+
+
+_links: Final[dict[int, Links]] = {}
+
+
+def process_links() -> Links:
+    """Return the links of this process. A forked child has its own."""
+    return _links.get(liveness.forks) or _links.setdefault(liveness.forks, Links())
+
+
+@atexit.register
+def _flush_at_exit() -> None:
+    if liveness.forks in _links:
+        with suppress(Closed):
+            _links[liveness.forks].flush()

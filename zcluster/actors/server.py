@@ -1,0 +1,314 @@
+"""The actor's side of calls: accept connections, run the methods, and send the replies.
+
+    connections --> queue, in order of arrival --> main thread: one call after the other
+                                                   or, for a class with async methods, an event loop
+
+In the event loop, calls still start one at a time and in order. An async method overlaps with later calls from its
+first `await` on. A plain method occupies the loop until it returns.
+"""
+
+from __future__ import annotations
+
+import inspect
+import select
+import socket
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from zcluster.actors import monitor
+from zcluster.actors.connection import (
+    PROTOCOL,
+    Cancel,
+    Connection,
+    Hello,
+    Message,
+    Reply,
+    Request,
+    Started,
+    process_channel,
+)
+from zcluster.actors.cycles import Node, Wait, actor_key, call_key
+from zcluster.actors.handle import method_names
+from zcluster.actors.pickling import dump_standalone, load_arguments
+from zcluster.actors.stacks import Survey
+from zcluster.errors import CallCycle, Conflict, Unpicklable
+from zcluster.tasks import interrupt, peers
+from zcluster.tasks.protocol import ENDED, PYTHON, RETURNED
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.calls import Outcome, failed_call, run_coroutine
+from zcluster.tasks.shipping.setup import log_channel
+from zcluster.tasks.worker.runner import flush_output
+
+if TYPE_CHECKING:
+    import asyncio
+
+IDLE_S: Final = 1.0
+"""After this time without a call the main thread stops driving the channel, which lets the whole process sleep."""
+_CANCELLED: Final = Outcome(ENDED, b"", None)
+
+
+class Caller:
+    """A connected process. `refusal` is the reason why its calls are not run, if there is one."""
+
+    def __init__(self, server: Server, peer: socket.socket) -> None:
+        self.pid = 0
+        self.refusal = ""
+        self.calls: dict[int, IncomingCall] = {}  # unanswered, by number
+        self.connection = Connection(server.channel, peer, partial(server.on_message, self), lambda: None)
+
+
+class IncomingCall:
+    """An unanswered call. `task` runs an async method; `announced` means that the caller was sent `Started`."""
+
+    __slots__ = ("announced", "arrived_at", "buffers", "caller", "request", "task")
+
+    def __init__(self, caller: Caller, request: Request, buffers: list[bytearray] | None) -> None:
+        self.caller = caller
+        self.request = request
+        self.buffers = buffers
+        self.arrived_at = time.monotonic_ns()
+        self.announced = False
+        self.task: asyncio.Task[Any] | None = None
+
+    @property
+    def key(self) -> str:
+        return call_key(self.caller.pid, self.request.number)
+
+
+class Server:
+    """Serves one instance. The channel's lock guards the calls. The calls of a caller that has gone still run."""
+
+    def __init__(self, cls: type, listener: socket.socket, actor_id: str) -> None:
+        self.channel = process_channel()
+        self._class_name = cls.__name__
+        self._id = actor_id
+        self._listener = listener
+        self._instance: object = None
+        self._is_closed = False
+        self._queued: OrderedDict[IncomingCall, None] = OrderedDict()
+        self._running: set[IncomingCall] = set()
+        self._wake: Callable[[], object] | None = None  # set while the main thread must be woken for the next call
+        listener.setblocking(False)
+        with self.channel.lock:
+            self.channel.watch(listener.fileno(), select.EPOLLIN, self._accept)
+
+    def close(self) -> None:
+        """Stop accepting connections, and release the instance so that it is finalized and its files are flushed."""
+        with self.channel.lock:
+            self._is_closed = True
+            self.channel.unwatch(self._listener.fileno())
+        self._instance = None
+
+    # -- receiving, with the channel's lock ---------------------------------------------------------------------------
+    def _accept(self, events: int) -> None:
+        try:
+            peer = peers.accept(self._listener)
+        except BlockingIOError:
+            return
+        except OSError:  # out of descriptors: the caller stays in the backlog, and `tick` tries again
+            self.channel.watch(self._listener.fileno(), 0, self._accept)
+            return
+        if peer is not None:
+            Caller(self, peer)
+
+    def on_message(self, caller: Caller, message: Message, buffers: list[bytearray] | None) -> None:
+        if type(message) is Request:
+            call = caller.calls[message.number] = IncomingCall(caller, message, buffers)
+            if caller.refusal:
+                self._reply(call, failed_call(Conflict(caller.refusal)))
+                return
+            self._queued[call] = None
+            if self._wake is not None:
+                wake, self._wake = self._wake, None
+                wake()
+        elif type(message) is Cancel:
+            self._cancel(caller.calls.get(message.number), message.running)
+        elif type(message) is Hello:
+            caller.pid = message.pid
+            if (message.protocol, message.python) != (PROTOCOL, PYTHON):
+                caller.refusal = (
+                    f"the actor {self._class_name} runs on Python {PYTHON} with actor protocol {PROTOCOL}, but this "
+                    f"program has Python {message.python} and protocol {message.protocol}; use the same versions"
+                )
+
+    def _cancel(self, call: IncomingCall | None, running: bool) -> None:
+        if call is None:
+            return
+        if call in self._queued:
+            self._reply(call, _CANCELLED)
+        elif running and call.task is not None:
+            call.task.get_loop().call_soon_threadsafe(call.task.cancel)
+        else:
+            self._announce(call)
+
+    def _announce(self, call: IncomingCall) -> None:
+        call.announced = True
+        call.caller.connection.send(Started(call.request.number, call.task is not None))
+
+    def _reply(self, call: IncomingCall, outcome: Outcome) -> None:
+        self._queued.pop(call, None)
+        self._running.discard(call)
+        number = call.request.number
+        del call.caller.calls[number]
+        sizes = [len(buffer) for buffer in outcome.buffers] if outcome.buffers else []
+        call.caller.connection.send(Reply(number, outcome.status, outcome.data, sizes), outcome.buffers)
+
+    # -- running, in the main thread ----------------------------------------------------------------------------------
+    def _take(self, wake: Callable[[], object] | None) -> IncomingCall | None:
+        """Return the next call. If there is none, the next arrival calls `wake`."""
+        with self.channel.lock:
+            if not self._queued:
+                self._wake = wake
+                return None
+            call, _ = self._queued.popitem(last=False)
+            self._running.add(call)
+            return call
+
+    def _invoke(self, call: IncomingCall) -> Any:
+        request, buffers, call.buffers = call.request, call.buffers, None
+        try:
+            args, kwargs = load_arguments(request.data, buffers)
+        except Exception as error:
+            raise Unpicklable(f"the actor cannot unpickle the arguments of {self._name(call)}(): {error}") from error
+        del buffers
+        return getattr(self._instance, request.method)(*args, **kwargs)
+
+    def _returned(self, call: IncomingCall, value: Any) -> Outcome:
+        try:
+            return Outcome(RETURNED, *payload.dump(value, dump_standalone))
+        except Exception as error:
+            failure = Unpicklable(
+                f"the result of {self._name(call)}() (a {type(value).__name__}) cannot be pickled: {error}"
+            )
+            failure.__cause__ = error
+            return failed_call(failure)
+
+    def _finish(self, call: IncomingCall, outcome: Outcome) -> None:
+        """Reply after the call's output. Raises: Interrupted if the actor is being ended, even if it was caught."""
+        if interrupt.requested:
+            raise interrupt.Interrupted
+        if log_channel.unconfirmed:
+            log_channel.flush()
+        flush_output()
+        with self.channel.lock:
+            self._reply(call, outcome)
+
+    def _has_calls(self) -> bool:
+        return bool(self._queued)
+
+    def run_plain(self, construct: Callable[[], object]) -> NoReturn:
+        self._instance = construct()
+        arrived = threading.Event()
+        while True:
+            if not self.channel.wait(self._has_calls, IDLE_S):
+                arrived.clear()
+            call = self._take(arrived.set)
+            if call is None:
+                arrived.wait()
+            else:
+                self._run_plain(call)
+                del call  # its arguments may be large
+
+    def _run_plain(self, call: IncomingCall) -> None:
+        try:
+            value = self._invoke(call)
+            outcome = self._returned(call, run_coroutine(value) if type(value) is CoroutineType else value)
+        except BaseException as error:
+            outcome = _raised(error)
+        self._finish(call, outcome)
+
+    async def run_async(self, construct: Callable[[], object]) -> NoReturn:
+        import asyncio
+
+        self._instance = construct()
+        arrived = asyncio.Event()
+        wake = partial(asyncio.get_running_loop().call_soon_threadsafe, arrived.set)
+        while True:
+            arrived.clear()
+            call = self._take(wake)
+            if call is None:
+                await arrived.wait()
+            else:
+                asyncio.create_task(self._run_async(call))  # noqa: RUF006 the call refers to it before it first waits
+                del call
+                await asyncio.sleep(0)  # the task takes its first step before the next call is taken
+
+    async def _run_async(self, call: IncomingCall) -> None:
+        import asyncio
+
+        try:
+            value = self._invoke(call)
+            if type(value) is CoroutineType:
+                call.task = asyncio.current_task()
+                value = await value
+            outcome = self._returned(call, value)
+        except BaseException as error:
+            if interrupt.requested:
+                raise
+            outcome = _CANCELLED if isinstance(error, asyncio.CancelledError) else _raised(error)
+        self._finish(call, outcome)
+
+    # -- for the monitor, with the channel's lock ---------------------------------------------------------------------
+    def _name(self, call: IncomingCall) -> str:
+        return f"{self._class_name}.{call.request.method}"
+
+    def tick(self) -> None:
+        """Report the calls that take long as started, and resume accepting connections."""
+        if self._is_closed:
+            return
+        self.channel.watch(self._listener.fileno(), select.EPOLLIN, self._accept)
+        for call in self._running:
+            if not call.announced:
+                self._announce(call)
+
+    def add_awaits(self, survey: Survey) -> None:
+        """Add what the running async methods wait for."""
+        for call in self._running:
+            if call.task is not None:
+                survey.add_wait(call.key, [call.task])
+
+    def add_calls(self, survey: Survey) -> None:
+        """Add the unanswered calls. Each waits for the actor, and one that has not started can be refused."""
+        actor = actor_key(self._id)
+        survey.nodes[actor] = Node(f"the actor {self._class_name} {self._id}")
+        for call in (*self._running, *self._queued):
+            key, is_queued = call.key, call in self._queued
+            survey.waits.add(Wait(key, (actor,)))
+            survey.nodes[key] = Node(f"a call of {self._name(call)}()", call.arrived_at if is_queued else 0)
+            if is_queued:
+                survey.remedies[key] = partial(self._refuse, call)
+
+    def _refuse(self, call: IncomingCall, cycle: str) -> None:
+        if call in self._queued:
+            error = CallCycle(
+                f"this call of {self._name(call)}() was refused, because it could never start: it waits for {cycle}. "
+                "Leave out one of these waits, or make the waiting method async and await the future"
+            )
+            self._reply(call, failed_call(error))
+
+
+def _raised(error: BaseException) -> Outcome:
+    """Return the outcome of a method that raised. Its traceback begins in the method."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_next is not None and trace.tb_next.tb_frame.f_globals is globals():
+        trace = trace.tb_next
+    return failed_call(error.with_traceback(trace), dump_standalone)
+
+
+def serve(cls: type, construct: Callable[[], object], listener: socket.socket, actor_id: str) -> NoReturn:
+    """Construct the actor and serve its calls, in the main thread. Raises: Interrupted, when the actor is ended."""
+    server = Server(cls, listener, actor_id)
+    monitor.watch_actor(server)
+    try:
+        if not any(inspect.iscoroutinefunction(getattr(cls, name, None)) for name in method_names(cls)):
+            server.run_plain(construct)
+        import asyncio
+
+        asyncio.run(server.run_async(construct))
+    finally:
+        server.close()

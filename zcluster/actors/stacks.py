@@ -1,0 +1,204 @@
+"""Find out what this process waits for, by reading the stacks of its threads and coroutines as a debugger does.
+
+Reading stacks costs the calls themselves nothing, and also sees the waits inside `concurrent.futures` and `asyncio`,
+which have no hooks. `_WAITS` lists the functions that count as waiting. Any other way to wait is not seen, and neither
+is a wait with a short time limit, which ends by itself.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import FIRST_COMPLETED, Future
+from itertools import chain, islice
+from types import FrameType
+from typing import Any, Final, NamedTuple
+
+from zcluster.actors.cycles import Node, Wait, actor_key, call_key, task_key
+from zcluster.actors.link import CallFuture, Link
+from zcluster.tasks.client.futures import ClusterFuture
+from zcluster.types import NEVER
+
+SHORT_S: Final = 5.0
+"""A wait with a time limit of at most this many seconds is never part of a cycle."""
+
+
+class _Task(NamedTuple):
+    """A task or a chunk of a map, with the connection to the router that carries it."""
+
+    link: Any
+    call: Any
+
+
+class _Waiting(NamedTuple):
+    """What a function waits for: all of `targets`, or with `is_any` the first of them."""
+
+    targets: Iterable[Any]
+    timeout_s: float | None = None
+    is_any: bool = False
+
+
+Variables = Mapping[str, Any]
+_FUTURES: Final = "concurrent.futures._base"
+_TASKS: Final = "zcluster.tasks.client"
+
+
+def _wait_for_several(variables: Variables) -> _Waiting:
+    return _Waiting(variables["fs"], variables["timeout"], variables["return_when"] == FIRST_COMPLETED)
+
+
+_WAITS: Final[Mapping[str, Callable[[Variables], _Waiting]]] = {
+    "zcluster.actors.link:CallFuture._wait": lambda v: _Waiting([v["self"]], v["timeout"]),
+    "zcluster.actors.link:Link.wait_for_room": lambda v: _Waiting([v["self"]]),
+    f"{_TASKS}.futures:wait_for": lambda v: _Waiting([_Task(v["link"], v["call"])], v["timeout_s"]),
+    f"{_TASKS}.cluster_aio:AsyncClusterTaskBackend.run": lambda v: _Waiting([_Task(v["link"], v["call"])]),
+    f"{_TASKS}.cluster_aio:ChunkSignal.wait": lambda v: _Waiting(
+        [_Task(v["running"]._link, v["chunk"])], v["running"].left_s()
+    ),
+    f"{_FUTURES}:Future.result": lambda v: _Waiting([v["self"]], v["timeout"]),
+    f"{_FUTURES}:Future.exception": lambda v: _Waiting([v["self"]], v["timeout"]),
+    f"{_FUTURES}:wait": _wait_for_several,
+    f"{_FUTURES}:as_completed": lambda v: _Waiting(v["pending"], v["timeout"], is_any=True),
+    "threading:Thread.join": lambda v: _Waiting([v["self"]], v["timeout"]),
+    "asyncio.base_events:BaseEventLoop.run_until_complete": lambda v: _Waiting([v["future"]]),
+    "asyncio.tasks:wait": _wait_for_several,
+    "asyncio.tasks:wait_for": lambda v: _Waiting([v["fut"]], v["timeout"]),
+    "asyncio.taskgroups:TaskGroup.__aexit__": lambda v: _Waiting(v["self"]._tasks),
+}
+"""By `module:function`: what a frame of that function waits for, given its variables."""
+
+_RUNS: Final[Mapping[str, Callable[[Variables], Any]]] = {
+    f"{_TASKS}.futures:_run_here": lambda v: _Task(v["link"], v["call"]),
+    "concurrent.futures.thread:_WorkItem.run": lambda v: v["self"].future,
+}
+"""The same for functions that do the work of a task or a future in their thread."""
+
+
+def _name(frame: FrameType) -> str:
+    return f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}"
+
+
+def _is_short(waiting: _Waiting) -> bool:
+    return waiting.timeout_s is not None and waiting.timeout_s <= SHORT_S
+
+
+class Survey:
+    """The waits of this process at one moment. Needs the lock of the actors' channel.
+
+    Attributes:
+        remedies: for each node of this process that can give way, the function that makes it do so. It takes the
+            description of the cycle.
+    """
+
+    def __init__(self) -> None:
+        self.waits: set[Wait] = set()
+        self.nodes: dict[str, Node] = {}
+        self.remedies: dict[str, Callable[[str], None]] = {}
+        self._pid = os.getpid()
+        self._seen: set[str] = set()
+        self._unexplored: list[tuple[str, Any]] = []
+
+    def add_threads(self, main_key: str) -> None:
+        """Add the waits of all threads. `main_key`: the actor or task that the main thread works for."""
+        frames = sys._current_frames()
+        del frames[threading.get_ident()]  # it would keep this function's variables alive
+        for thread in threading.enumerate():
+            stack, frame = [], frames.get(thread.ident or 0)
+            while frame is not None:
+                stack.append(frame)
+                frame = frame.f_back
+            self._add_stack(main_key if thread is threading.main_thread() else self._key(thread), reversed(stack))
+
+    def _add_stack(self, waiter: str, frames: Iterable[FrameType]) -> None:
+        for frame in frames:
+            name = _name(frame)
+            try:
+                if name in _RUNS:
+                    inner = self._key(_RUNS[name](frame.f_locals))
+                    self.waits.add(Wait(waiter, (inner,)))
+                    waiter = inner
+                elif name in _WAITS:
+                    self._add_waiting(waiter, _WAITS[name](frame.f_locals))
+            except (KeyError, AttributeError, RuntimeError, TypeError):
+                continue  # the function is not waiting at the moment, so its variables are missing or changing
+
+    def _add_waiting(self, waiter: str, waiting: _Waiting) -> None:
+        if _is_short(waiting):
+            return
+        targets = list(waiting.targets)
+        if waiting.is_any:
+            self.add_wait(waiter, targets)
+        else:
+            for target in targets:
+                self.add_wait(waiter, [target])
+
+    def add_wait(self, waiter: str, targets: list[Any]) -> None:
+        """Note a wait for the first of some futures, calls or threads. `explore` adds what those wait for."""
+        if targets and not any(hasattr(target, "done") and target.done() for target in targets):
+            self.waits.add(Wait(waiter, tuple(sorted(map(self._key, targets)))))
+
+    def _key(self, target: Any) -> str:
+        if isinstance(target, ClusterFuture):
+            target = _Task(target._link, target)
+        if isinstance(target, CallFuture):
+            key = call_key(self._pid, target.number)
+        elif isinstance(target, _Task) and target.call.number:
+            key = task_key(target.link.id, target.call.number)
+        else:
+            key = f"object {self._pid} {id(target.call if isinstance(target, _Task) else target)}"
+        if key not in self._seen:
+            self._seen.add(key)
+            self._unexplored.append((key, target))
+        return key
+
+    def explore(self) -> None:
+        """Add the waits of everything in this process that is waited for."""
+        while self._unexplored:
+            key, target = self._unexplored.pop()
+            if isinstance(target, CallFuture):
+                self._explore_call(key, target)
+            elif isinstance(target, Link):
+                self.nodes[key] = Node("room for another call", NEVER)
+                self.remedies[key] = target.raise_limits
+                self.add_wait(key, list(islice(chain(target.sent.values(), target.unsent.values()), 1)))
+            elif isinstance(target, _Task):
+                parts = [_Task(target.link, part) for part in getattr(target.call, "parts", ())]
+                self._add_waiting(key, _Waiting([*target.link.waiting.inputs_of(target.call), *parts]))
+            elif hasattr(target, "_asyncio_future_blocking"):
+                self._explore_asyncio(key, target)
+
+    def _explore_call(self, key: str, call: CallFuture[Any]) -> None:
+        """Add the waits of a call that has not been sent. The actor reports those of the others."""
+        unsent = call.link.unsent
+        if call.number in unsent:
+            self.waits.add(Wait(key, (actor_key(call.link.actor_id),)))
+            first = next(iter(unsent.values()))
+            self._add_waiting(key, _Waiting([*call.arguments.inputs, *([] if first is call else [first])]))
+
+    def _explore_asyncio(self, key: str, future: Any) -> None:
+        if hasattr(future, "get_coro"):
+            if future._fut_waiter is None:  # it is running, or about to
+                return
+            frames = list(_coroutine_frames(future.get_coro()))
+            limits = [frame.f_locals.get("timeout") for frame in frames if _name(frame) == "asyncio.tasks:wait_for"]
+            if not any(_is_short(_Waiting((), limit)) for limit in limits):
+                self._add_stack(key, frames)
+                self._add_waiting(key, _Waiting(filter(None, [future._fut_waiter])))
+        else:
+            self._add_waiting(key, _Waiting([*getattr(future, "_children", ()), *_wrapped(future)]))
+
+
+def _coroutine_frames(coroutine: Any) -> Iterator[FrameType]:
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame
+        coroutine = coroutine.cr_await
+
+
+def _wrapped(future: Any) -> Iterator[Future[Any]]:
+    """Yield the future that `asyncio.wrap_future` has made this one for. Only a callback refers to it."""
+    for callback, _ in list(future._callbacks or ()):
+        if getattr(callback, "__qualname__", "").startswith("_chain_future."):
+            contents = (cell.cell_contents for cell in callback.__closure__)
+            yield from (content for content in contents if isinstance(content, Future))
