@@ -147,8 +147,11 @@ def mapreduce(
     if partitions is not None:
         definitions.append((REDUCES, str(partitions)))
     plan = Plan(Request(definitions=definitions, environment=caller_environment() | dict(variables), **options))
+    for warning in plan.warnings:
+        app.say(f"warning: {warning}")
 
     def show_stderr(task: str, text: str) -> None:
+        app.transient("")  # erases the progress bar, which is drawn again below
         app.say("\n".join(f"{task}: {line}" for line in text.split("\n")))
 
     with on_termination(), _connect(app) as client:

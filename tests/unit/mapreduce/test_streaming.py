@@ -80,6 +80,13 @@ def test_scripts_see_tuning_and_own_properties_under_both_names():
     }
 
 
+def test_key_field_options_without_their_class_give_a_warning():
+    options = ("mapred.text.key.partitioner.options", "-k1,1")
+    (warning,) = Properties([options]).warnings()
+    assert "no effect without -D mapred.partitioner.class=KeyFieldBasedPartitioner" in warning
+    assert Properties([options, (properties.PARTITIONER, "KeyFieldBasedPartitioner")]).warnings() == []
+
+
 def test_a_key_ends_at_its_separator_or_with_the_line():
     records = LineFormat().parse(b"a\tb\tc\n\xff\n\n\tv\n")
     assert records == [(b"a", b"b\tc"), (b"\xff", b""), (b"", b""), (b"", b"v")]

@@ -108,6 +108,19 @@ class Properties:
                 )
             self.values[name] = value
 
+    def warnings(self) -> list[str]:
+        """Name the options whose class is not chosen. Hadoop ignores them too, but that is rarely meant."""
+        needs = {
+            PARTITIONER_OPTIONS: (PARTITIONER, "KeyFieldBasedPartitioner"),
+            PARTITIONER_FIELDS: (PARTITIONER, "KeyFieldBasedPartitioner"),
+            COMPARATOR_OPTIONS: (COMPARATOR, "KeyFieldBasedComparator"),
+        }
+        return [
+            f"{name} has no effect without -D {chooser}={java_class}"
+            for name, (chooser, java_class) in needs.items()
+            if name in self.values and hadoop_class(self.values.get(chooser, "").strip()) != java_class
+        ]
+
     def number(self, name: str, default: int, minimum: int = 0) -> int:
         value = self.values.get(name, str(default)).strip()
         if not re.fullmatch(r"[0-9]{1,19}", value) or int(value) < minimum:

@@ -86,6 +86,7 @@ class Plan:
     def __init__(self, request: Request) -> None:
         self._request = request
         self._properties = Properties(request.definitions)
+        self.warnings = self._properties.warnings()
         self._job = StreamingJob(request.mapper, request.combiner, request.reducer, self._properties)
         self._shipped = choose_shipped(request.files, request.archives)
         self._output = local_path(request.output)
