@@ -47,6 +47,8 @@ _OTHER_SUFFIXES: Final = (".br", ".deflate", ".lz4", ".lzma", ".snappy")
 def find_files(pattern: str, *, hidden: tuple[str, ...] = (), required: bool = True) -> list[str]:
     """Return the absolute paths of the files that a path, a directory or a glob pattern stands for, in sorted order.
 
+    A file that is also found through a symbolic link, such as `latest.log`, is returned once.
+
     Args:
         hidden: prefixes of the names that wildcards do not match, besides the dot.
     Raises: InvalidInput, if there is none and one is `required`.
@@ -63,10 +65,13 @@ def find_files(pattern: str, *, hidden: tuple[str, ...] = (), required: bool = T
     if not matches and required:
         problem = "no file matches" if re.search(r"[*?[]", pattern) else "there is no file or directory"
         raise InvalidInput(f"{problem} {path}")
-    files = dict.fromkeys(file for match in matches for file in _files_below(match, frozenset()))
+    files: dict[str, str] = {}
+    for match in matches:
+        for file in _files_below(match, frozenset()):
+            files.setdefault(os.path.realpath(file), file)
     if not files and required:
         raise InvalidInput(f"there are no files in {path}; names that begin with . or _ do not count")
-    return list(files)
+    return list(files.values())
 
 
 def _files_below(path: str, parents: frozenset[str]) -> Iterator[str]:

@@ -46,7 +46,8 @@ def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors
 
     Args:
         paths: files, directories or glob patterns (`**` matches any depth), or lists of them. A directory stands for
-            all files below it, except for names that begin with `.` or `_`.
+            all files below it, except for names that begin with `.` or `_`. A directory or pattern that also finds a
+            file through a symbolic link includes it once.
         encoding: of the files that have no byte-order mark.
         errors: as for `open`. With "strict", bytes that do not decode raise InvalidInput with the file and the line.
     Raises: InvalidInput (a path or pattern matches no file, or the encoding is unknown), WrongType.

@@ -134,7 +134,7 @@ def test_a_map_only_job_has_its_files_and_its_configuration(directory: Path) -> 
         "-D mapred.output.compress=true -D mapred.output.compression.codec=org.apache.hadoop.io.compress.GzipCodec"
     )
 
-    assert sorted(os.listdir("out")) == ["_SUCCESS", "part-00000", "part-00001"]
+    assert sorted(os.listdir("out")) == ["_SUCCESS", "part-00000.gz", "part-00001.gz"]
     assert [gzip.decompress(part).decode() for part in parts()] == [
         f"{directory}/{name},{number},1,a = b,archivedarchived,map.sh renamed tar zip\nunsorted\nlines\n"
         for number, name in enumerate(["a b", "c"])
@@ -148,7 +148,7 @@ def test_keyed_input_is_aggregated_and_compressed() -> None:
         "-input in -inputformat KeyValueTextInputFormat -D key.value.separator.in.input.line=, -reducer aggregate "
         "-mapper 'sed s/^/LongValueSum:/' -D mapred.output.compress=true -D mapred.output.compression.codec=BZip2Codec"
     )
-    assert bz2.decompress(Path("out/part-00000").read_bytes()) == b"a\t3\nb\t5\n"
+    assert bz2.decompress(Path("out/part-00000.bz2").read_bytes()) == b"a\t3\nb\t5\n"
 
 
 def test_full_pipes_do_not_deadlock_and_unread_input_is_a_warning() -> None:

@@ -139,6 +139,7 @@ def test_paths_patterns_and_directories_are_resolved_at_the_call(tmp_path, monke
     for name in ("a b.log", "c[1].log", "c1.log", "d/e.log", "d/f/g.txt", "d/_SUCCESS", "d/.hidden/h"):
         write(root / name, name.encode())
     (root / "d/f/up").symlink_to(root / "d")
+    (root / "latest.log").symlink_to("c1.log")
     monkeypatch.chdir(root)
     monkeypatch.setenv("HOME", str(root))
     cases = [
@@ -146,9 +147,8 @@ def test_paths_patterns_and_directories_are_resolved_at_the_call(tmp_path, monke
         (zcluster.lines("c[1].log", Path("a b.log")), ["c[1].log", "a b.log"]),
         (zcluster.lines([root / "c?.log", "~/d"]), ["c1.log", "d/e.log", "d/f/g.txt"]),
         (zcluster.lines(Path("d").glob("*.log")), ["d/e.log"]),
+        (zcluster.lines("d/**/*.txt"), ["d/f/g.txt"]),
     ]
-    (root / "d/f/up").unlink()
-    cases.append((zcluster.lines("d/f/**"), ["d/f/g.txt"]))
     monkeypatch.chdir("/")
     for lines, expected in cases:
         assert list(lines) == expected

@@ -114,7 +114,7 @@ class Plan:
             run.map(job, splits, sum(split.size for split in splits), collect)
             if job.partitions:
                 run.reduce(job, collect)
-            run.commit()
+            run.commit(job.suffix)
         return summary
 
     def _split_size(self, workers: int) -> int:
