@@ -11,8 +11,10 @@ worker. The router decides whether an actor is constructed again.
 from __future__ import annotations
 
 import os
+import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -196,6 +198,9 @@ class Actors:
         if busy:
             runner.interrupt(Ending(p.ENDED, cause))
         runner.leave()
+        if runner.pid and runner.exit_code is None:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(runner.pid, signal.SIGCONT)  # a paused node that is stopped resumes only its workers
         runner.kill_at = time.monotonic_ns() + a.CLEANUP_NS
         self.kill_at = min(self.kill_at, runner.kill_at)
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import atexit
 import ctypes
 import fcntl
+import gc
 import os
 import select
 import signal
@@ -382,6 +383,8 @@ def _exit(code: int) -> NoReturn:
 
     try:
         atexit._run_exitfuncs()
+        if startup.actor_id:
+            gc.collect()  # finalizes an actor that is part of a cycle, and so flushes its open files
         util._exit_function()  # type: ignore[attr-defined]
         flush_output()
         _c_flush(None)
