@@ -85,7 +85,7 @@ def create(
 
     Raises: InvalidInput, WrongType, Unpicklable, Conflict, StorageError, NotRunning, Timeout, Closed.
     """
-    _check(cls, options.name)
+    check_class(cls, options.name)
     link = backend.open()
     spec = link.spec
     if not load_spec(spec.directory).settings.workers:
@@ -119,7 +119,8 @@ def create(
     return Created(record, Ownership(backend, link.spec, record.id))
 
 
-def _check(cls: type, name: str) -> None:
+def check_class(cls: type, name: str) -> None:
+    """Check that `cls` can be an actor with this name, or with none. Raises: WrongType, InvalidInput."""
     if not isinstance(cls, type):
         raise WrongType(f"an actor is made from a class, not from a {type(cls).__name__}: client.actor(Class, *args)")
     if len(name) >= NAME_MAX:  # the option has cut it, and two different names must not become one

@@ -252,7 +252,7 @@ def test_a_stopped_cluster_leaves_no_actor_and_one_without_workers_refuses(tmp_p
         pid = tidy.pid().result(WAIT_S)
         cluster.scale(workers=0)
         assert (tmp_path / "atexit").exists() and is_gone(pid)
-        with pytest.raises(zcluster.Conflict, match="has no workers.* scale --workers 1"):
+        with pytest.raises(zcluster.Conflict, match=r"has no workers.* scale --workers 1"):
             client.actor(Box)
         cluster.scale(workers=1)
         box = client.options(name="box", restarts=5).actor(Box)
