@@ -91,6 +91,8 @@ def test_tasks_are_drawn_and_names_stay_text(page: Page, cluster: zcluster.Local
     with cluster.connect() as client:
         named = client.options(name=MARKUP)
         assert named.submit(pow, 2, 5).result() == 32
+        named.actor(dict)
+        page.wait(lambda: MARKUP in page.text("#actor-table"), "the actor")
         with pytest.raises(ValueError, match="on purpose"):
             client.submit(fail).result()
         running = client.submit(time.sleep, 3600)

@@ -110,9 +110,27 @@ def _start(app: App, given: dict[str, Any], wait_s: float) -> Cluster:
     from zcluster.admin import lifecycle
 
     cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app))
+    if "balance" not in given and not report["already_running"]:
+        _warn_of_lost_policy(app, cluster)
     app.emit(report)
     show_ending(app, cluster, report, time.monotonic() - began)
     return cluster
+
+
+def _warn_of_lost_policy(app: App, cluster: Cluster) -> None:
+    """Warn if a user's balancing policy from an earlier start can no longer be imported."""
+    from zcluster.config import BALANCERS, FALLBACK_BALANCE
+    from zcluster.errors import InvalidInput
+
+    spec = cluster.spec
+    if spec.settings.balance in BALANCERS:
+        return
+    from zcluster.tasks.balancing import check_policy
+
+    try:
+        check_policy(spec.settings.balance, spec.balance_paths)
+    except InvalidInput as error:
+        app.say(f"warning: {error}. {FALLBACK_BALANCE} places the tasks instead; see: {app.command} status")
 
 
 def _settings(app: App, flags: dict[str, Any], config_file: Path | None) -> dict[str, Any]:
