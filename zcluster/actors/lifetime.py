@@ -18,6 +18,7 @@ import threading
 import time
 import weakref
 from collections.abc import Iterable
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -29,6 +30,7 @@ from zcluster.tasks.actor_records import ActorRecord, ProcessId
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.protocol import KEYWORDS, NAME_MAX, Assignment, Options, TaskId
 from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.pickling.futures import Futures, collecting
 from zcluster.tasks.shipping.pickling.modules import is_importable
 from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import startup
@@ -81,7 +83,7 @@ def create(
 ) -> Created:
     """Have the cluster construct `cls(*args, **kwargs)`, or find the actor that has the name in `options`.
 
-    Returns before the construction; `control.locate` waits for it.
+    Waits for the futures among the arguments, and raises their exceptions. Does not wait for the construction.
 
     Raises: InvalidInput, WrongType, Unpicklable, Conflict, StorageError, NotRunning, Timeout, Closed.
     """
@@ -125,6 +127,8 @@ def check_class(cls: type, name: str) -> None:
         raise WrongType(f"an actor is made from a class, not from a {type(cls).__name__}: client.actor(Class, *args)")
     if len(name) >= NAME_MAX:  # the option has cut it, and two different names must not become one
         raise InvalidInput(f"the name of an actor must be shorter than {NAME_MAX} characters")
+    if name.encode(errors="replace").decode() != name:
+        raise InvalidInput(f"the name of an actor must be valid Unicode text, not {name!r}")
     if name and not is_importable(cls):
         raise InvalidInput(
             f"the actor {name!r} outlives this program, so other programs must be able to import its class, and "
@@ -138,15 +142,25 @@ def _make_recipe(
 ) -> Recipe:
     program, options = Program.current(), Options(output=options.output)
     prepared = program.prepare(process.run_actor, options)
+    futures: Futures = {}
     try:
-        prepared, data, buffers = program.add_arguments(prepared, (actor_id, cls, *args), kwargs)
+        prepared, data, buffers = program.add_arguments(prepared, (actor_id, cls, *args), kwargs, futures=futures)
     except Unpicklable as error:
-        culprit = payload.culprit(args, kwargs).replace("the arguments", "the class or an argument")
+        with collecting():
+            culprit = payload.culprit(args, kwargs).replace("the arguments", "the class or an argument")
         cause = error.__cause__
         raise Unpicklable(f"{culprit} of the actor {cls.__qualname__} cannot be pickled: {cause}") from cause
+    if futures:  # the recipe holds their results, so that a restart needs nothing of the creator
+        data, buffers = program.join_results(data, buffers, [program.dump_result(_result_of(one)) for one in futures])
     function, context, flags = prepared.function, prepared.context, KEYWORDS if kwargs else 0
     task = Assignment(TaskId(client, 0), function.key, context.wire.key, data, flags, len(buffers or ()))
     return Recipe([*context.definitions, function], context.wire, task, buffers)
+
+
+def _result_of(future: Any) -> Any:
+    if not isinstance(future, Future) and not future.done():  # waiting here could block its event loop
+        raise InvalidInput("an asyncio future among the arguments of an actor must be done; await it first")
+    return future.result()
 
 
 def _register(spec: ClusterSpec, wanted: ActorRecord, recipe: Recipe) -> ActorRecord:

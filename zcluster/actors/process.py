@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
+import io
 import os
 import socket
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 
 from zcluster.tasks import peers
 from zcluster.tasks.actor_records import address_of
 from zcluster.tasks.worker import runner, startup
 from zcluster.transport import liveness
+
+_BUFFERED_FILES: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 
 def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
@@ -22,7 +28,16 @@ def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
         return instance
 
     startup.actor_id = actor_id
+    atexit.register(_flush_files)  # runs after the actor's own handlers
     liveness.pool_task = None  # a lock that the actor takes lasts as long as its process
     with peers.listen(address_of(actor_id, os.getpid()), socket.SOCK_STREAM) as listener:
         os.register_at_fork(after_in_child=listener.close)
         server.serve(cls, construct, listener, actor_id)
+
+
+def _flush_files() -> None:
+    """Flush the files that are still open. A runner exits without finalizing globals, and cycles lose their buffers."""
+    for candidate in gc.get_objects():
+        if issubclass(type(candidate), _BUFFERED_FILES):
+            with suppress(OSError, ValueError):  # it is closed, or its reader has gone
+                candidate.flush()

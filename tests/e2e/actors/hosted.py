@@ -60,12 +60,13 @@ class Tidy(Box):
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.cycle = self
         self.unflushed = (directory / "buffered").open("w")
         self.unflushed.write("flushed")
         atexit.register((directory / "atexit").touch)
 
     def __del__(self) -> None:
-        self.unflushed.close()
+        (self.directory / "del").touch()
 
 
 class Stubborn(Box):

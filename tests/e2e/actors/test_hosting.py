@@ -113,6 +113,10 @@ def test_bad_requests_say_what_to_do(client) -> None:
         client.options(name="model").actor(Local)
     with pytest.raises(zcluster.InvalidInput, match="shorter than 200"):
         client.options(name="m" * 300).actor(Box)
+    with pytest.raises(zcluster.InvalidInput, match="valid Unicode"):
+        client.options(name="\udc80").actor(Box)
+    with pytest.raises(ZeroDivisionError):
+        client.actor(Box, client.submit(divmod, 1, 0))
     with pytest.raises(zcluster.Unpicklable, match=r"argument 1 \(generator\) of the actor Box"):
         client.actor(Box, (number for number in ()))
     assert client.actors.list() == []
@@ -130,11 +134,11 @@ def test_a_death_is_explained_and_takes_the_children_along(client) -> None:
 
 def test_a_restart_has_the_original_arguments_until_none_is_left(client) -> None:
     large = bytes(300_000)
-    box = client.options(restarts=1).actor(Box, large)
+    box = client.options(restarts=1).actor(Box, [large, client.submit(bytes, len(large))])
     box.put("changed").result(WAIT_S)
     with pytest.raises(zcluster.ActorDied, match="exit code 3"):
         box.exit(3).result(WAIT_S)
-    assert box.get().result(WAIT_S) == large
+    assert box.get().result(WAIT_S) == [large, large]
     with pytest.raises(zcluster.ActorDied, match=r"exit code 4.*1 of 1"):
         box.exit(4).result(WAIT_S)
 
@@ -159,6 +163,7 @@ def test_pausing_its_worker_pauses_an_actor(cluster, client) -> None:
     assert answer.result(WAIT_S) == 1
 
 
+@pytest.mark.deep
 def test_a_worker_that_restarts_in_order_ends_or_moves_its_actors(cluster, client, tmp_path: Path) -> None:
     tidy, other, moving = client.actor(Tidy, tmp_path), client.actor(Box), client.options(restarts=1).actor(Box, 1)
     worker = record_of(cluster, tidy).worker
@@ -186,7 +191,7 @@ def test_an_actor_cleans_up_when_it_ends(cluster, tmp_path: Path, how: str) -> N
         else:
             client.close()
         assert is_gone(pid)
-        assert (tmp_path / "atexit").exists()
+        assert (tmp_path / "atexit").exists() and (tmp_path / "del").exists()
         assert (tmp_path / "buffered").read_text() == "flushed"
 
 

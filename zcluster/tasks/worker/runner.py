@@ -384,7 +384,7 @@ def _exit(code: int) -> NoReturn:
     try:
         atexit._run_exitfuncs()
         if startup.actor_id:
-            gc.collect()  # finalizes an actor that is part of a cycle, and so flushes its open files
+            gc.collect()  # runs the `__del__` of an actor that is part of a cycle
         util._exit_function()  # type: ignore[attr-defined]
         flush_output()
         _c_flush(None)

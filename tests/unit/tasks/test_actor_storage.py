@@ -1,0 +1,68 @@
+"""The router's files of actors: what is stored before a worker hears of it, and what is removed."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from zcluster.tasks import protocol as p
+from zcluster.tasks.actor_files import ActorFiles
+from zcluster.tasks.actor_records import ActorRecord, Placement, ProcessId
+from zcluster.tasks.router import actors
+from zcluster.transport.liveness import start_ticks
+
+HERE = ProcessId(os.getpid(), start_ticks(os.getpid()) or 0)
+
+
+def wanted(actor_id: str) -> ActorRecord:
+    return ActorRecord(id=actor_id, class_name="models:Model", creator=HERE)
+
+
+@pytest.fixture
+def backend(tmp_path: Path) -> Any:
+    (tmp_path / "run" / "actors").mkdir(parents=True)
+    peer = SimpleNamespace(process=HERE, name="n1.w1", identity=b"w", is_stopped=lambda: False)
+    dispatcher = SimpleNamespace(workers={1: SimpleNamespace(leaving=False)})
+    return Mock(peers={1: peer}, dispatcher=dispatcher, **{"spec.path": tmp_path})
+
+
+@pytest.fixture
+def router(backend: Any) -> Iterator[actors.Actors]:
+    router = actors.Actors(backend)
+    yield router
+    router.close()
+
+
+def test_on_a_full_disk_a_worker_hears_of_an_actor_only_when_it_is_stored(router, backend, monkeypatch) -> None:
+    router.create(wanted("a"))
+    with monkeypatch.context() as full:
+        full.setattr(ActorFiles, "write", Mock(side_effect=OSError(28, "No space left on device")))
+        router.turn(0)
+    backend.send.assert_not_called()
+    assert router.due == actors.RETRY_NS
+    router.turn(router.due)
+    backend.send.assert_called_once_with(b"w", [p.pack(p.HOST, [Placement("a", 1)])])
+
+
+def test_old_records_and_unclaimed_recipes_are_removed(router, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(actors, "DEAD_KEPT", 1)
+    directory = tmp_path / "run" / "actors"
+    for actor_id in ("first", "second", "living", "unclaimed", "new"):
+        (directory / f"{actor_id}.recipe").touch()
+        if actor_id != "new":
+            os.utime(directory / f"{actor_id}.recipe", (0, 0))
+    for actor_id in ("first", "second", "living"):
+        router.create(wanted(actor_id))
+    router.end("first", "it was ended")
+    router.end("second", "it was ended")
+    router.turn(0)
+    router.create(wanted("second"))  # a repeated request does not bring it back
+    router.turn(0)
+    assert sorted(os.listdir(directory)) == ["living.json", "living.recipe", "new.recipe", "second.json"]
+    assert not ActorFiles(tmp_path).read("second").alive
