@@ -14,7 +14,7 @@ The router and a worker start and restart the process (`tasks.router.actors`, `t
     cluster                    that interface for a cluster
     lifetime, control          create, find and end actors
     process                    the entry point in the actor's process
-    link, server               the two sides of calls
+    link, future, server       the two sides of calls
     connection, pickling       messages and sockets; arguments and results as bytes
     monitor, stacks, cycles    turning call cycles into errors
 

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from zcluster.actors import control, monitor
 from zcluster.actors.backend import ActorFuture, ActorInfo, ActorRef
-from zcluster.actors.link import CallFuture, process_links
+from zcluster.actors.future import CallFuture
+from zcluster.actors.link import process_links
 from zcluster.actors.pickling import dump_arguments
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import ActorDied, NotRunning, NotSupported, WrongType

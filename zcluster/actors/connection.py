@@ -122,7 +122,7 @@ class Connection:
         self._socket = peer
         self._on_message = on_message
         self._on_closed = on_closed
-        self._unread = b""
+        self._unread = bytearray()
         self._incomplete: tuple[Message, list[bytearray]] | None = None  # a message whose buffers are arriving
         self._unfilled: deque[memoryview] = deque()
         peer.setblocking(False)
@@ -217,4 +217,5 @@ class Connection:
                 self._unfilled.extend(memoryview(buffer) for buffer in buffers if buffer)
             else:
                 self._on_message(message, None)
-        self._unread = self._unread[offset:]
+        if offset:
+            self._unread = self._unread[offset:]

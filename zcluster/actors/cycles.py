@@ -13,9 +13,10 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 Graph = Mapping[str, Iterable[str]]
+_LOCAL: Final = "object"
 
 
 class Wait(NamedTuple):
@@ -49,8 +50,19 @@ def task_key(client: int, number: int) -> str:
     return f"task {client} {number}"
 
 
-def stuck_graph(waits: Iterable[Wait]) -> Graph:
-    """Return the stuck nodes, each with the stuck nodes that it waits for."""
+def local_key(pid: int, target: object) -> str:
+    """Return the key of a future or a thread, which only its own process can wait for."""
+    return f"{_LOCAL} {pid} {id(target)}"
+
+
+def leading_elsewhere(waits: set[Wait]) -> set[Wait]:
+    """Return the waits of one process that might never end if all other processes were stuck."""
+    elsewhere = {target for wait in waits for target in wait.targets if not target.startswith(_LOCAL)}
+    return _endless([*waits, *(Wait(target, (target,)) for target in elsewhere)]) & waits
+
+
+def _endless(waits: Iterable[Wait]) -> set[Wait]:
+    """Return the waits whose targets are all stuck."""
     endless = set(waits)
     counts = Counter(wait.waiter for wait in endless)
     by_target: dict[str, list[Wait]] = defaultdict(list)
@@ -65,8 +77,13 @@ def stuck_graph(waits: Iterable[Wait]) -> Graph:
                 counts[wait.waiter] -= 1
                 if not counts[wait.waiter]:
                     free.append(wait.waiter)
+    return endless
+
+
+def stuck_graph(waits: Iterable[Wait]) -> Graph:
+    """Return the stuck nodes, each with the stuck nodes that it waits for."""
     graph: dict[str, list[str]] = {}
-    for wait in endless:
+    for wait in _endless(waits):
         graph.setdefault(wait.waiter, []).extend(wait.targets)
     return graph
 

@@ -1,4 +1,4 @@
-"""The caller's side of calls: one `Link` for each actor that this process calls, and the futures of its calls.
+"""The caller's side of calls: one `Link` for each actor that this process calls.
 
     submit --> unsent --------------------> sent --Reply--> done
                waits for its inputs, for      |
@@ -19,13 +19,12 @@ import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from zcluster.actors import control
-from zcluster.actors.backend import ActorFuture
 from zcluster.actors.connection import (
     PROTOCOL,
     Cancel,
@@ -37,125 +36,31 @@ from zcluster.actors.connection import (
     Started,
     process_channel,
 )
+from zcluster.actors.future import CallFuture
 from zcluster.actors.pickling import Arguments, add_inputs
 from zcluster.client.channel import Shield
-from zcluster.config import ClusterSpec
-from zcluster.errors import Closed, Error, LimitReached
+from zcluster.config import ClusterSpec, command
+from zcluster.errors import Closed, Error, LimitReached, Timeout
+from zcluster.system.ask import ROUTER
+from zcluster.system.process import living
+from zcluster.system.run_files import read_run_file
 from zcluster.tasks import peers
 from zcluster.tasks.actor_records import ActorRecord
 from zcluster.tasks.client.callbacks import Callbacks
-from zcluster.tasks.client.futures import CANCEL_WAIT_S
-from zcluster.tasks.protocol import ENDED, PYTHON, RETURNED
-from zcluster.tasks.shipping import payload
+from zcluster.tasks.client.connection import ROUTER_S
+from zcluster.tasks.protocol import ENDED, PYTHON
 from zcluster.tasks.shipping.pickling.futures import when_done
 from zcluster.transport import liveness
-
-T = TypeVar("T")
 
 CALLS_MAX: Final = 10_000
 BYTES_MAX: Final = 64 << 20
 """A call blocks while one actor has this many unanswered calls of this process, or these bytes in unstarted ones."""
+ROUTER_CHECKS: Final = 6
+"""A call that waits for its actor fails when so many checks in a row, over ROUTER_S, have found no router."""
 EXIT_S: Final = 10.0
 """How long an exiting program waits until its calls have been sent."""
 
 _NO_ARGUMENTS: Final = Arguments(b"", None)
-_NOT_DECODED: Final = Error("stands for the exception until a thread asks for it")
-
-
-class CallFuture(ActorFuture[T]):
-    """The future of one call. The outcome is unpickled by the first thread that asks for it, without any lock.
-
-    Args:
-        keeps: stays alive until the call has ended.
-
-    Attributes:
-        missing: the number of futures among the arguments whose results are not in `arguments` yet.
-        size: the bytes that count against BYTES_MAX.
-    """
-
-    link: Link
-    number = 0
-    has_started = False
-    is_async = False
-    _outcome: tuple[int, bytes, Any] | None = None
-
-    def __init__(self, method: str, arguments: Arguments, retries: int, keeps: object) -> None:
-        super().__init__()
-        self.method = method
-        self.arguments = arguments
-        self.retries = retries
-        self.keeps = keeps
-        self.missing = len(arguments.inputs)
-        self.size = len(arguments.data) + sum(map(len, arguments.buffers or ()))
-
-    # -- completion, with the channel's lock held ---------------------------------------------------------------------
-    def settle(self, status: int, data: bytes = b"", buffers: Any = None) -> None:
-        if status == ENDED:
-            Future.cancel(self)
-            self.set_running_or_notify_cancel()
-            return
-        self._outcome = (status, data, buffers)
-        if status == RETURNED:
-            self.set_result(None)  # type: ignore[arg-type]
-        else:
-            self.set_exception(_NOT_DECODED)
-
-    def _invoke_callbacks(self) -> None:
-        if self._done_callbacks:  # type: ignore[attr-defined]
-            self.link.links.callbacks.put(super()._invoke_callbacks)  # type: ignore[misc]
-
-    # -- queries ------------------------------------------------------------------------------------------------------
-    def done(self) -> bool:
-        return self._state != "PENDING"
-
-    def running(self) -> bool:
-        """Return whether the actor has reported the call as started, which it does for calls that take long."""
-        return self.has_started and not self.done()
-
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        if not self.done():
-            self._wait(timeout)
-        if self.cancelled():
-            raise CancelledError()
-        encoded = self._outcome
-        if encoded is not None:
-            decoded = payload.outcome(*encoded)
-            with self._condition:  # the first thread wins, so that all threads get the same object
-                if self._outcome is not None:
-                    self._result, self._exception = decoded
-                    self._outcome = None
-        return self._exception
-
-    def result(self, timeout: float | None = None) -> T:
-        if self.exception(timeout) is None:
-            return self._result  # type: ignore[return-value]
-        try:
-            raise self._exception  # type: ignore[misc]
-        finally:
-            del self  # breaks a cycle with the traceback
-
-    def _wait(self, timeout: float | None) -> None:
-        if self.link.links.forks != liveness.forks:
-            raise Closed("this future belongs to the parent process; wait for it there")
-        if not self.link.channel.wait(self.done, timeout):
-            raise TimeoutError()
-
-    def cancel(self, running: bool = False) -> bool:
-        """Like `TaskFuture.cancel`. `running` stops only an async method; a plain one always runs to its end."""
-        link = self.link
-        if not self.done() and link.links.forks == liveness.forks:
-            with Shield(), link.channel.lock:
-                link.cancel(self, running)
-            asyncio = sys.modules.get("asyncio")
-            if asyncio is None or asyncio._get_running_loop() is None:
-                link.channel.wait(
-                    lambda: self.done() or (self.has_started and not (running and self.is_async)), CANCEL_WAIT_S
-                )
-        return self.cancelled()
-
-    def __repr__(self) -> str:
-        state = "running" if self.running() else self._state.lower().split("_")[0]
-        return f"<ActorFuture of {self.method}() at {id(self):#x} state={state}>"
 
 
 class Link:
@@ -329,7 +234,7 @@ class Link:
                         self._is_searching = False
                         self.links.forget(self)
                         return
-                record = control.locate(self._spec, self.actor_id, self._incarnation)
+                record = self._locate()
                 with self.channel.lock:
                     self._connect(record)
                     if self._connection is not None:
@@ -342,6 +247,19 @@ class Link:
                 self._is_searching = False
                 self._fail([*self.sent.values(), *self.unsent.values()], error)
                 self.links.forget(self)
+
+    def _locate(self) -> ActorRecord:
+        """Wait, without the lock, for the next incarnation. Raises: ActorDied; Timeout, if no router can report it."""
+        misses = 0
+        while misses < ROUTER_CHECKS:
+            with suppress(Timeout):
+                return control.locate(self._spec, self.actor_id, self._incarnation, ROUTER_S / ROUTER_CHECKS)
+            router = read_run_file(self._spec.path, ROUTER)
+            misses = 0 if router is not None and living(router) is not None else misses + 1
+        raise Timeout(
+            f"the actor {self.actor_id} cannot be reached, and cluster {self._spec.name!r} has had no router for "
+            f"{ROUTER_S:g} s. For the cause and its fix, run: {command(self._spec.path)} status"
+        )
 
 
 class Links:

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from zcluster.actors.server import Server
 
 CHECK_S: Final = 0.2
+CPU_SHARE_MAX: Final = 0.05
+"""Checks become rarer in a process with thousands of waits, so that they take no more of its time than this."""
 
 
 class Published(msgspec.Struct, array_like=True, frozen=True):
@@ -98,10 +100,13 @@ class Monitor:
                 self._is_running = True
 
     def _run(self) -> None:
+        cost_s = 0.0
         while True:
-            time.sleep(CHECK_S)
+            time.sleep(max(CHECK_S, cost_s / CPU_SHARE_MAX))
+            began = time.thread_time()
             with suppress(OSError, Closed):  # the disk is full, or the process is exiting
                 self._check()
+            cost_s = time.thread_time() - began
             with self._lock:
                 if self.server is None and not self.handles and not self._previous:
                     self._is_running = False
@@ -125,7 +130,8 @@ class Monitor:
                 self.server.tick()
                 self.server.add_awaits(survey)
             survey.explore()
-            survey.waits, self._previous = survey.waits & self._previous, survey.waits
+            waits = cycles.leading_elsewhere(survey.waits)
+            survey.waits, self._previous = waits & self._previous, waits
             if not survey.waits:
                 return None
             if self.server is not None:

@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 
 IDLE_S: Final = 1.0
 """After this time without a call the main thread stops driving the channel, which lets the whole process sleep."""
+SLOW_BYTES_PER_S: Final = 100e6
+"""The next call waits for a large result to be sent, unless its caller reads more slowly than this."""
 _CANCELLED: Final = Outcome(ENDED, b"", None)
 
 
@@ -197,6 +199,9 @@ class Server:
         flush_output()
         with self.channel.lock:
             self._reply(call, outcome)
+        if outcome.buffers:  # the background thread would send them slowly, competing with the next method for the GIL
+            unsent = call.caller.connection.unsent
+            self.channel.wait(lambda: not unsent, sum(map(len, outcome.buffers)) / SLOW_BYTES_PER_S)
 
     def _has_calls(self) -> bool:
         return bool(self._queued)

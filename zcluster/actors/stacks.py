@@ -7,17 +7,19 @@ is a wait with a short time limit, which ends by itself.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future
 from itertools import chain, islice
-from types import FrameType
+from types import AsyncGeneratorType, CoroutineType, FrameType
 from typing import Any, Final, NamedTuple
 
-from zcluster.actors.cycles import Node, Wait, actor_key, call_key, task_key
-from zcluster.actors.link import CallFuture, Link
+from zcluster.actors.cycles import Node, Wait, actor_key, call_key, local_key, task_key
+from zcluster.actors.future import CallFuture
+from zcluster.actors.link import Link
 from zcluster.tasks.client.futures import ClusterFuture
 from zcluster.types import NEVER
 
@@ -50,7 +52,7 @@ def _wait_for_several(variables: Variables) -> _Waiting:
 
 
 _WAITS: Final[Mapping[str, Callable[[Variables], _Waiting]]] = {
-    "zcluster.actors.link:CallFuture._wait": lambda v: _Waiting([v["self"]], v["timeout"]),
+    "zcluster.actors.future:CallFuture._wait": lambda v: _Waiting([v["self"]], v["timeout"]),
     "zcluster.actors.link:Link.wait_for_room": lambda v: _Waiting([v["self"]]),
     f"{_TASKS}.futures:wait_for": lambda v: _Waiting([_Task(v["link"], v["call"])], v["timeout_s"]),
     f"{_TASKS}.cluster_aio:AsyncClusterTaskBackend.run": lambda v: _Waiting([_Task(v["link"], v["call"])]),
@@ -147,7 +149,7 @@ class Survey:
         elif isinstance(target, _Task) and target.call.number:
             key = task_key(target.link.id, target.call.number)
         else:
-            key = f"object {self._pid} {id(target.call if isinstance(target, _Task) else target)}"
+            key = local_key(self._pid, target.call if isinstance(target, _Task) else target)
         if key not in self._seen:
             self._seen.add(key)
             self._unexplored.append((key, target))
@@ -191,9 +193,17 @@ class Survey:
 
 
 def _coroutine_frames(coroutine: Any) -> Iterator[FrameType]:
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        yield frame
-        coroutine = coroutine.cr_await
+    """Yield the frames of a suspended coroutine and of those that it awaits, the outermost first."""
+    while True:
+        if type(coroutine) is CoroutineType:
+            frame, coroutine = coroutine.cr_frame, coroutine.cr_await
+        elif type(coroutine).__name__ == "async_generator_asend":  # a step of `async for`
+            generator = next(one for one in gc.get_referents(coroutine) if type(one) is AsyncGeneratorType)
+            frame, coroutine = generator.ag_frame, generator.ag_await
+        else:
+            return
+        if frame is not None:
+            yield frame
 
 
 def _wrapped(future: Any) -> Iterator[Future[Any]]:

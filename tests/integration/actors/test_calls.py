@@ -264,6 +264,13 @@ def through_a_coroutine(actor):
     return asyncio.run(submit())
 
 
+def through_an_async_map(actor):
+    async def collect():
+        return [result async for result in zcluster.connect().aio.map(ask, [actor])]
+
+    return asyncio.run(collect())
+
+
 def test_cycle_is_an_error_that_names_its_members(a, b) -> None:
     with pytest.raises(zcluster.CallCycle) as raised:
         a.run(ask, b, a).result(LIMIT_S)
@@ -283,6 +290,7 @@ def test_cycle_is_an_error_that_names_its_members(a, b) -> None:
         through_a_constructor,
         through_a_subtask,
         through_a_coroutine,
+        through_an_async_map,
     ],
 )
 def test_actor_that_waits_for_itself_gets_an_error(a, way) -> None:

@@ -5,14 +5,26 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import os
+import pkgutil
 import threading
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor
 
 import pytest
 
 from tests.polling import until
-from zcluster.actors.cycles import Node, Wait, choose_victim, describe_cycle, find_cycles, stuck_graph
+from zcluster.actors import stacks
+from zcluster.actors.cycles import (
+    Node,
+    Wait,
+    choose_victim,
+    describe_cycle,
+    find_cycles,
+    leading_elsewhere,
+    local_key,
+    stuck_graph,
+)
 from zcluster.actors.stacks import Survey
+from zcluster.tasks.client.aio import as_completed
 
 CROSSING = [Wait("A", ("B.g",)), Wait("B.g", ("B",)), Wait("B", ("A.f",)), Wait("A.f", ("A",))]
 NODES = {"A": Node("A"), "B": Node("B"), "B.g": Node("B.g", 1), "A.f": Node("A.f", 2), "A.late": Node("A.late", 3)}
@@ -37,9 +49,25 @@ def test_wait_for_the_first_of_several_is_stuck_only_if_all_are() -> None:
     assert "A" in stuck_graph([*CROSSING, Wait("A", ("other",))])
 
 
+def test_waits_that_end_within_the_process_are_not_published() -> None:
+    timer, wrapper = local_key(1, "timer"), local_key(1, "wrapper")
+    relevant = {Wait("A", (wrapper,)), Wait(wrapper, ("B.g",))}
+    assert leading_elsewhere({*relevant, Wait("A.f", (timer,)), Wait("A.h", (timer, "B.g"))}) == relevant
+
+
 # -- stacks -----------------------------------------------------------------------------------------------------------
+@pytest.mark.parametrize("name", [*stacks._WAITS, *stacks._RUNS])
+def test_each_listed_function_exists_and_has_the_variables_that_are_read(name: str) -> None:
+    code = pkgutil.resolve_name(name).__code__
+    reader = {**stacks._WAITS, **stacks._RUNS}[name].__code__
+    read = {constant for constant in reader.co_consts if isinstance(constant, str)}
+    assert code.co_qualname == name.partition(":")[2]
+    assert read
+    assert read <= {*code.co_varnames, *code.co_cellvars}
+
+
 def key_of(target: object) -> str:
-    return f"object {os.getpid()} {id(target)}"
+    return local_key(os.getpid(), target)
 
 
 def is_stuck_on(waiter: threading.Thread, future: Future) -> bool:
@@ -70,6 +98,11 @@ async def in_task_group(future: Future) -> None:
         group.create_task(awaited(future))
 
 
+async def in_async_for(future: Future) -> None:
+    async for _ in as_completed([future], None):
+        pass
+
+
 async def beside(future: Future) -> None:
     task = asyncio.create_task(awaited(future))
     await asyncio.to_thread(until, future.done)
@@ -95,6 +128,7 @@ SEEN = {
     "asyncio.wait": run(lambda future: asyncio.wait([asyncio.wrap_future(future)])),
     "wait_for": run(lambda future: asyncio.wait_for(awaited(future), 600)),
     "task-group": run(in_task_group),
+    "async-for": run(in_async_for),
     "to_thread": run(lambda future: asyncio.to_thread(future.result)),
 }
 NOT_STUCK = {
