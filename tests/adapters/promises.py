@@ -726,11 +726,11 @@ def ask_again(client: zcluster.Client) -> int:
 
 
 # -- the documentation ------------------------------------------------------------------------------------------------
-def table(backends: tuple[str, ...]) -> str:
-    """Return the table that docs/adapters.md shows for these backends."""
+def table(backends: tuple[str, ...], module: str) -> str:
+    """Return the table that docs/adapters.md shows for these backends and the promises of one module."""
     rows = [["call", *(TITLES[backend] for backend in backends)], ["---"] * (len(backends) + 1)]
     for each in PROMISES:
-        if set(each.backends) <= set(backends):
+        if set(each.backends) <= set(backends) and each.check.__module__.endswith(f".{module}"):
             rows.append([each.call, *(cell(each, backend) for backend in backends)])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
@@ -739,5 +739,5 @@ def cell(promise: Promise, backend: str) -> str:
     if backend not in promise.backends:
         return f"not promised: {promise.notes[backend]}"
     if backend in promise.refused:
-        return f"no: {promise.refused[backend]}"
+        return f"no: {promise.refused[backend]}" if promise.refused[backend] else "no"
     return f"yes: {promise.notes[backend]}" if backend in promise.notes else "yes"

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import zcluster
-from tests.adapters import job_promises, stream_promises  # noqa: F401  (they add to PROMISES)
+from tests.adapters import (  # noqa: F401  (they add to PROMISES)
+    actor_promises,
+    job_promises,
+    pipeline_promises,
+    stream_promises,
+)
 from tests.adapters.promises import JOBS, POOLS, PROMISES, STORES, STREAMS, Promise, table
+from tests.polling import until
 
 CASES = sorted(((backend, promise) for promise in PROMISES for backend in promise.backends), key=lambda case: case[0])
 
@@ -24,7 +31,59 @@ def test_backend_keeps_promise(backend: str, promise: Promise, connect: Callable
         promise.check(client)
 
 
-@pytest.mark.parametrize("backends", [STORES, POOLS, JOBS, STREAMS], ids=["store", "tasks", "jobs", "streams"])
-def test_table_in_the_docs_is_made_from_the_promises(backends: tuple[str, ...]) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "adapters.md").read_text()
-    assert table(backends) in page, f"put this into docs/adapters.md:\n{table(backends)}"
+def second_client(client: zcluster.Client, backend: str) -> zcluster.Client:
+    return zcluster.connect("ray://" if backend == "ray" else client.pool.backend.address)
+
+
+def kept_bytes(client: Any, backend: str) -> int:
+    """Ask Dask or Ray how much it holds."""
+    if backend == "dask":
+        return sum(client.pool.backend.adapter._client.nbytes(summary=False).values())
+    from ray._private import internal_api, worker
+
+    state = internal_api.get_state_from_address(worker.global_worker.gcs_client.address)
+    return internal_api.get_memory_info_reply(state).store_stats.object_store_bytes_used
+
+
+@pytest.mark.parametrize("backend", ["dask", "ray"])
+def test_large_result_is_freed_with_its_future(backend: str, connect: Callable[[str], zcluster.Client]) -> None:
+    client, size = connect(backend), 20_000_000
+    gate = client.submit(int, size)
+    part = client.submit(bytes, gate)
+    length = client.submit(len, part)
+    assert length.result(60) == size
+    until(lambda: kept_bytes(client, backend) >= size)
+    del part  # its input and its dependant live on
+    until(lambda: kept_bytes(client, backend) < size)
+
+
+@pytest.mark.parametrize("backend", ["dask", "ray"])
+def test_large_results_of_another_client_and_after_close(
+    backend: str, connect: Callable[[str], zcluster.Client]
+) -> None:
+    client, size = connect(backend), 300_000
+    with second_client(client, backend) as other:
+        intermediate = other.submit(bytes, size)
+        assert client.submit(len, intermediate).result(60) == size
+        final = other.submit(bytearray, intermediate)
+        other.wait([final], 60)
+    assert final.result(0) == bytes(size)
+    assert client.submit(len, final).result(60) == size
+    with pytest.raises(zcluster.Closed, match="before you close"):
+        intermediate.result(0)
+
+
+TABLES = {
+    "store": (STORES, "promises"),
+    "tasks": (POOLS, "promises"),
+    "pipelines": (POOLS, "pipeline_promises"),
+    "actors": (POOLS, "actor_promises"),
+    "jobs": (JOBS, "job_promises"),
+    "streams": (STREAMS, "stream_promises"),
+}
+
+
+@pytest.mark.parametrize("topic", TABLES)
+def test_table_in_the_docs_is_made_from_the_promises(topic: str) -> None:
+    page, expected = (Path(__file__).parents[2] / "docs" / "adapters.md").read_text(), table(*TABLES[topic])
+    assert f"\n{expected}\n\n" in page, f"put this into docs/adapters.md:\n{expected}"

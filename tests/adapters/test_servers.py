@@ -15,9 +15,10 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.adapters import actor_promises, pipeline_promises  # noqa: F401  (they add to PROMISES)
 from tests.adapters.conftest import forked_dask_workers, missing
 from tests.adapters.etcd_nodes import free_ports
-from tests.adapters.promises import PROMISES
+from tests.adapters.promises import PROMISES, Promise
 
 ROOT = Path(__file__).parents[2]
 DASK_SAMPLE = ("submit", "scatter", "nested")
@@ -48,7 +49,7 @@ def ray_server(port: int) -> Iterator[None]:
 
 def run(*arguments: str) -> None:
     command = [sys.executable, "-m", "tests.adapters.test_servers", *arguments]
-    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True, timeout=300)  # for the workers too
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True, timeout=600)  # for the workers too
 
 
 def serve(backend: str) -> None:
@@ -57,13 +58,17 @@ def serve(backend: str) -> None:
         run(backend, f"{backend}://127.0.0.1:{port}")
 
 
+def sample(backend: str) -> list[Promise]:
+    promises = [promise for promise in PROMISES if backend in promise.backends]
+    return [promise for promise in promises if backend != "dask" or promise.check.__name__ in DASK_SAMPLE]
+
+
 def check(backend: str, address: str) -> None:
     with zcluster.connect(address) as client:
-        for promise in PROMISES:
-            if backend in promise.backends and (backend != "dask" or promise.check.__name__ in DASK_SAMPLE):
-                print(promise.call, flush=True)
-                with pytest.raises(zcluster.NotSupported) if backend in promise.refused else nullcontext():
-                    promise.check(client)
+        for promise in sample(backend):
+            print(promise.call, flush=True)
+            with pytest.raises(zcluster.NotSupported) if backend in promise.refused else nullcontext():
+                promise.check(client)
 
 
 @pytest.mark.parametrize("backend", ["dask", "ray"])
@@ -71,8 +76,8 @@ def test_server_of_another_program_keeps_the_promises(backend: str, capfd: pytes
     if reason := missing(backend):
         pytest.skip(reason)
     run(backend)
-    last = [promise for promise in PROMISES if backend in promise.backends][-1]
-    assert last.call in capfd.readouterr().out
+    output = capfd.readouterr().out
+    assert all(promise.call in output for promise in sample(backend))
 
 
 if __name__ == "__main__":

@@ -3,6 +3,8 @@
     client      the clients that `zcluster.connect` returns for an address such as etcd://host:2379,other:2379
     dask, ray   the two task adapters
     tasks       the task backend over a task adapter: futures, retries and `map`
+    results     large results that stay on the workers, and futures as arguments
+    ray_actors/ the actors' backend for Ray
     calls       pickling a call, and running it on a worker of Dask or Ray
     etcd/       the store's backend for etcd
     nats/       the streams' backend for NATS JetStream, and the client that uses it

@@ -5,24 +5,58 @@ Those workers need zcluster installed, like every other package that the tasks u
 
 from __future__ import annotations
 
+import io
 import pickle
 import threading
-from functools import lru_cache, partial
+from collections.abc import Callable, Sequence
+from functools import cache, lru_cache, partial
 from types import CodeType, FunctionType
-from typing import Any
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from zcluster.errors import NotSupported, Unpicklable
-from zcluster.tasks.protocol import Buffers
+from zcluster.errors import NotSupported, Unpicklable, WorkerDied
+from zcluster.tasks.protocol import RETURNED, Buffers
 from zcluster.tasks.shipping import calls, payload
+from zcluster.tasks.shipping.pickling.futures import collecting, is_future, providing, reduce_future
 from zcluster.tasks.shipping.pickling.plain import Keep
 
-Packed = tuple[bytes, list[Any]]
-"""A pickled call, and the references to the scattered values that it uses. Calls and outcomes are plain bytes because
-Dask and Ray search any other object for futures and pickle it again, which costs more than all the work done here."""
+KEPT_BYTES_MIN: Final = 256 << 10
+"""Smaller results are sent to the program at once, which costs less than a second request for them."""
 
 _thread_state = threading.local()
-"""Holds `references` while a call is pickled, and their `values` while a call is unpickled."""
+"""Holds the `references` of scattered values while a call is pickled, and their `values` while it is unpickled."""
+
+
+class Pickled(NamedTuple):
+    """The part of a call that is fixed when it is submitted.
+
+    Attributes:
+        function_is_plain: the function holds no scattered value, so a worker may cache it.
+        keep_large: leave a large result on the worker.
+    """
+
+    system: str
+    function: bytes
+    function_is_plain: bool
+    data: bytes
+    buffers: Buffers
+    keep_large: bool
+
+
+class Packed(NamedTuple):
+    """A pickled call, with the references to its scattered values and the futures whose results it needs."""
+
+    pickled: Pickled
+    scattered: list[Any]
+    futures: list[Any]
+
+    def join(self, outcomes: list[bytes | None]) -> bytes:
+        """Return the call with the outcome of each future, or None for one that follows the scattered values.
+
+        Calls and outcomes are plain bytes because Dask and Ray search any other object for futures and pickle it again,
+        which costs more than all the work done here.
+        """
+        return pickle.dumps((tuple(self.pickled), outcomes), 5)
 
 
 class Scattered:
@@ -46,12 +80,22 @@ def _scattered_value(index: int) -> Any:
     return _thread_state.values[index]
 
 
-def _by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
-    """Pickle the script's functions and classes with their code and the globals that they use."""
+@cache
+def _pickler_class() -> Any:
     import cloudpickle
 
-    data: bytes = cloudpickle.dumps(value, protocol=5, buffer_callback=keep)
-    return data
+    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+        def reducer_override(self, value: Any) -> Any:
+            return reduce_future(value) if is_future(value) else super().reducer_override(value)
+
+    return Pickler
+
+
+def _by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
+    """Pickle the script's functions and classes with their code and the globals that they use."""
+    file = io.BytesIO()
+    _pickler_class()(file, 5, buffer_callback=keep).dump(value)
+    return file.getvalue()
 
 
 def dump_value(value: Any) -> bytes:
@@ -91,29 +135,65 @@ def _load_function(data: bytes) -> Any:
     return pickle.loads(data)
 
 
-def pack(system: str, function: Any, arguments: Any, keywords: dict[str, Any] | None) -> Packed:
+def pack(
+    system: str, function: Any, arguments: Any, keywords: dict[str, Any] | None, keep_large: bool = False
+) -> Packed:
     """Pickle a call. If `keywords` is None, `arguments` is a list of argument tuples. Raises: Unpicklable."""
     references: list[Any] = []
     _thread_state.references = references
+    pickled_function = None
     try:
         pickled_function = _dump_function(function)
-        # The calls of a chunk must share no mutable argument, so each has a pickle of its own.
-        dumped = [payload.dump(item, _by_value) for item in arguments] if keywords is None else arguments
-        data, buffers = payload.dump((dumped, keywords), _by_value)
+        is_plain = not references
+        with collecting() as futures:
+            # The calls of a chunk must share no mutable argument, so each has a pickle of its own.
+            dumped = [payload.dump(item, _by_value) for item in arguments] if keywords is None else arguments
+            data, buffers = payload.dump((dumped, keywords), _by_value)
     except NotSupported:
         raise
     except Exception as error:
         name = getattr(function, "__name__", type(function).__name__)
-        culprit = payload.culprit(tuple(arguments), keywords or {}, _by_value)
-        raise Unpicklable(f"{culprit} of {name}() cannot be pickled: {error}") from error
+        with collecting():
+            culprit = pickled_function and payload.culprit(tuple(arguments), keywords or {}, _by_value)
+        raise Unpicklable(f"{culprit or 'the code or data'} of {name}() cannot be pickled: {error}") from error
     finally:
         del _thread_state.references
-    return pickle.dumps((system, pickled_function, data, buffers), 5), references
+    return Packed(Pickled(system, pickled_function, is_plain, data, buffers, keep_large), references, list(futures))
 
 
-def run_call(call: bytes, *values: Any) -> bytes:
-    """Run a packed call with the values of its references, and return the outcome for `unpack`. Never raises."""
-    return pickle.dumps(tuple(_run(values, *pickle.loads(call))), 5)
+def run_call(call: bytes, *values: Any) -> bytes | list[bytes]:
+    """Run a joined call with the values of its references, and return the outcome for `unpack`. Never raises.
+
+    An outcome that is to stay on the worker is returned inside a list.
+    """
+    fields, outcomes = pickle.loads(call)
+    pickled = Pickled(*fields)
+    try:
+        function = _load(pickled, outcomes, values)
+    except BaseException as error:
+        return dump_failure(error)
+    outcome = calls.run_call(function, payload.NO_ARGUMENTS, None, 0, _by_value)
+    data = pickle.dumps(tuple(outcome), 5)
+    return [data] if pickled.keep_large and outcome.status == RETURNED and len(data) >= KEPT_BYTES_MIN else data
+
+
+def load_call(call: bytes, values: Sequence[Any]) -> Callable[[], Any]:
+    """Unpickle a joined call without running it. Raises: Unpicklable, NotSupported; the exception of an input."""
+    fields, outcomes = pickle.loads(call)
+    return _load(Pickled(*fields), outcomes, values)
+
+
+def dump_result(value: Any) -> bytes:
+    """Return the outcome of a call that has returned `value`. Raises: Unpicklable."""
+    try:
+        return pickle.dumps((RETURNED, *payload.dump(value, _by_value)), 5)
+    except Exception as error:
+        raise Unpicklable(f"the result (a {type(value).__name__}) cannot be pickled: {error}") from error
+
+
+def dump_failure(error: BaseException) -> bytes:
+    """Return the outcome of a call that has raised `error`."""
+    return pickle.dumps(tuple(calls.failed_call(error, _by_value)), 5)
 
 
 def unpack(outcome: bytes) -> tuple[Any, BaseException | None]:
@@ -121,25 +201,35 @@ def unpack(outcome: bytes) -> tuple[Any, BaseException | None]:
     return payload.outcome(*pickle.loads(outcome))
 
 
-def _run(values: tuple[Any, ...], system: str, pickled_function: bytes, data: bytes, buffers: Buffers) -> calls.Outcome:
+def kept_outcome(value: bytes | list[bytes] | None) -> bytes:
+    """Return the outcome in a value that Dask or Ray has kept. It differs if they had to run the task again."""
+    if value is None:
+        return dump_failure(WorkerDied("a large result was lost with its worker, and its task then gave another one"))
+    return value[0] if isinstance(value, list) else value
+
+
+def _load(pickled: Pickled, outcomes: list[bytes | None], values: Sequence[Any]) -> Callable[[], Any]:
+    kept = iter(values[len(values) - outcomes.count(None) :])
+    results = []
+    for outcome in outcomes:
+        result, failure = unpack(outcome or kept_outcome(next(kept)))
+        if failure is not None:
+            raise failure
+        results.append(result)
     _thread_state.values = values
     try:
-        function = _load_function(pickled_function)
-        arguments, keywords = payload.load(data, buffers)
-        if keywords is None:
-            arguments = [payload.load(*item) for item in arguments]
-    except NotSupported as error:
-        return calls.failed_call(error)
+        function = _load_function(pickled.function) if pickled.function_is_plain else pickle.loads(pickled.function)
+        with providing(results):
+            arguments, keywords = payload.load(pickled.data, pickled.buffers)
+            if keywords is None:
+                return partial(calls.run_chunk, function, [payload.load(*item) for item in arguments], _by_value)
+        return partial(function, *arguments, **keywords)
+    except NotSupported:
+        raise
     except BaseException as error:
-        failure = Unpicklable(
-            f"a worker of {system} cannot load this task: {type(error).__name__}: {error}. Install its imports there"
-        )
-        failure.__cause__ = error
-        return calls.failed_call(failure)
+        raise Unpicklable(
+            f"a worker of {pickled.system} cannot load this task: {type(error).__name__}: {error}. "
+            "Install its imports there"
+        ) from error
     finally:
         del _thread_state.values
-    if keywords is None:
-        call = partial(calls.run_chunk, function, arguments, _by_value)
-    else:
-        call = partial(function, *arguments, **keywords)
-    return calls.run_call(call, payload.NO_ARGUMENTS, None, 0, _by_value)

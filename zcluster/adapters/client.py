@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn, Unpack
+from typing import TYPE_CHECKING, Any, NoReturn, Unpack, cast
 
 from zcluster.adapters import ADAPTERS, adapter_for, needs
 from zcluster.adapters.etcd.address import parse
@@ -21,6 +21,7 @@ from zcluster.tasks.options import DASK, TaskOptions
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
+    from zcluster.actors.backend import ActorBackend
     from zcluster.adapters.tasks import AdapterBackend
     from zcluster.client.kv.aio import AsyncKV
     from zcluster.streams.backend import StreamBackend
@@ -85,6 +86,10 @@ class AdapterClient(Client):
     @property
     def stream_backend(self) -> StreamBackend:
         raise NotSupported(_no_streams(self._adapter.name))
+
+    @property
+    def actor_backend(self) -> ActorBackend:
+        return cast("AdapterBackend", self.pool.backend).actors()
 
     def __getattr__(self, name: str) -> NoReturn:
         if name == "spec":
@@ -240,6 +245,10 @@ class AsyncAdapterClient(AsyncClient):
         if self._store is None:
             raise NotSupported(_no_streams(self._adapter))
         return self._store.stream_backend
+
+    @property
+    def actor_backend(self) -> ActorBackend:
+        return cast("AdapterBackend", self.tasks.backend).actors()
 
     def options(self, **options: Unpack[TaskOptions]) -> AsyncClient:
         return AsyncAdapterClient(self._kv, self.tasks.options(**options), self._adapter, self._store)

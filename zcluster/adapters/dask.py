@@ -11,11 +11,14 @@ The design follows from how Dask behaves (distributed/client.py, scheduler.py):
   are cancelled, by a function that runs between two steps of the scheduler's loop.
 * Data that Dask scatters is lost with the worker that holds it. Large arguments and scattered values are therefore the
   results of tasks, which the scheduler can recompute from the bytes that it keeps.
+* Dask reports the type of a result without being asked. That is how the program knows a large one, which it leaves on
+  the worker. Dask computes such a result again if its worker dies.
 * A running task is a thread of its worker, and cannot be stopped.
 """
 
 from __future__ import annotations
 
+import asyncio
 import pickle
 import threading
 import time
@@ -24,13 +27,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from itertools import compress, count, groupby
-from queue import SimpleQueue
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
 from distributed import Client, KilledWorker, LocalCluster, get_worker
 from distributed.client import FutureCancelledError
 
-from zcluster.adapters.calls import dump_value, run_call
+from zcluster.adapters.calls import dump_value, kept_outcome, run_call
+from zcluster.adapters.results import CallbackThread, Kept
 from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
 from zcluster.errors import Closed, Error, NotRunning, NotSupported, WorkerDied
 from zcluster.tasks.options import DASK
@@ -116,7 +119,8 @@ class DaskAdapter(TaskAdapter):
         except (OSError, TimeoutError) as error:
             raise NotRunning(f"no Dask scheduler answers at {where}: start it, or correct the address") from error
         self.address = f"dask://{self._client.scheduler.address}"
-        self._done: SimpleQueue[tuple[Callable[[Outcome], None], Outcome] | None] = SimpleQueue()
+        self.callbacks = CallbackThread()
+        self.keeper = self
         self._unsent: deque[Unsent] = deque()
         self._ended: deque[Any] = deque()
         self._calls: dict[str, tuple[Any, Callable[[Outcome], None]]] = {}  # by key: Dask's future and the callback
@@ -124,15 +128,13 @@ class DaskAdapter(TaskAdapter):
         self._sending = threading.Lock()
         self._has_work = threading.Event()
         self._closed = False
-        for work in (self._exchange, self._deliver):
-            threading.Thread(target=work, name="zcluster-dask", daemon=True).start()
+        threading.Thread(target=self._exchange, name="zcluster-dask", daemon=True).start()
 
-    def start(self, call: Call, done: Callable[[Outcome], None]) -> Any:
+    def start(self, call: Call, data: bytes, references: list[Any], done: Callable[[Outcome], None]) -> Any:
         """Queue a call, and return its key."""
-        packed, references = call.packed
-        data, size_bytes = (packed, len(packed)) if len(packed) <= GRAPH_BYTES else (self._upload(packed), 0)
+        sent, size_bytes = (data, len(data)) if len(data) <= GRAPH_BYTES else (self._upload(data), 0)
         key = f"{call.name}-{next(self._numbers):032x}"
-        self._unsent.append(Unsent(key, call.options.priority, (data, *references), done, size_bytes + CALL_BYTES))
+        self._unsent.append(Unsent(key, call.options.priority, (sent, *references), done, size_bytes + CALL_BYTES))
         self._has_work.set()
         return key
 
@@ -168,7 +170,7 @@ class DaskAdapter(TaskAdapter):
                     futures = self._client.map(run_call, *columns, key=list(keys), priority=priority, pure=False)
                 except Exception as error:
                     for done in dones:
-                        self._done.put((done, Closed(f"Dask did not take the task; connect again: {error}")))
+                        self.callbacks.call(done, Closed(f"Dask did not take the task; connect again: {error}"))
                     continue
                 for future, done in zip(futures, dones, strict=True):
                     self._calls[future.key] = future, done
@@ -176,6 +178,10 @@ class DaskAdapter(TaskAdapter):
 
     async def _fetch(self, batch: list[Any]) -> None:
         """Fetch results in the Dask client's loop, so that a result lost with its worker does not delay later ones."""
+        for future in batch:
+            if future.status == "finished" and future.type is list:
+                self._end(future.key, Kept(self, future))
+        batch = [future for future in batch if future.key in self._calls]
         finished = [future for future in batch if future.status == "finished"]
         others = [future for future in batch if future not in finished] if len(finished) < len(batch) else []
         try:
@@ -185,19 +191,32 @@ class DaskAdapter(TaskAdapter):
         outcomes = list(zip(finished, results, strict=True))
         outcomes += [(future, await self._outcome(future)) for future in others]
         for future, outcome in outcomes:
-            self._end(future.key, outcome)
+            self._end(future.key, outcome[0] if isinstance(outcome, list) else outcome)
 
     def _end(self, key: str, outcome: Outcome) -> None:
         """Deliver the first outcome of a call, and ignore any later one."""
         if (call := self._calls.pop(key, None)) is not None:
             future, done = call
-            future.release()  # otherwise Dask would recompute it when its worker dies
-            self._done.put((done, outcome))
+            if not isinstance(outcome, Kept):
+                future.release()  # otherwise Dask would recompute it when its worker dies
+            self.callbacks.call(done, outcome)
 
-    async def _outcome(self, future: Any) -> Outcome:
+    def fetch(self, reference: Any, timeout: float | None) -> bytes:
+        """Implement `Keeper`."""
+        if self._closed:
+            raise Closed("the client was closed before it had this large result")
+        fetching = asyncio.run_coroutine_threadsafe(self._outcome(reference), self._client.loop.asyncio_loop)
         try:
-            outcome: Outcome = await self._client.gather(future, asynchronous=True)
-            return outcome
+            outcome = fetching.result(timeout)
+        finally:
+            fetching.cancel()
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
+    async def _outcome(self, future: Any) -> bytes | BaseException:
+        try:
+            return kept_outcome(await self._client.gather(future, asynchronous=True))
         except KilledWorker as error:
             return WorkerDied(f"every worker that ran the task died: {error}")
         except FutureCancelledError as error:
@@ -205,29 +224,26 @@ class DaskAdapter(TaskAdapter):
         except Exception as error:
             return Error(f"Dask could not run the task: {type(error).__name__}: {error}")
 
-    def _deliver(self) -> None:
-        """Run the callbacks in a separate thread, because they may be slow and must not block Dask's loop."""
-        while (ended := self._done.get()) is not None:
-            done, outcome = ended
-            done(outcome)
-            del done, outcome, ended
-
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
         self._send()
-        keys = [key for key in started if key is not None]
-        taken = self._client.run_on_scheduler(take_back, keys, self._client.id) if keys else []
-        for key in compress(keys, taken):
+        taken: list[bool] = self._client.run_on_scheduler(take_back, started, self._client.id)
+        for key in compress(started, taken):
             self._end(key, CancelledError())
         if running and not all(taken):
             raise NotSupported("Dask cannot stop a task that was sent to a worker: wait for it, or close the client")
-        answers = iter(taken)
-        return [key is None or next(answers) for key in started]
+        return taken
 
     def scatter(self, value: Any) -> Any:
         return self._client.submit(pickle.loads, self._upload(dump_value(value)), pure=False)
 
     def workers(self) -> int:
         return sum(self._client.nthreads().values())
+
+    def actors(self) -> NoReturn:
+        raise NotSupported(
+            "Dask cannot host zcluster's actors: its own have no process of their own, no promised order of calls and "
+            "no names. Use Ray or a zcluster cluster, or Dask's client with submit(Class, actor=True)"
+        )
 
     def check_caller(self) -> None:
         try:
@@ -241,7 +257,6 @@ class DaskAdapter(TaskAdapter):
     def close(self) -> None:
         self._closed = True
         self._has_work.set()
-        self._done.put(None)
         self._client.close()
         if self._cluster is not None:
             self._cluster.close()

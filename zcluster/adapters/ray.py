@@ -8,6 +8,8 @@ The design follows from how Ray behaves (ray/_private/worker.py, ray/_common/ray
   WorkerCrashedError, which becomes WorkerDied. `rerun=False` sets it to 0, so that the task starts at most once.
 * `ray.cancel` removes a queued task and interrupts a running one, and cannot be limited to the former. With
   `force=True` it kills the worker that runs the task, and no other task is lost.
+* A task has two return values: the outcome, and the place for a large one, which the program fetches only on demand.
+* Ray's callbacks run in a thread that must not call Ray, so they are passed on to a thread of the adapter.
 * A local Ray started here has usage statistics turned off, because Ray would query cloud metadata services for them.
 """
 
@@ -17,15 +19,20 @@ import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
-from typing import Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 import ray
 from ray import exceptions
 
-from zcluster.adapters.calls import run_call
+from zcluster.adapters.calls import kept_outcome, run_call
+from zcluster.adapters.results import CallbackThread, Kept
 from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
-from zcluster.errors import Conflict, Error, NotRunning, NotSupported, OverMemory, WorkerDied
+from zcluster.errors import Closed, Conflict, Error, NotRunning, NotSupported, OverMemory, WorkerDied
 from zcluster.tasks.options import RAY
+
+if TYPE_CHECKING:
+    from zcluster.adapters.ray_actors.backend import RayActors
 
 Done = Callable[[Outcome], None]
 
@@ -34,6 +41,29 @@ GATHER_FROM: Final = 16
 GATHER_MAX: Final = 2_000
 """A bound on the gathered tasks, because each `ray.wait` examines all of them."""
 GATHER_SECONDS: Final = 0.05
+
+
+def run_task(call: bytes, *values: Any) -> tuple[bytes, bytes | None]:
+    """Run on a worker: return (outcome, None), or (b"", outcome) for an outcome that Ray is to keep."""
+    outcome = run_call(call, *values)
+    return (b"", outcome[0]) if isinstance(outcome, list) else (outcome, None)
+
+
+class ObjectStore:
+    """The `Keeper` for all clients of the program's Ray."""
+
+    def fetch(self, reference: Any, timeout: float | None) -> bytes:
+        if not ray.is_initialized():  # `ray.get` would start another one
+            raise Closed("Ray was shut down before the program had this large result")
+        try:
+            return kept_outcome(ray.get(reference, timeout=timeout))
+        except exceptions.GetTimeoutError:
+            raise TimeoutError from None
+        except exceptions.RayError as error:
+            raise translate(error) from error
+
+
+OBJECT_STORE: Final = ObjectStore()
 
 
 class SharedRay:
@@ -121,12 +151,12 @@ class Collector:
             if self._closed:  # the backend fails the future with Closed
                 return
             error = ended.exception()
-            done(ended.result() if error is None else _translate(error))
+            done(ended.result() if error is None else translate(error))
 
         try:
             future = reference.future()
         except Exception as error:
-            done(_translate(error))
+            done(translate(error))
         else:
             self._single.add(reference)
             future.add_done_callback(report)
@@ -169,17 +199,23 @@ class RayAdapter(TaskAdapter):
         _shared.join(self, address)
         self._prepared: dict[tuple[str, bool], Any] = {}
         self._collector = Collector()
+        self.callbacks = CallbackThread()
+        self.keeper = OBJECT_STORE
+        self._actors: RayActors | None = None
+        self._lock = threading.Lock()
 
-    def start(self, call: Call, done: Done) -> Any:
+    def start(self, call: Call, data: bytes, references: list[Any], done: Done) -> Any:
         key = call.name, call.rerun
         prepared = self._prepared.get(key)
         if prepared is None:
-            options = {"name": call.name} | ({} if call.rerun else {"max_retries": 0})
-            prepared = self._prepared[key] = ray.remote(**options)(run_call)  # `.options()` costs at each call
-        packed, references = call.packed
-        reference = prepared.remote(packed, *references)
-        self._collector.add(reference, done)
+            options = {"name": call.name, "num_returns": 2} | ({} if call.rerun else {"max_retries": 0})
+            prepared = self._prepared[key] = ray.remote(**options)(run_task)  # `.options()` costs at each call
+        reference, large = prepared.remote(data, *references)
+        self._collector.add(reference, partial(self._report, done, large))
         return reference
+
+    def _report(self, done: Done, large: Any, outcome: Outcome) -> None:
+        self.callbacks.call(done, Kept(OBJECT_STORE, large) if outcome == b"" else outcome)
 
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
         if not running:
@@ -187,8 +223,7 @@ class RayAdapter(TaskAdapter):
                 "Ray cannot cancel a task without stopping it if it runs: use cancel(running=True), or let it go on"
             )
         for reference in started:
-            if reference is not None:
-                ray.cancel(reference, force=True)
+            ray.cancel(reference, force=True)
         return [True] * len(started)
 
     def scatter(self, value: Any) -> Any:
@@ -197,6 +232,14 @@ class RayAdapter(TaskAdapter):
     def workers(self) -> int:
         return int(ray.cluster_resources().get("CPU", 1))
 
+    def actors(self) -> RayActors:
+        from zcluster.adapters.ray_actors.backend import RayActors
+
+        with self._lock:
+            if self._actors is None:
+                self._actors = RayActors()
+            return self._actors
+
     def check_caller(self) -> None:
         if os.environ.get("RAY_JOB_ID") and ray.get_runtime_context().worker.mode == ray.WORKER_MODE:
             raise NotSupported(
@@ -204,12 +247,15 @@ class RayAdapter(TaskAdapter):
             )
 
     def close(self) -> None:
+        if self._actors is not None:
+            self._actors.close()
         unfinished = self._collector.close()
         if not _shared.leave(self) and ray.is_initialized():
             self.cancel(unfinished, running=True)  # they would take the processors of the clients that remain
 
 
-def _translate(error: BaseException) -> BaseException:
+def translate(error: BaseException) -> BaseException:
+    """Return zcluster's error for one of Ray."""
     if isinstance(error, exceptions.TaskCancelledError):
         return CancelledError(str(error))
     if isinstance(error, exceptions.OutOfMemoryError):

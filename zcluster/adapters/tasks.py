@@ -4,7 +4,7 @@
 
 Arguments and results are pickled here rather than by Dask or Ray. So functions travel as they do in a zcluster cluster,
 and pickling errors are raised before anything is sent. Retries (`retries`, `backoff`) are submitted from here too.
-Rerunning a task whose worker died is left to Dask or Ray.
+Rerunning a task whose worker died is left to Dask or Ray. `results` explains futures as arguments.
 """
 
 from __future__ import annotations
@@ -17,19 +17,23 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator, Sized
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
-from itertools import islice
-from typing import Any, ClassVar, Final, TypeVar
+from itertools import compress, islice
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from zcluster.adapters.calls import Packed, Scattered, pack, unpack
+from zcluster.adapters.results import CallbackThread, Inputs, Keeper, Kept, ResultFuture, with_inputs
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
 from zcluster.tasks.client.backend import MapRequest, TaskFuture
 from zcluster.tasks.protocol import NO_RERUN, Options
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.program import Program
 
+if TYPE_CHECKING:
+    from zcluster.actors.backend import ActorBackend
+
 T = TypeVar("T")
-Outcome = bytes | BaseException
+Outcome = bytes | Kept | BaseException
 
 CHUNKS_IN_FLIGHT: Final = 16
 """The chunks of a `map` that are in flight per worker."""
@@ -44,15 +48,19 @@ class TaskAdapter(ABC):
         name: the name in `TaskOption.backends` and in messages.
         always_reruns: if not empty, why `rerun=False` is not supported and what to do instead.
         address: for other processes; empty if they cannot connect.
+        callbacks: the thread in which futures get their results, and dependants are submitted.
+        keeper: holds the large results.
     """
 
     name: ClassVar[str]
     always_reruns: ClassVar[str] = ""
     address: str
+    callbacks: CallbackThread
+    keeper: Keeper
 
     @abstractmethod
-    def start(self, call: Call, done: Callable[[Outcome], None]) -> Any:
-        """Submit a call, and return a handle for `cancel`. `done` is called once, in any thread."""
+    def start(self, call: Call, data: bytes, references: list[Any], done: Callable[[Outcome], None]) -> Any:
+        """Submit `run_call(data, *references)`, and return a handle for `cancel`. `callbacks` calls `done` once."""
 
     @abstractmethod
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
@@ -63,6 +71,10 @@ class TaskAdapter(ABC):
 
     @abstractmethod
     def workers(self) -> int: ...
+
+    @abstractmethod
+    def actors(self) -> ActorBackend:
+        """Return the backend for actors. Raises: NotSupported."""
 
     @abstractmethod
     def check_caller(self) -> None:
@@ -84,52 +96,79 @@ class Call:
         self.name = name
 
 
-class AdapterFuture(TaskFuture[T]):
-    """The future of a call on Dask or Ray. It submits the retries of its call."""
+class AdapterFuture(ResultFuture[T]):
+    """The future of a call on Dask or Ray. It waits for the inputs of its call, and submits its retries.
+
+    Attributes:
+        call: None once the call has ended or must not start.
+        started: the adapter's handle. None while the call waits in the program.
+    """
 
     def __init__(self, backend: AdapterBackend, call: Call) -> None:
         super().__init__()
         self._backend = backend
-        self._call = call
         self._runs_left = call.options.retries
         self._pause = call.options.backoff_ns / 1e9
+        self._may_be_input = call.packed.pickled.keep_large
+        self._inputs: Inputs | None = None
+        self.call: Call | None = call
         self.started: Any = None
 
-    def start(self) -> None:
-        if self.done():
-            return
+    def start_after(self, futures: list[Any]) -> None:
+        """Start the call once these futures have results."""
         try:
-            self.started = self._backend.adapter.start(self._call, self._ended)
+            self._inputs = Inputs(futures, self._backend.adapter.callbacks, self.start)
+        except Unpicklable as error:
+            self.fail(error)
+
+    def start(self, input_failure: BaseException | None = None) -> None:
+        if input_failure is not None:
+            self.fail(input_failure)
+        if (call := self.call) is None:
+            return
+        adapter = self._backend.adapter
+        try:
+            data, references = with_inputs(call.packed, adapter.keeper)
+            with self._backend.starting:
+                if self.call is not None:
+                    self.started = adapter.start(call, data, references, self._ended)
         except BaseException as error:
-            self._settle(error)
+            self.fail(error)
 
     def _ended(self, outcome: Outcome) -> None:
-        result: Any
+        if isinstance(outcome, Kept):
+            with self._backend.starting:
+                self._backend.kept.add(self)
+            self.succeed(None, outcome)
+            return
         result, error = (None, outcome) if isinstance(outcome, BaseException) else unpack(outcome)
-        if error is not None and self._runs_left > 0 and not isinstance(error, CancelledError | Closed | Unpicklable):
+        if error is None:
+            self.succeed(result, outcome if self._may_be_input and isinstance(outcome, bytes) else None)
+        elif self._runs_left > 0 and not isinstance(error, CancelledError | Closed | Unpicklable):
+            with self._backend.starting:
+                self.started = None
             self._runs_left -= 1
             pause, self._pause = self._pause, 2 * self._pause
             timer = threading.Timer(pause, self.start)
             timer.daemon = True
             timer.start()
-        elif error is None:
-            self._backend.forget(self)
-            if self._begin_settling():
-                self.set_result(result)
         else:
-            self._settle(error)
+            self.fail(error)
 
-    def _settle(self, error: BaseException) -> None:
+    def succeed(self, result: Any, outcome: bytes | Kept | None) -> None:
+        self._release_call()
+        super().succeed(result, outcome)
         self._backend.forget(self)
-        if isinstance(error, CancelledError):
-            super().cancel()
-        if self._begin_settling():
-            self.set_exception(error)
 
-    def _begin_settling(self) -> bool:
-        """Return whether the future still needs a result. Notify the waiters of a cancelled one, once."""
-        with self._condition:
-            return self._state in ("PENDING", "CANCELLED") and self.set_running_or_notify_cancel()
+    def fail(self, error: BaseException) -> None:
+        self._release_call()
+        super().fail(error)
+        self._backend.forget(self)
+
+    def _release_call(self) -> None:
+        self.call = self.started = None
+        if self._inputs is not None:
+            self._inputs.abandon()
 
     def cancel(self, running: bool = False) -> bool:
         if not self.done():
@@ -147,12 +186,18 @@ class AdapterBackend:
 
     Args:
         owner: for a sibling, the backend that closes the adapter.
+
+    Attributes:
+        starting: held while a call starts or is cancelled, and while `kept` is used.
+        kept: the futures whose results the adapter keeps.
     """
 
     def __init__(self, adapter: TaskAdapter, owner: AdapterBackend | None = None) -> None:
         self.adapter = adapter
         self.name = adapter.name
         self._owner: AdapterBackend = owner or self
+        self.starting: threading.RLock = threading.RLock() if owner is None else owner.starting
+        self.kept: WeakSet[AdapterFuture[Any]] = WeakSet() if owner is None else owner.kept
         self._siblings: WeakSet[AdapterBackend] = WeakSet()
         self._unfinished: dict[AdapterFuture[Any], None] = {}
         self._all_finished = threading.Condition()
@@ -179,35 +224,57 @@ class AdapterBackend:
         self._owner._siblings.add(sibling)
         return sibling
 
+    def actors(self) -> ActorBackend:
+        """Return the backend for actors on the same system. Raises: NotSupported, Closed."""
+        self._check_open()
+        return self.adapter.actors()
+
+    def _check_open(self) -> None:
+        if self._closed or self._owner._closed:
+            raise Closed("this client is closed; make a new one with zcluster.connect()")
+
     def warm_up(self) -> None:
         """Do nothing, because Dask and Ray manage their own workers."""
 
     def submit(
         self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int
     ) -> AdapterFuture[T]:
-        return self._start(function, args, kwargs, options, rerun=not flags & NO_RERUN)
+        return self._submit(function, args, kwargs, options, flags, keep_large=True)
 
-    def submit_chunk(self, request: MapRequest, items: list[Any]) -> AdapterFuture[Any]:
-        """Submit one task that makes a call for each tuple of arguments in `items`."""
-        return self._start(request.function, items, None, request.options, rerun=True)
-
-    def _start(
-        self, function: Any, arguments: Any, keywords: dict[str, Any] | None, options: Options, rerun: bool
-    ) -> AdapterFuture[Any]:
-        if self._closed or self._owner._closed:
-            raise Closed("this client is closed; make a new one with zcluster.connect()")
+    def _submit(
+        self,
+        function: Callable[..., T],
+        args: Any,
+        kwargs: dict[str, Any],
+        options: Options,
+        flags: int,
+        keep_large: bool,
+    ) -> AdapterFuture[T]:
+        rerun = not flags & NO_RERUN
         if not rerun and self.adapter.always_reruns:
             raise NotSupported(f"{self.name} does not support rerun=False: {self.adapter.always_reruns}")
-        packed = pack(self.name, function, arguments, keywords)
+        return self._start(function, pack(self.name, function, args, kwargs, keep_large), options, rerun)
+
+    def submit_chunks(self, request: MapRequest, items: list[Any]) -> list[Chunk]:
+        """Submit one task that makes a call for each tuple of arguments in `items`, or one each if any has a future."""
+        packed = pack(self.name, request.function, items, None)
+        if packed.futures and len(items) > 1:
+            return [chunk for item in items for chunk in self.submit_chunks(request, [item])]
+        return [Chunk(items, self._start(request.function, packed, request.options, rerun=True))]
+
+    def _start(self, function: Any, packed: Packed, options: Options, rerun: bool) -> AdapterFuture[Any]:
+        self._check_open()
         name = options.name or getattr(function, "__name__", type(function).__name__)
         future: AdapterFuture[Any] = AdapterFuture(self, Call(packed, options, rerun, name))
         self._unfinished[future] = None
-        future.start()
+        if packed.futures:
+            future.start_after(packed.futures)
+        else:
+            future.start()
         return future
 
     def forget(self, future: AdapterFuture[Any]) -> None:
         """Stop tracking a call that has ended."""
-        future.started = None
         self._unfinished.pop(future, None)
         if not self._unfinished:
             with self._all_finished:
@@ -224,7 +291,7 @@ class AdapterBackend:
     async def run(
         self, function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, flags: int
     ) -> T:
-        return await _wait_for(self.submit(function, args, kwargs, options, flags))
+        return await _wait_for(self._submit(function, args, kwargs, options, flags, keep_large=False))
 
     async def map_async(self, request: MapRequest) -> AsyncGenerator[Any, None]:
         results = self.map(request).results()
@@ -237,10 +304,16 @@ class AdapterBackend:
 
     def cancel_calls(self, futures: list[AdapterFuture[Any]], running: bool) -> None:
         """Cancel the given calls as far as the adapter can. Raises: NotSupported."""
-        cancelled = self.adapter.cancel([future.started for future in futures], running)
-        for future, is_cancelled in zip(futures, cancelled, strict=True):
-            if is_cancelled:
-                future._settle(CancelledError())
+        with self.starting:
+            handles = {future: future.started for future in futures}
+            started = {future: handle for future, handle in handles.items() if handle is not None}
+            cancelled = [future for future in futures if future not in started]
+            if started:
+                cancelled += compress(started, self.adapter.cancel(list(started.values()), running))
+            for future in cancelled:
+                future.call = None
+        for future in cancelled:
+            future.fail(CancelledError())
 
     def cancel(self, running: bool) -> None:
         self.cancel_calls(list(self._unfinished), running)
@@ -254,11 +327,23 @@ class AdapterBackend:
             return
         self._closed = True
         if self._owner is self:
+            with self.starting:
+                kept = list(self.kept)
+            for future in kept:
+                future.leave_keeper()
             self.adapter.close()
+            self.adapter.callbacks.close()
         error = Closed("the client was closed before the task had ended")
         for backend in (self, *self._siblings):
             for future in list(backend._unfinished):
-                future._settle(error)
+                future.fail(error)
+
+
+class Chunk(NamedTuple):
+    """One task of a map, with the arguments of its calls."""
+
+    items: list[Any]
+    future: AdapterFuture[Any]
 
 
 class AdapterMap:
@@ -277,7 +362,7 @@ class AdapterMap:
         self._in_flight_max = CHUNKS_IN_FLIGHT * workers if buffersize is None else max(1, buffersize // size)
         self._size = size if buffersize is None else min(size, buffersize)
         self._items: Iterator[tuple[Any, ...]] = zip(*iterables, strict=False)
-        self._chunks: deque[tuple[list[Any], AdapterFuture[Any]]] = deque()
+        self._chunks: deque[Chunk] = deque()
         self.items_done = 0
         self._submit_chunks(None if request.every and buffersize is None else self._in_flight_max)
 
@@ -287,7 +372,7 @@ class AdapterMap:
             items = list(islice(self._items, self._size))
             if not items:
                 return
-            self._chunks.append((items, self._backend.submit_chunk(self._request, items)))
+            self._chunks += self._backend.submit_chunks(self._request, items)
 
     def results(self) -> Iterator[Any]:
         try:
@@ -312,7 +397,7 @@ class AdapterMap:
                 yield None, error
                 return
             for item in items:  # one at a time, because a worker's death may be blamed on all tasks that it held
-                yield from self._outcomes([item], self._backend.submit_chunk(self._request, [item]))
+                yield from self._outcomes(*self._backend.submit_chunks(self._request, [item])[0])
             return
         for index, result in enumerate(results):
             yield result, payload.load_exception(failures[index]) if index in failures else None

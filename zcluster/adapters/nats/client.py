@@ -14,6 +14,7 @@ from zcluster.tasks.options import TaskOptions
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
+    from zcluster.actors.backend import ActorBackend
     from zcluster.client.kv.aio import AsyncKV
     from zcluster.client.kv.blocking import KV
     from zcluster.streams.backend import StreamBackend
@@ -90,6 +91,11 @@ class NatsClient(AdapterClient):
         return self._streams.backend(blocking=True)
 
     @property
+    def actor_backend(self) -> ActorBackend:
+        self._check_open()
+        return self._base.actor_backend
+
+    @property
     def _store(self) -> Client:
         """The client that jobs get, which needs no connection to Dask or Ray."""
         store = getattr(self._base, "_store", None)
@@ -133,6 +139,10 @@ class AsyncNatsClient(AsyncClient):
     @property
     def stream_backend(self) -> StreamBackend:
         return self._streams.backend(blocking=False)
+
+    @property
+    def actor_backend(self) -> ActorBackend:
+        return self._base.actor_backend
 
     def options(self, **options: Unpack[TaskOptions]) -> AsyncClient:
         return AsyncNatsClient(self._base.options(**options), self._streams)

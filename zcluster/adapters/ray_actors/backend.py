@@ -1,0 +1,134 @@
+"""The `ActorBackend` for Ray."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+from weakref import WeakSet
+
+import ray
+
+from zcluster.actors.backend import ActorInfo, ActorRef
+from zcluster.actors.lifetime import check_class
+from zcluster.adapters.calls import pack
+from zcluster.adapters.ray import OBJECT_STORE
+from zcluster.adapters.ray_actors.channel import Channel, RayActor
+from zcluster.adapters.ray_actors.host import (
+    NAMED,
+    NAMESPACE,
+    UNNAMED,
+    Host,
+    Identity,
+    Status,
+    find_host,
+    read_status,
+)
+from zcluster.adapters.results import with_inputs
+from zcluster.errors import Conflict, Timeout, WrongType
+from zcluster.tasks.options import RAY
+from zcluster.tasks.protocol import Options
+
+CALLS_MAX: Final = 1_000_000
+"""Ray's limit on the unanswered calls in an actor. It must never delay a question about them."""
+ANSWER_S: Final = 30.0
+"""The time for an actor to answer a question, which includes the start of its process."""
+POLL_S: Final = 0.05
+
+
+class RayActors:
+    """The actors of the program's Ray. Those without a name end with the client that has created them."""
+
+    def __init__(self) -> None:
+        self._host_class = ray.remote(num_cpus=0, max_concurrency=CALLS_MAX)(Host)
+        self._owned: WeakSet[Channel] = WeakSet()
+        self._shared: set[Channel] = set()
+
+    def create(
+        self, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, methods: Sequence[str]
+    ) -> ActorRef:
+        check_class(cls, options.name)
+        is_async = any(inspect.iscoroutinefunction(getattr(cls, method)) for method in methods)
+        class_name = f"{cls.__module__}:{cls.__qualname__}"
+        identity = Identity(os.urandom(6).hex(), options.name, class_name, tuple(methods), is_async)
+        construction, references = with_inputs(pack(RAY, cls, args, kwargs), OBJECT_STORE)
+        settings = {"name": identity.name_in_ray, "namespace": NAMESPACE, "max_restarts": options.get("restarts") or 0}
+        if not identity.name:
+            host = self._host_class.options(**settings).remote(identity, construction, *references)
+            actor = RayActor(identity, options.retries, host)
+            actor.channel.on_share = self._shared.add
+            self._owned.add(actor.channel)
+            return actor
+        host_class = self._host_class.options(**settings, lifetime="detached", get_if_exists=True)
+        deadline = time.monotonic() + ANSWER_S
+        while time.monotonic() < deadline:
+            host = host_class.remote(identity, construction, *references)
+            status = _status_of_living(host, unless=identity)
+            if status is not None and status.identity.class_name != class_name:
+                raise Conflict(
+                    f"{status.identity.label} is a {status.identity.class_name}, not a {class_name}; choose another "
+                    "name, or end that actor first"
+                )
+            if status is not None:
+                return RayActor(status.identity, options.retries, host)
+            time.sleep(POLL_S)  # Ray gives out a dead actor until it has noticed the death
+        raise Timeout(f"Ray could not start {identity.label} within {ANSWER_S:.0f} s; see its logs")
+
+    def find(self, name: str, options: Options) -> ActorRef | None:
+        host = find_host(NAMED + name)
+        status = _status_of_living(host)
+        return None if status is None else RayActor(status.identity, options.retries, host)
+
+    def describe(self) -> list[ActorInfo]:
+        names = [each["name"] for each in ray.util.list_named_actors(True) if each["namespace"] == NAMESPACE]
+        statuses = [_status_of_living(find_host(name)) for name in names if name.startswith((NAMED, UNNAMED))]
+        return [ActorInfo(*each.identity[:3], each.state, each.pid, each.restarted) for each in statuses if each]
+
+    def end(self, actor: ActorRef) -> bool:
+        if not isinstance(actor, RayActor):
+            raise WrongType("this actor is not on Ray; end it through the client that has created it")
+        channel = actor.channel
+        host = channel.host or find_host(channel.identity.name_in_ray)
+        was_alive = True
+        with suppress(Timeout):  # it hangs
+            status = _status_of_living(host)
+            was_alive = status is not None and status.identity.id == actor.id
+        channel.mark_dead("was ended")
+        self._shared.discard(channel)
+        if was_alive:
+            ray.kill(host, no_restart=True)
+            with suppress(ray.exceptions.ActorDiedError):  # `read_status` would make Ray print a warning
+                while True:
+                    with suppress(ray.exceptions.ActorUnavailableError):
+                        ray.get(host.status.remote())
+                    time.sleep(POLL_S)
+        return was_alive
+
+    def close(self) -> None:
+        """End the actors without a name that this client has created."""
+        for channel in list(self._owned):
+            channel.mark_dead("was ended, because the client that created it was closed")
+            if ray.is_initialized():
+                ray.kill(channel.host, no_restart=True)
+        self._owned.clear()
+        self._shared.clear()
+
+
+def _status_of_living(host: Any, unless: Identity | None = None) -> Status | None:
+    """Return the status of a living actor. End one whose constructor has failed, `unless` it is the given one.
+
+    Raises: Timeout.
+    """
+    try:
+        status = read_status(host, ANSWER_S)
+    except TimeoutError:
+        raise Timeout(
+            f"an actor on Ray did not answer within {ANSWER_S:.0f} s; it is still starting, or it hangs. Try again"
+        ) from None
+    if status is not None and status.state == "dead" and status.identity != unless:
+        ray.kill(host, no_restart=True)
+        return None
+    return status

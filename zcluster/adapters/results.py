@@ -1,0 +1,163 @@
+"""The results of calls on Dask and Ray, and their use as the inputs of other calls.
+
+    small result:  worker --> program --> inside the dependant's pickle --> worker
+    large result:  worker --> `Kept` by Dask or Ray --> their own dependency of the dependant --> worker
+                                   '--> program, only in `result()`
+
+A dependant waits in the program until its inputs are done. Dask and Ray cannot decide that moment, because they see
+neither a task's exception nor its retries, nor the futures of other clients.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import CancelledError
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
+
+from zcluster.adapters.calls import Packed, dump_failure, dump_result, unpack
+from zcluster.errors import Closed
+from zcluster.tasks.client.backend import TaskFuture
+from zcluster.tasks.shipping.payload import ATOMS
+from zcluster.tasks.shipping.pickling.futures import when_done
+
+T = TypeVar("T")
+
+FETCH_AT_CLOSE_S: Final = 60
+
+
+class Keeper(Protocol):
+    """A system that keeps large results."""
+
+    def fetch(self, reference: Any, timeout: float | None) -> bytes:
+        """Return a kept outcome. Raises: TimeoutError, WorkerDied, Closed."""
+
+
+class Kept(NamedTuple):
+    """A large result that Dask or Ray keeps for as long as its `reference` exists."""
+
+    keeper: Keeper
+    reference: Any
+
+
+class CallbackThread:
+    """Runs callbacks in order, in a thread where they may block and may call Dask or Ray."""
+
+    def __init__(self) -> None:
+        self._queue: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        threading.Thread(target=self._run, name="zcluster-callbacks", daemon=True).start()
+
+    def call(self, callback: Callable[..., object], *arguments: Any) -> None:
+        self._queue.put(partial(callback, *arguments))
+
+    def close(self) -> None:
+        self._queue.put(None)
+
+    def _run(self) -> None:
+        while (callback := self._queue.get()) is not None:
+            callback()
+            del callback  # it may hold the last reference to a result
+
+
+class ResultFuture(TaskFuture[T]):
+    """A future that can give its result to other calls as the task returned it, and fetches a large one on demand."""
+
+    _encoded: bytes | Kept | None = None
+    _is_unread = False  # the result is large, and `result` has not unpickled it yet
+    _is_input = False
+
+    def succeed(self, result: Any, outcome: bytes | Kept | None) -> None:
+        """Set the result, which is ignored if the outcome is kept. Do nothing if the future is done."""
+        if self._begin_settling():
+            self._is_unread = isinstance(outcome, Kept)
+            if self._is_unread or type(result) not in ATOMS:  # the program cannot change an atom
+                self._encoded = outcome
+            self.set_result(result)
+
+    def fail(self, error: BaseException) -> None:
+        """Set the exception, or cancel the future for a CancelledError. Do nothing if the future is done."""
+        if isinstance(error, CancelledError):
+            super().cancel()
+        if self._begin_settling():
+            self.set_exception(error)
+
+    def _begin_settling(self) -> bool:
+        """Return whether the future still needs a result. Notify the waiters of a cancelled one, once."""
+        with self._condition:
+            return self._state in ("PENDING", "CANCELLED") and self.set_running_or_notify_cancel()
+
+    def result(self, timeout: float | None = None) -> T:
+        super().result(timeout)
+        if self._is_unread:
+            result, error = unpack(self._fetch(timeout))
+            if error is not None:
+                raise error
+            with self._condition:
+                if self._is_unread:  # all threads get the same object
+                    self._result, self._is_unread = result, False
+        return cast(T, self._result)
+
+    def _fetch(self, timeout: float | None) -> bytes:
+        encoded = self._encoded
+        if encoded is None:
+            raise Closed(
+                "this large result was an input of another task, and was freed when its client closed; "
+                "call result() before you close the client"
+            )
+        return encoded.keeper.fetch(encoded.reference, timeout) if isinstance(encoded, Kept) else encoded
+
+    def as_input(self, keeper: Keeper | None) -> bytes | Kept:
+        """Return the result for a call on the system of `keeper`. Raises: whatever `result` raises."""
+        self._is_input = True
+        encoded = self._encoded
+        if isinstance(encoded, Kept):
+            return encoded if encoded.keeper is keeper else self._fetch(None)
+        return dump_result(self.result()) if encoded is None else encoded
+
+    def leave_keeper(self) -> None:
+        """Prepare for the end of the client: fetch a kept result, unless it was read or was only an intermediate."""
+        try:
+            self._encoded = self._fetch(FETCH_AT_CLOSE_S) if self._is_unread and not self._is_input else None
+        except Exception as error:
+            self._encoded = dump_failure(Closed(f"the client closed before it had this large result: {error!r}"))
+
+
+class Inputs:
+    """Waits for the futures among the arguments of a call.
+
+    Args:
+        ready: called once in `thread`: with None when all have results, or with the first failure.
+    """
+
+    def __init__(
+        self, futures: Sequence[Any], thread: CallbackThread, ready: Callable[[BaseException | None], None]
+    ) -> None:
+        self._missing = len(futures)
+        self._ready: Callable[[BaseException | None], None] | None = ready
+        for future in futures:
+            when_done(future, partial(thread.call, self._count))  # through the queue, so a long chain cannot recurse
+
+    def abandon(self) -> None:
+        """Stop waiting. The inputs keep their callbacks, which must not keep the dependant alive."""
+        self._ready = None
+
+    def _count(self, future: Any) -> None:
+        error = CancelledError("an input of the task was cancelled") if future.cancelled() else future.exception()
+        self._missing -= 1
+        if (ready := self._ready) is not None and (error is not None or not self._missing):
+            self._ready = None
+            ready(error)
+
+
+def with_inputs(packed: Packed, keeper: Keeper | None) -> tuple[bytes, list[Any]]:
+    """Return the arguments of `calls.run_call` for a call whose inputs have results. Raises: Unpicklable, Closed."""
+    if not packed.futures:
+        return packed.join([]), packed.scattered
+    results = [
+        future.as_input(keeper) if isinstance(future, ResultFuture) else dump_result(future.result())
+        for future in packed.futures
+    ]
+    call = packed.join([None if isinstance(result, Kept) else result for result in results])
+    return call, [*packed.scattered, *(result.reference for result in results if isinstance(result, Kept))]
