@@ -295,7 +295,8 @@ class Cluster(Access):
         New nodes vote once they have caught up. The nodes and workers with the highest numbers are removed. A removed
         worker gets 30 s to finish its running task, which is then rerun elsewhere, or unlimited time for a task that
         must not run twice. The change continues if any process is killed meanwhile, including the caller; a second
-        call with the same counts waits for the same change.
+        call with the same counts waits for the same change. An actor on a removed worker ends, or is constructed again
+        elsewhere if it has the option `restarts`.
 
         Args:
             nodes: 1 to 9; None keeps the nodes.

@@ -52,7 +52,7 @@ def actors(ctx: click.Context, app: App, ended: bool) -> None:
 
 
 def _label(actor: Map) -> str:
-    return str(actor["name"] or actor["id"])
+    return f"{actor['name'] or actor['id']} {'ended' if actor['state'] in ('ending', 'dead') else 'lost its process'}"
 
 
 def _row(actor: Map) -> list[str]:

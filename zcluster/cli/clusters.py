@@ -331,6 +331,7 @@ def scale(app: App, nodes: int | None, workers: int | None, timeout: float | Non
     from zcluster.admin.directory import scale_arguments
     from zcluster.status import text
 
+    _confirm_evictions(app, cluster, nodes, workers)
     nodes_before, workers_before, began = len(cluster.nodes), cluster.spec.settings.workers, time.monotonic()
     changes = [] if nodes is None else [f"{nodes_before} → {plural(nodes, 'node')}"]
     changes += [] if workers is None else [f"{workers_before} → {plural(workers, 'worker')} per node"]
@@ -363,6 +364,25 @@ def scale(app: App, nodes: int | None, workers: int | None, timeout: float | Non
         each = "" if workers is None else f" with {plural(workers, 'worker')} per node"
         app.say(f"Already at {plural(len(done['nodes']), 'node')}{each}: {names}")
     app.emit({"cluster": cluster.name, **done, "seconds": round(seconds, 3)})
+
+
+def _confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: int | None) -> None:
+    """Name the actors whose workers are about to be removed, and ask on a terminal. Raises: click.Abort."""
+    from zcluster import overview
+    from zcluster.config import make_settings
+    from zcluster.escaping import escape
+
+    settings = cluster.spec.settings
+    kept = make_settings(
+        nodes=settings.nodes if nodes is None else nodes, workers=settings.workers if workers is None else workers
+    )
+    staying = {None, *(f"n{node + 1}.w{index + 1}" for node in range(kept.nodes) for index in range(kept.workers))}
+    evicted = [actor for actor in overview.actors(cluster.directory) if actor["worker"] not in staying]
+    for actor in evicted:
+        fate = "is constructed again on another worker" if actor["restarts_max"] else "ends, since it has no restarts"
+        app.say(escape(f"the actor {actor['name'] or actor['id']} on {actor['worker']} {fate}"))
+    if evicted:
+        app.confirm(f"Lose the state of {plural(len(evicted), 'actor')}?")
 
 
 @verb("restart")

@@ -47,14 +47,20 @@ def test_list(run: Run, cluster: FakeCluster, ended: list[str]) -> None:
     _, model, unnamed, _, note = run("actors").stdout.splitlines()
     assert model.split()[:-1] == ["model", "a1", "serve:Model", "running", "n2.w1", str(os.getpid()), "0/3", "2h"]
     assert unnamed.split() == ["-", "b2", "serve:Model", "restarting", "-", "-", "1/2", "2h", "-"]
-    assert note == "b2: it crashed \\x1b[2J"
-    assert run("actors", "--ended").stdout.endswith("old\\x1b[2J: it was ended\n")
+    assert note == "b2 lost its process: it crashed \\x1b[2J"
+    assert run("actors", "--ended").stdout.endswith("old\\x1b[2J ended: it was ended\n")
     printed = json.loads(run("actors", "--ended", "--json").stdout)
     first, _, dead = printed["actors"]
     assert (first["node"], first["rss_bytes"] > 0, dead["pid"], dead["rss_bytes"]) == ("n2", True, None, None)
     assert_documented("actors", {"actors": printed["actors"]})
     status = cluster.found | {"actors": overview.actors(cluster.directory)}
     assert "Actors: 1 restarting · 1 running" in footer(status, "zcluster")
+
+
+def test_scale_names_the_actors_that_it_evicts(run: Run, ended: list[str]) -> None:
+    assert "actor" not in run("scale", "2").stderr
+    for arguments in (["1"], ["--workers", "0"]):
+        assert run("scale", *arguments).stderr.startswith("the actor model on n2.w1 is constructed again")
 
 
 def test_end(run: Run, ended: list[str]) -> None:
