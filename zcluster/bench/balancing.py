@@ -19,6 +19,7 @@ from zcluster.bench.workload import run_settings
 from zcluster.config import BALANCERS, Settings
 
 SEED: Final = 1
+START_S: Final = 120.0
 MIX_TEXT: Final = "80% 0.2 ms, 15% 5 ms, 5% 50 ms"
 ROUNDS: Final = 100
 """The sequence repeats after this many shuffled rounds of MIX."""
@@ -60,6 +61,8 @@ def with_built_in(policies: Iterable[str]) -> list[str]:
 def run_trial(settings: Settings, load: Load, on_progress: OnProgress | None = None) -> Trial:
     """Measure the policy of these settings. Raises: what starting a cluster raises; failed tasks are counted."""
     with start_private(settings) as cluster, cluster.connect() as client:
+        for future in [client.submit(task) for task in (long, medium, short) for _ in range(settings.workers)]:
+            future.result(START_S)  # the start of the runners must not count, however short the warm-up is
         following, submit = cycle(task_sequence()).__next__, client.aio.submit
         conditions = run_settings(client, load, task="mixed", mix=MIX_TEXT, seed=SEED)
         result = run_load("tasks", load, lambda: submit(following()), conditions, on_progress)
