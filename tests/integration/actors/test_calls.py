@@ -77,6 +77,7 @@ def test_each_thread_sees_its_calls_in_order(a) -> None:
 
 
 def test_call_that_waits_for_an_argument_holds_back_later_calls(a) -> None:
+    a.echo("connected").result(LIMIT_S)
     given, failing, cancelled = Future(), Future(), Future()
     changed_later = [given]
     calls = [a.note(failing), a.note(cancelled), a.note(changed_later), a.note("last")]
