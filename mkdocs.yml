@@ -37,6 +37,8 @@ nav: # in the order of docs/README.md
       - Python API: # written by bin/docs
           - reference/clusters-and-clients.md
           - reference/store.md
+          - reference/actors.md
+          - reference/map-reduce.md
           - reference/jobs.md
           - reference/streams.md
           - reference/coordination.md
