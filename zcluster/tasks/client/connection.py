@@ -108,6 +108,7 @@ class Link:
         self._flush_at: Nanoseconds = NEVER
         self._flush_count = GATHER  # this many gathered tasks are sent without waiting for `_flush_at`
         self._burst_until: Nanoseconds = 0
+        self._released_at: Nanoseconds = 0  # when a dependant was last submitted without waiting
         self._disconnected_at = time.monotonic_ns()
         self._give_up_at: Nanoseconds = NEVER  # set while waiting for the first router
         self._hello_again_at: Nanoseconds = NEVER  # set while waiting for the reply to HELLO
@@ -257,8 +258,13 @@ class Link:
             if later:
                 self.waiting.make_due(dependant)
                 self.channel.kick()
-            else:
-                self._release(dependant, gather=False)
+                return
+            # While a loop builds a graph, the workers keep up with it, so `put` alone would send each task singly.
+            before, self._released_at = self._released_at, time.monotonic_ns()
+            if self.calls and self._flush_at == NEVER and self._released_at < before + GATHER_NS:
+                self._flush_at, self._flush_count = self._released_at + BURST_NS, TASKS_PER_FRAME
+                self.channel.kick()
+            self._release(dependant, gather=False)
 
     def release_due(self) -> None:
         """Release the calls that are due, and those that become due by that. Needs the lock; the caller flushes."""
