@@ -57,6 +57,8 @@ LENT_PER_WORKER: Final = 2
 SPARE_BYTES_MIN: Final = 1 << 20
 SPARE_BYTES_MAX: Final = 256 << 20
 """Files of at least the minimum size are kept for reuse, up to the maximum in total."""
+CROWDED_FILES: Final = 256
+"""A directory with this many files gets no spares, because finding one would take longer than it saves."""
 ALIGNMENT: Final = 64
 """Arrays use the parts of a file in place, so the parts must be aligned."""
 MAPPINGS_MAX: Final = 16_384
@@ -139,9 +141,13 @@ def map_path(path: str, sizes: Sequence[int], on_unmap: Callable[[], object] | N
 #
 # The kernel grants a write lease only if no other process has the file open or mapped. A spare is renamed before that
 # check, so a process that opens it by its old name at the same moment checks afterwards that the name still exists.
-def _spares(directory: str) -> list[tuple[int, str]]:
-    """Return (size, name) for each spare file. Raises: OSError."""
-    return [(int(name[1:].partition(".")[0]), name) for name in os.listdir(directory) if name[0] == "s"]
+def _spares(directory: str) -> list[tuple[int, str]] | None:
+    """Return (size, name) for each spare file; None if the directory is crowded. Raises: OSError."""
+    with os.scandir(directory) as entries:
+        names = [entry.name for entry in itertools.islice(entries, CROWDED_FILES)]
+    if len(names) == CROWDED_FILES:
+        return None
+    return [(int(name[1:].partition(".")[0]), name) for name in names if name[0] == "s"]
 
 
 def _release(path: str, may_keep: bool) -> None:
@@ -149,8 +155,8 @@ def _release(path: str, may_keep: bool) -> None:
     directory, _, name = path.rpartition("/")
     with suppress(OSError):  # it was removed together with all the cluster's files
         size = os.stat(path).st_size
-        is_useful = may_keep and size >= SPARE_BYTES_MIN
-        if is_useful and size + sum(other for other, _ in _spares(directory)) <= SPARE_BYTES_MAX:
+        spares = _spares(directory) if may_keep and size >= SPARE_BYTES_MIN else None
+        if spares is not None and size + sum(other for other, _ in spares) <= SPARE_BYTES_MAX:
             os.rename(path, f"{directory}/s{size}.{name}")
         else:
             os.unlink(path)
@@ -158,7 +164,7 @@ def _release(path: str, may_keep: bool) -> None:
 
 def _reuse_spare(directory: str, path: str, size: int) -> int:
     """Rename a spare of about this size to `path`. Return its descriptor, or -1. Raises: OSError."""
-    for spare, name in _spares(directory):
+    for spare, name in _spares(directory) or ():
         if size <= spare <= 2 * size:
             file = -1
             try:

@@ -6,8 +6,8 @@ import asyncio
 import gc
 import operator
 import os
-import pickle
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -94,7 +94,7 @@ def test_the_same_future_twice_is_one_object(pool: TaskPool) -> None:
     assert pool.submit(operator.is_, future, future).result(TIMEOUT_S)
 
 
-def test_a_future_outside_the_arguments_is_refused_with_a_remedy(pool: TaskPool, single: Processes) -> None:
+def test_a_future_outside_the_arguments_is_refused_with_a_remedy(pool: TaskPool) -> None:
     for future in (pool.submit(int), Future[int]()):
         for function in (partial(abs, future), lambda future=future: future.result()):
             with pytest.raises(Unpicklable, match="Pass it as an argument"):
@@ -318,11 +318,16 @@ def test_a_result_of_another_client_outlives_that_client(pool: TaskPool, single:
 
 
 def test_an_input_survives_the_removal_of_all_files(pool: TaskPool, single: Processes) -> None:
+    gc.collect()
+    until(lambda: not results_in_files(single))
     large = pool.submit(block)
     large.result(TIMEOUT_S).data[:3] = b"own"
-    for path in results_in_files(single):
-        path.unlink()
+    (path,) = results_in_files(single)
+    path.unlink()
     assert pool.submit(change, large).result(TIMEOUT_S)[0] == b"xxx"
+    shutil.rmtree(path.parent)
+    assert pool.submit(change, large).result(TIMEOUT_S)[0] == b"xxx"
+    path.parent.mkdir(0o700)
 
 
 @pytest.mark.parametrize("lacking", ["directory", "mappings"])
@@ -431,8 +436,3 @@ def test_whole_graphs_survive_random_kills(tmp_path: Path, short_directory: str)
             assert [future.result(TIMEOUT_S) for future in futures] == expected
             futures.clear()
             until(lambda: not list(shared_directory(processes).glob("*/*")))
-
-
-def test_a_future_cannot_be_pickled_by_itself(pool: TaskPool) -> None:
-    with pytest.raises(Unpicklable, match="only in the arguments of a task"):
-        pickle.dumps(pool.submit(int))

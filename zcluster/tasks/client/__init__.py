@@ -4,7 +4,9 @@ Read it from the top down. A module imports only modules below it.
 
     aio, pool             the async and the blocking facade: `AsyncTasks`, `TaskPool`
     cluster_aio, cluster  the backend for a zcluster cluster (those for Dask and Ray are in `zcluster.adapters`)
-    map, futures          many calls in few tasks; single calls, waiting and cancelling
+    map                   many calls in few tasks
+    dependants            calls that have futures among their arguments
+    futures               single calls, waiting and cancelling
     backend               the interface between facades and backends
     connection            the client's side of the protocol; its docstring lists the modules that it is made of
 

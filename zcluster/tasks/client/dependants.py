@@ -14,7 +14,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from zcluster.errors import Closed, Unpicklable
+from zcluster.errors import Closed
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.futures import ClusterFuture
@@ -68,7 +68,10 @@ def _supply(link: Link, program: Program, dependant: Dependant, future: Any) -> 
     """Give the dependant the outcome of an input that is done. Return whether it needs no further one."""
     if dependant.call is None:
         return False
-    outcome = _outcome_of(link, program, future)
+    try:
+        outcome = _outcome_of(link, program, future)
+    except Exception as error:  # a done-callback has no caller to tell
+        outcome = error
     with link.channel.lock:
         return link.waiting.supply(dependant, future, outcome)
 
@@ -85,10 +88,7 @@ def _outcome_of(link: Link, program: Program, future: Any) -> Failure:
     error: BaseException | None = future.exception()
     if error is not None:
         return error
-    try:
-        return Outcome(RETURNED, *program.dump_result(future.result()))
-    except Unpicklable as refusal:
-        return refusal
+    return Outcome(RETURNED, *program.dump_result(future.result()))
 
 
 def _complete(link: Link, program: Program, call: Call, results: list[Outcome]) -> None:

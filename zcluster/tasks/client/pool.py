@@ -92,6 +92,8 @@ class TaskPool(TaskFacade[TaskBackend]):
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> TaskFuture[T]:
         """Run `function(*args, **kwargs)` on a worker, at least once. Blocks while the router's queue is full.
 
+        A future among the arguments stands for its result, and the task starts when that future is done.
+
         The keyword `rerun=False` is not passed to the function. With it, a task whose worker dies fails with WorkerDied
         instead of running again.
 

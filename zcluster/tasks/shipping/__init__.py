@@ -32,7 +32,7 @@ The layers, of which each imports only from those below it:
     description           the definition of the program itself, from which a runner is started
     setup/                everything but the script's globals: own modules, library set-up, environment, logging
     globals/              the script's globals: which to send, whether they have changed, how to bind them
-    calls                 running one call, or one chunk of calls
+    calls, inputs         running one call, or one chunk of calls; joining arguments with the results of futures
     payload               arguments, results and exceptions as bytes
     pickling/             functions, classes and awkward objects as bytes
     definitions, script   the format of definitions; what the script's source says

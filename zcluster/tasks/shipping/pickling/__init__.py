@@ -12,6 +12,7 @@ This package converts single values. It does not know which of them have changed
     multiprocessing          reducers for locks, queues and connections, which stay shared with the program
     reducers                 the dispatch tables, with the reducers that the program has registered
     plain                    pickling with the standard pickler, which is tried first because it is faster
+    futures                  futures among a call's arguments, as gaps for their results
     placeholders             stand-ins for values that cannot be sent
     value_types              which values are immutable, and which have an identity
     cloudpickle_internals    every use of cloudpickle's private names
