@@ -57,6 +57,7 @@ def test_sockets_are_made_in_one_place() -> None:
     makers = {name for name, what in found if what == "socket()"}
     plain = {
         "system/ports.py",
+        "tasks/balancing.py",
         "tasks/worker/runner.py",
         "tasks/peers.py",
         "tasks/shipping/pickling/multiprocessing.py",
