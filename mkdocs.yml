@@ -14,6 +14,7 @@ nav: # in the order of docs/README.md
       - docs/consumer-groups.md
       - docs/objects.md
       - docs/tasks.md
+      - docs/pipelines.md
       - docs/actors.md
       - docs/hadoop-streaming.md
       - docs/jobs.md

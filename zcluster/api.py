@@ -21,7 +21,7 @@ from zcluster.errors import Closed, InvalidInput, NotRunning
 from zcluster.system import fence
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
-from zcluster.tasks.client.signatures import typed_async_map, typed_map
+from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
 from zcluster.tasks.options import TaskOptions, lists_options
 from zcluster.transport import liveness
 from zcluster.transport.limits import CLIENT_DESCRIPTORS, check_descriptors
@@ -182,10 +182,19 @@ class Client:
 
     @overload  # a ParamSpec allows no further keyword, so the arguments are not checked here
     def submit(self, function: Callable[..., T], /, *args: Any, rerun: bool, **kwargs: Any) -> TaskFuture[T]: ...
+    @overload  # nor can it express that a future may stand for an argument
+    def submit(self, function: Callable[..., T], first: Inputs, /, *args: Any, **kwargs: Any) -> TaskFuture[T]: ...
+    @overload
+    def submit(
+        self, function: Callable[..., T], first: Any, second: Inputs, /, *args: Any, **kwargs: Any
+    ) -> TaskFuture[T]: ...
     @overload
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> TaskFuture[T]: ...
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> TaskFuture[T]:
         """Run `function(*args, **kwargs)` on a worker, at least once, and return a future of the result.
+
+        A future among the arguments, at any depth, stands for its result: the task starts when all of them are done,
+        and fails or is cancelled if one of them is.
 
         The call blocks while the cluster's queue is full. The keyword `rerun=False` is not passed to the function: it
         makes the task start at most once. The future raises the function's exception, or WorkerDied.

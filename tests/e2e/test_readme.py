@@ -48,6 +48,7 @@ TYPED = {
 PROGRAMS = {
     **TYPED,
     **programs("docs/tasks.md"),
+    **programs("docs/pipelines.md"),
     **programs("docs/checking.md"),
     **programs("docs/operations.md"),
 }

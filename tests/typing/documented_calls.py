@@ -172,6 +172,9 @@ def tasks(client: zcluster.Client) -> None:
     assert_type(future.cancel(running=True), bool)
     assert_type(client.submit(label, "a", 1, width=2, rerun=False).result(5), str)
     futures = [client.submit(square, number) for number in range(3)]
+    assert_type(client.submit(square, future), zcluster.TaskFuture[int])
+    assert_type(client.submit(label, "a", future).result(), str)
+    assert_type(client.submit(len, futures).result(), int)
     assert_type(client.gather(futures), list[int])
     assert_type(zcluster.progress(futures)[0].result(), int)
     next(client.as_completed(futures)).cancel(running=True)

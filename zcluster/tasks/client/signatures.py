@@ -1,11 +1,12 @@
-"""The types of `map`, which check the function against up to four iterables.
+"""The types of `submit` and `map`. Those of `map` check the function against up to four iterables.
 
 Python can only express this with overloads. They are written here once for blocking maps and once for async maps.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
 from typing import Any, Protocol, TypedDict, TypeVar, Unpack, cast, overload
 
 T = TypeVar("T")
@@ -13,6 +14,8 @@ A = TypeVar("A")
 B = TypeVar("B")
 C = TypeVar("C")
 D = TypeVar("D")
+Inputs = Future[Any] | Iterable[Future[Any]] | Mapping[Any, Future[Any]]
+"""An argument of `submit` that is or contains futures."""
 
 
 class AsyncMapOptions(TypedDict, total=False):
