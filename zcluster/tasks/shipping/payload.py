@@ -247,6 +247,7 @@ class _Failure(msgspec.Struct, array_like=True, frozen=True):
     pickled: bytes | None  # the exception with its chain; None if it does not survive pickling
     shown: str  # its repr
     traceback: str
+    notes: tuple[str, ...] = ()  # an exception that pickles itself, such as JSONDecodeError, loses its `__notes__`
 
 
 _encode_failure = msgspec.msgpack.Encoder().encode
@@ -277,8 +278,11 @@ def dump_exception(error: BaseException, by_value: DumpByValue = dump_by_value) 
                 break
         except Exception:
             continue
-    shown, text = (part.encode(errors="backslashreplace").decode() for part in (shown[:10_000], text[-100_000:]))
-    return _encode_failure(_Failure(pickled, shown, text))
+    own_notes = vars(error).get("__notes__")
+    parts = [note[:10_000] for note in own_notes if type(note) is str] if type(own_notes) is list else []
+    parts += shown[:10_000], text[-100_000:]
+    *notes, shown, text = (part.encode(errors="backslashreplace").decode() for part in parts)
+    return _encode_failure(_Failure(pickled, shown, text, tuple(notes)))
 
 
 def _chain(error: BaseException) -> tuple[list[BaseException], Links]:
@@ -317,6 +321,8 @@ def load_exception(payload: bytes) -> BaseException:
             error = None
     if not isinstance(error, BaseException):
         error = Unpicklable(f"the task raised {failure.shown}, which cannot be recreated in this process")
+    if failure.notes:
+        vars(error).setdefault("__notes__", list(failure.notes))
     last, seen = error, {id(error)}
     while last.__cause__ is not None and id(last.__cause__) not in seen:
         last = last.__cause__
