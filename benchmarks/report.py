@@ -1,7 +1,7 @@
 r"""Write the latest results into docs/performance.md, its chart and the README's headline figures.
 
-    for scenario in kv_throughput coordination shapes engines costs tasks big_data pipelines jobs streams backup \
-            failover recovery startup; do
+    for scenario in kv_throughput coordination shapes engines costs tasks big_data pipelines map_reduce jobs \
+            streams backup failover recovery startup; do
         python benchmarks/$scenario.py --json benchmarks/results/$scenario.json
     done
     python benchmarks/report.py
@@ -158,6 +158,10 @@ def pipelines(measured: dict[str, Any]) -> Rows:
     return by_system(measured, {name: name for name in ("zcluster", "Dask", "Ray")})
 
 
+def map_reduce(measured: dict[str, Any]) -> Rows:
+    return by_system(measured, {"zcluster": "zcluster", "Dask": "Dask, tuned", "Dask-defaults": "Dask, defaults"})
+
+
 def jobs(measured: dict[str, Any]) -> Rows:
     titles = {"zcluster-200k": "with 200,000 waiting", "huey": "huey on SQLite", "Celery": "Celery on Redis"}
     return by_system(measured, {"zcluster": "zcluster", **titles})
@@ -218,7 +222,7 @@ def conditions(facts: dict[str, Any], scenario: str) -> str:
 
 SCENARIOS = (
     *(kv_throughput, coordination, shapes, engines, costs),
-    *(tasks, big_data, pipelines, jobs, streams),
+    *(tasks, big_data, pipelines, map_reduce, jobs, streams),
     *(backup, failover, recovery, startup),
 )
 TABLES: dict[str, Callable[[dict[str, Any]], Rows]] = {table.__name__: table for table in SCENARIOS}

@@ -23,6 +23,7 @@ from zcluster.tasks.worker.startup import worker_number
 
 SPLITS_PER_WORKER: Final = 4
 SPLIT_BYTES_MIN: Final = 256
+SMALL_SHARE_BYTES: Final = 4 << 20
 SPLIT_BYTES_MAX: Final = 32 << 20
 IN_FLIGHT_PER_WORKER: Final = 2
 PARTITIONS_MAX: Final = 100_000
@@ -32,8 +33,14 @@ Collect = Callable[[Any], object]
 
 
 def split_size(total_bytes: int, workers: int) -> int:
-    """Return the size of split that gives each worker several tasks, none of them long."""
-    return max(SPLIT_BYTES_MIN, min(SPLIT_BYTES_MAX, -(-total_bytes // (SPLITS_PER_WORKER * max(1, workers)))))
+    """Return a size of split that gives each worker the same number of tasks, none of them long.
+
+    Each task combines and spills its keys again, so large inputs get fewer splits. A small input may be a list of slow
+    jobs, which several splits spread more evenly.
+    """
+    share = -(-total_bytes // max(1, workers))
+    count = SPLITS_PER_WORKER if share <= SMALL_SHARE_BYTES else max(2, -(-share // SPLIT_BYTES_MAX))
+    return max(SPLIT_BYTES_MIN, -(-share // count))
 
 
 class _Call(NamedTuple):

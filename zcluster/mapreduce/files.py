@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import io
 import os
-from collections.abc import Iterator
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import accumulate
 from pathlib import Path
 from struct import Struct
 from typing import Any, BinaryIO, Final, NamedTuple
@@ -46,6 +48,16 @@ def create(path: Path) -> io.BufferedWriter:
 
 def unique_name(kind: str) -> str:
     return f"{kind}-{os.urandom(8).hex()}"
+
+
+def cut_into_blocks(items: list[Any], sizes: Iterable[int]) -> Iterator[tuple[int, list[Any]]]:
+    """Yield (size, items) for each block. A block exceeds BLOCK_BYTES only if it has a single item."""
+    offsets = list(accumulate(sizes, initial=0))
+    start = 0
+    while start < len(items):
+        end = max(start + 1, bisect_right(offsets, offsets[start] + BLOCK_BYTES) - 1)
+        yield offsets[end] - offsets[start], items[start:end]
+        start = end
 
 
 def write_block(file: BinaryIO, data: bytes) -> None:

@@ -24,6 +24,11 @@ from zcluster.mapreduce.text import format_line
 
 KEY_BYTES: Final = 320
 """The memory of a key with its record and its list, without what grows with the key's length."""
+STRING_KEY_WEIGHT: Final = 2
+COMPOSITE_KEY_WEIGHT: Final = 8
+"""Bytes of memory for each byte of an encoded key. The parts of a tuple are objects of their own."""
+REFERENCE_BYTES: Final = 9
+"""The memory of a list's entry, with the list's spare room."""
 GROUP_BYTES_MAX: Final = 16 << 20
 """A key whose values take more memory than this gets them as `StoredValues`."""
 
@@ -93,6 +98,7 @@ class _MapBuffer:
         self._encoded_keys: list[bytes] = []  # in the order of `_groups`
         self._room = job.BUFFER_BYTES
         self._has_sized_values = False
+        self._key_weight = STRING_KEY_WEIGHT
 
     def map_items(self, items: list[Any], locate: Callable[[int], str]) -> None:
         """Call the mapper for each item. This is the hot loop, so `pack` is written out here."""
@@ -109,14 +115,15 @@ class _MapBuffer:
                     if type(pair) is not tuple or len(pair) != 2:
                         _check_pair(pair)
                     key, value = pair
-                    if value is not last_small:
+                    if value is not last_small:  # often every value is the same 1
                         kind = type(value)
                         if (kind is int and -SMALL_INT < value < SMALL_INT) or kind in SMALL_TYPES:
                             last_small = value
+                            room -= VALUE_BYTES
                         else:
                             if kind is not str:
                                 value = dumps(value)
-                            room -= len(value)
+                            room -= VALUE_BYTES + len(value)
                             self._has_sized_values = True
                     try:
                         values = find(key)
@@ -127,10 +134,12 @@ class _MapBuffer:
                         encoded = encode_key(key)
                         add_encoded(encoded)
                         groups[key] = [value]
-                        room -= KEY_BYTES + _key_weight(key) * len(encoded)
+                        if type(key) is not str:
+                            self._key_weight = COMPOSITE_KEY_WEIGHT
+                        room -= KEY_BYTES + self._key_weight * len(encoded)
                     else:
                         values.append(value)
-                    room -= VALUE_BYTES
+                    room -= REFERENCE_BYTES
                     if room < 0:
                         room = self._make_room()
         except Exception as error:
@@ -143,15 +152,21 @@ class _MapBuffer:
         self._task.check()
         if self._combine is not None:
             self.combine()
-            used = sum(map(self._record_size, self._encoded_keys, self._groups, self._groups.values()))
+            used = sum(self._record_sizes())
             if used < job.BUFFER_BYTES // 2:
                 return job.BUFFER_BYTES - used
         self.spill()
         return job.BUFFER_BYTES
 
-    def _record_size(self, encoded: bytes, key: Any, values: list[Any]) -> int:
-        size = KEY_BYTES + _key_weight(key) * len(encoded) + VALUE_BYTES * len(values)
-        return size + sum(map(length_hint, values)) if self._has_sized_values else size
+    def _record_sizes(self) -> list[int]:
+        weight, groups = self._key_weight, self._groups.values()
+        sizes = [
+            KEY_BYTES + weight * len(encoded) + VALUE_BYTES * len(values)
+            for encoded, values in zip(self._encoded_keys, groups, strict=True)
+        ]
+        if not self._has_sized_values:
+            return sizes
+        return [size + sum(map(length_hint, values)) for size, values in zip(sizes, groups, strict=True)]
 
     def combine(self) -> None:
         combine, codec = self._combine, self._task.codec
@@ -171,22 +186,17 @@ class _MapBuffer:
     def spill(self) -> None:
         partitions = self._task.partitions
         by_partition: list[Records] = [[] for _ in range(partitions)]
-        for encoded, (key, values) in zip(self._encoded_keys, self._groups.items(), strict=True):
-            records = by_partition[partition_of(encoded, partitions)]
-            size = self._record_size(encoded, key, values)
-            if size <= files.BLOCK_BYTES:
-                records.append((encoded, size, key, values))
+        for record in zip(self._encoded_keys, self._record_sizes(), self._groups, self._groups.values(), strict=True):
+            records = by_partition[partition_of(record[0], partitions)]
+            if record[1] <= files.BLOCK_BYTES:
+                records.append(record)
             else:
-                key_size = self._record_size(encoded, key, [])
-                records += [(encoded, key_size + part_size, key, part) for part_size, part in cut(values)]
+                encoded, _, key, values = record
+                key_size = KEY_BYTES + self._key_weight * len(encoded)
+                records += [(encoded, key_size + size, key, part) for size, part in cut(values)]
         self._groups.clear()
         self._encoded_keys.clear()
         self._task.spill(by_partition)
-
-
-def _key_weight(key: Any) -> int:
-    """Return the bytes of memory for each byte of the encoded key. The parts of a tuple are objects of their own."""
-    return 2 if type(key) is str else 8
 
 
 def _check_pairs(pairs: Any) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pickle
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from itertools import accumulate, chain
+from itertools import chain
 from operator import index, length_hint
 from pathlib import Path
 from typing import Any, Final
@@ -41,12 +41,12 @@ def unpack(values: list[Any]) -> list[Any]:
 
 def cut(values: list[Any]) -> Iterator[tuple[int, list[Any]]]:
     """Cut packed values into lists of about one block, and yield each with its size."""
-    offsets = list(accumulate((VALUE_BYTES + length_hint(value) for value in values), initial=0))
-    start = 0
-    while start < len(values):
-        end = max(start + 1, bisect_right(offsets, offsets[start] + files.BLOCK_BYTES) - 1)
-        yield offsets[end] - offsets[start], values[start:end]
-        start = end
+    count_max = files.BLOCK_BYTES // VALUE_BYTES
+    for start in range(
+        0, len(values), count_max
+    ):  # the sizes of all values at once could take more memory than they do
+        some = values[start : start + count_max]
+        yield from files.cut_into_blocks(some, [VALUE_BYTES + length for length in map(length_hint, some)])
 
 
 class StoredValues(Sequence[Any]):

@@ -14,7 +14,6 @@ import pickle
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import accumulate
 from pathlib import Path
 from struct import Struct
 from typing import Any, BinaryIO, Final, NamedTuple
@@ -72,13 +71,10 @@ class Shuffle:
 
     def _write_blocks(self, file: BinaryIO, records: Records) -> int:
         """Write records in blocks, and return the size in memory of the largest."""
-        offsets = list(accumulate(map(self._record_size, records), initial=0))
-        start = largest = 0
-        while start < len(records):
-            end = max(start + 1, bisect_right(offsets, offsets[start] + files.BLOCK_BYTES) - 1)
-            files.write_block(file, self._codec.dumps(records[start:end]))
-            largest = max(largest, offsets[end] - offsets[start])
-            start = end
+        largest = 0
+        for size, block in files.cut_into_blocks(records, map(self._record_size, records)):
+            files.write_block(file, self._codec.dumps(block))
+            largest = max(largest, size)
         return largest
 
     def read(self, spills: Iterable[str], partition: int) -> Iterator[Records]:
