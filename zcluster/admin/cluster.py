@@ -283,7 +283,7 @@ class Cluster(Access):
 
     def scale(
         self,
-        nodes: int | None = None,
+        nodes: int | None,
         *,
         workers: int | None = None,
         timeout: float | None = None,
@@ -328,6 +328,12 @@ class Cluster(Access):
         if workers is not None:
             wait_workers(self, time.monotonic() + CHANGE_S if timeout is None else began + timeout, heard)
         return {"workers": self.spec.settings.workers} | done
+
+    def scale_workers(
+        self, workers: int, *, timeout: float | None = None, progress: Callable[[str], None] | None = None
+    ) -> dict[str, Any]:
+        """Change the number of workers per node, and keep the nodes. See `scale`."""
+        return self.scale(None, workers=workers, timeout=timeout, progress=progress)
 
     def wipe(self, node: str, *, timeout: float = 60.0, progress: Callable[[str], None] | None = None) -> None:
         """Erase the data of a node that is down. See `Node.wipe`."""

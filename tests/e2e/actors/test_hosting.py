@@ -255,11 +255,11 @@ def test_a_stopped_cluster_leaves_no_actor_and_one_without_workers_refuses(tmp_p
     with zcluster.LocalCluster(nodes=1, workers=1, data_dir=tmp_path / "data") as cluster, cluster.connect() as client:
         tidy = client.options(name="tidy").actor(Tidy, tmp_path)
         pid = tidy.pid().result(WAIT_S)
-        cluster.scale(workers=0)
+        cluster.scale_workers(0)
         assert (tmp_path / "atexit").exists() and is_gone(pid)
         with pytest.raises(zcluster.Conflict, match=r"has no workers.* scale --workers 1"):
             client.actor(Box)
-        cluster.scale(workers=1)
+        cluster.scale_workers(1)
         box = client.options(name="box", restarts=5).actor(Box)
         pid = box.pid().result(WAIT_S)
         cluster.close()

@@ -42,13 +42,13 @@ def test_workers_are_added_and_drained(cluster: zcluster.LocalCluster, tmp_path:
         held = [client.submit(hold, tmp_path) for _ in range(2)]
         until(lambda: cluster.status()["queued"] == 2)
         assert "add some: zcluster scale --workers 1" in "\n".join(footer(cluster.status(), "zcluster"))
-        assert cluster.scale(workers=2) == {"nodes": ["n1"], "workers": 2, "changed": True, "absent": []}
+        assert cluster.scale_workers(2) == {"nodes": ["n1"], "workers": 2, "changed": True, "absent": []}
         assert workers(cluster) == {"n1.w1": False, "n1.w2": False}
         assert not cluster.scale(1, workers=2)["changed"]
         until(lambda: len(os.listdir(tmp_path)) == 2)
 
         with pytest.raises(Timeout, match=r"scale to 1 worker per node is not done yet \(n1.w2 .*it continues"):
-            cluster.scale(workers=1, timeout=0.01)
+            cluster.scale_workers(1, timeout=0.01)
         assert load_spec(cluster.directory).settings.workers == 1
         kill_supervisor(cluster)
         assert workers(cluster) == {"n1.w1": False, "n1.w2": True}
@@ -56,13 +56,13 @@ def test_workers_are_added_and_drained(cluster: zcluster.LocalCluster, tmp_path:
         assert cluster.resolve("n1.w2") == ["n1.w2"]
         later = client.submit(zcluster.worker_number)
 
-        assert cluster.scale(workers=1, progress=lambda text: (tmp_path / "release").touch())["changed"]
+        assert cluster.scale_workers(1, progress=lambda text: (tmp_path / "release").touch())["changed"]
         assert workers(cluster) == {"n1.w1": False}
         assert sorted(future.result(60) for future in held) == [0, 1]
         assert later.result(60) == 0
     done = [event["what"] for event in events.read(cluster.directory) if event["event"] == "change_done"]
     assert done[-2:] == ["scale to 2 workers per node", "scale to 1 worker per node"]
-    cluster.scale(workers=0)
+    cluster.scale_workers(0)
     assert workers(cluster) == {}
 
 
@@ -70,5 +70,5 @@ def test_workers_are_added_and_drained(cluster: zcluster.LocalCluster, tmp_path:
 def test_bad_count_changes_nothing(cluster: zcluster.LocalCluster, count: int) -> None:
     before = load_spec(cluster.directory)
     with pytest.raises(InvalidInput, match="workers"):
-        cluster.scale(workers=count)
+        cluster.scale_workers(count)
     assert load_spec(cluster.directory) == before

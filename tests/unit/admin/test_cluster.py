@@ -63,7 +63,7 @@ def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest
 def test_older_supervisor_cannot_scale_workers(dead: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dead.control, "call", lambda verb, **_: {"status": {"job_runners": []}}[verb])
     with pytest.raises(NotSupported, match=r"an older zcluster.*then try again: .* restart$"):
-        dead.scale(workers=2)
+        dead.scale_workers(2)
 
 
 def test_heal_while_node_is_removed(dead: Cluster) -> None:
