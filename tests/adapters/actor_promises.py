@@ -122,7 +122,7 @@ def actors_and_tasks(client: zcluster.Client) -> None:
     assert client.submit(sum, lengths).result(60) == 5
     assert isinstance(failed.exception(60), LookupError)
     assert log.read().result(60) == ["task", 2, "scattered"]
-    assert log.run(len, client.submit(bytes, 1_000_000)).result(60) == 1_000_000
+    assert log.run(len, client.submit(bytes, 2_000_000)).result(60) == 2_000_000
 
 
 @promise("`ActorDied`, also if the constructor fails", POOLS, refused=NOT_ON_DASK)

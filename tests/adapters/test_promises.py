@@ -61,7 +61,7 @@ def test_large_result_is_freed_with_its_future(backend: str, connect: Callable[[
 def test_large_results_of_another_client_and_after_close(
     backend: str, connect: Callable[[str], zcluster.Client]
 ) -> None:
-    client, size = connect(backend), 300_000
+    client, size = connect(backend), 2_000_000
     with second_client(client, backend) as other:
         intermediate = other.submit(bytes, size)
         assert client.submit(len, intermediate).result(60) == size

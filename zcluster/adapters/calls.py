@@ -20,7 +20,7 @@ from zcluster.tasks.shipping import calls, payload
 from zcluster.tasks.shipping.pickling.futures import collecting, is_future, providing, reduce_future
 from zcluster.tasks.shipping.pickling.plain import Keep
 
-KEPT_BYTES_MIN: Final = 256 << 10
+KEPT_BYTES_MIN: Final = 1 << 20
 """Smaller results are sent to the program at once, which costs less than a second request for them."""
 
 _thread_state = threading.local()

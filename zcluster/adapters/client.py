@@ -9,8 +9,8 @@ connect(…, streams="nats://host:4222")          any of these, or a cluster, wi
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn, Unpack, cast
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, Unpack, cast
 
 from zcluster.adapters import ADAPTERS, adapter_for, needs
 from zcluster.adapters.etcd.address import parse
@@ -21,6 +21,8 @@ from zcluster.tasks.options import DASK, TaskOptions
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
     from zcluster.actors.backend import ActorBackend
     from zcluster.adapters.tasks import AdapterBackend
     from zcluster.client.kv.aio import AsyncKV
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from zcluster.tasks.client.aio import AsyncTasks
     from zcluster.tasks.client.pool import TaskPool
 
+T = TypeVar("T")
 Where = str | os.PathLike[str]
 
 
@@ -195,6 +198,15 @@ class TaskClient(AdapterClient):
         if self._pool is None:
             raise NotSupported(f"{self._adapter.name} cannot be used after a fork: call zcluster.connect() again")
         return self._pool
+
+    def gather(self, futures: Iterable[Future[T]]) -> list[T]:
+        from zcluster.adapters.results import ResultFuture
+
+        awaited = list(futures)
+        for future in awaited:
+            if isinstance(future, ResultFuture):
+                future.want()
+        return super().gather(awaited)
 
     def options(self, **options: Unpack[TaskOptions]) -> Client:
         view = TaskClient(self.address, self._backend, self._store, self._where)

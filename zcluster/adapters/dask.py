@@ -25,7 +25,7 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, Future
 from itertools import compress, count, groupby
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
@@ -201,18 +201,11 @@ class DaskAdapter(TaskAdapter):
                 future.release()  # otherwise Dask would recompute it when its worker dies
             self.callbacks.call(done, outcome)
 
-    def fetch(self, reference: Any, timeout: float | None) -> bytes:
+    def fetch(self, reference: Any) -> Future[bytes | BaseException]:
         """Implement `Keeper`."""
         if self._closed:
             raise Closed("the client was closed before it had this large result")
-        fetching = asyncio.run_coroutine_threadsafe(self._outcome(reference), self._client.loop.asyncio_loop)
-        try:
-            outcome = fetching.result(timeout)
-        finally:
-            fetching.cancel()
-        if isinstance(outcome, BaseException):
-            raise outcome
-        return outcome
+        return asyncio.run_coroutine_threadsafe(self._outcome(reference), self._client.loop.asyncio_loop)
 
     async def _outcome(self, future: Any) -> bytes | BaseException:
         try:

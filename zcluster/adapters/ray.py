@@ -52,15 +52,17 @@ def run_task(call: bytes, *values: Any) -> tuple[bytes, bytes | None]:
 class ObjectStore:
     """The `Keeper` for all clients of the program's Ray."""
 
-    def fetch(self, reference: Any, timeout: float | None) -> bytes:
-        if not ray.is_initialized():  # `ray.get` would start another one
+    def fetch(self, reference: Any) -> Future[bytes | BaseException]:
+        if not ray.is_initialized():  # a call of Ray would start another one
             raise Closed("Ray was shut down before the program had this large result")
-        try:
-            return kept_outcome(ray.get(reference, timeout=timeout))
-        except exceptions.GetTimeoutError:
-            raise TimeoutError from None
-        except exceptions.RayError as error:
-            raise translate(error) from error
+        outcome: Future[bytes | BaseException] = Future()
+
+        def report(ended: Future[Any]) -> None:
+            error = ended.exception()
+            outcome.set_result(kept_outcome(ended.result()) if error is None else translate(error))
+
+        reference.future().add_done_callback(report)
+        return outcome
 
 
 OBJECT_STORE: Final = ObjectStore()

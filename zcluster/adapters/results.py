@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import CancelledError
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
@@ -31,8 +32,8 @@ FETCH_AT_CLOSE_S: Final = 60
 class Keeper(Protocol):
     """A system that keeps large results."""
 
-    def fetch(self, reference: Any, timeout: float | None) -> bytes:
-        """Return a kept outcome. Raises: TimeoutError, WorkerDied, Closed."""
+    def fetch(self, reference: Any) -> Future[bytes | BaseException]:
+        """Begin to fetch a kept outcome. The future gives it, or the error that prevented that. Raises: Closed."""
 
 
 class Kept(NamedTuple):
@@ -67,6 +68,8 @@ class ResultFuture(TaskFuture[T]):
     _encoded: bytes | Kept | None = None
     _is_unread = False  # the result is large, and `result` has not unpickled it yet
     _is_input = False
+    _is_wanted = False
+    _fetching: Future[bytes | BaseException] | None = None
 
     def succeed(self, result: Any, outcome: bytes | Kept | None) -> None:
         """Set the result, which is ignored if the outcome is kept. Do nothing if the future is done."""
@@ -74,6 +77,8 @@ class ResultFuture(TaskFuture[T]):
             self._is_unread = isinstance(outcome, Kept)
             if self._is_unread or type(result) not in ATOMS:  # the program cannot change an atom
                 self._encoded = outcome
+            if self._is_wanted:
+                self.want()
             self.set_result(result)
 
     def fail(self, error: BaseException) -> None:
@@ -106,7 +111,22 @@ class ResultFuture(TaskFuture[T]):
                 "this large result was an input of another task, and was freed when its client closed; "
                 "call result() before you close the client"
             )
-        return encoded.keeper.fetch(encoded.reference, timeout) if isinstance(encoded, Kept) else encoded
+        if not isinstance(encoded, Kept):
+            return encoded
+        fetching = self._fetching = self._fetching or encoded.keeper.fetch(encoded.reference)
+        outcome = fetching.result(timeout)  # after a timeout, the next call takes up the same request
+        self._fetching = None
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
+    def want(self) -> None:
+        """Announce a call of `result`, so that a large result is fetched early. Requests that overlap cost less."""
+        self._is_wanted = True
+        encoded = self._encoded
+        if self._is_unread and self._fetching is None and isinstance(encoded, Kept):
+            with suppress(Closed):
+                self._fetching = encoded.keeper.fetch(encoded.reference)
 
     def as_input(self, keeper: Keeper | None) -> bytes | Kept:
         """Return the result for a call on the system of `keeper`. Raises: whatever `result` raises."""

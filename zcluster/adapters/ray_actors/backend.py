@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 import os
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakSet, finalize
 
 import ray
 
@@ -16,7 +17,7 @@ from zcluster.actors.backend import ActorInfo, ActorRef
 from zcluster.actors.lifetime import check_class
 from zcluster.adapters.calls import pack
 from zcluster.adapters.ray import OBJECT_STORE
-from zcluster.adapters.ray_actors.channel import Channel, RayActor
+from zcluster.adapters.ray_actors.channel import Channel, RayActor, callbacks
 from zcluster.adapters.ray_actors.host import (
     NAMED,
     NAMESPACE,
@@ -46,6 +47,8 @@ class RayActors:
         self._host_class = ray.remote(num_cpus=0, max_concurrency=CALLS_MAX)(Host)
         self._owned: WeakSet[Channel] = WeakSet()
         self._shared: set[Channel] = set()
+        self._closing = threading.Lock()
+        self._closed = False
 
     def create(
         self, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], options: Options, methods: Sequence[str]
@@ -61,12 +64,16 @@ class RayActors:
             actor = RayActor(identity, options.retries, host)
             actor.channel.on_share = self._shared.add
             self._owned.add(actor.channel)
+            # Ray would end it too, but a client server keeps every actor that was ever listed.
+            finalize(actor.channel, callbacks().call, self._kill, host).atexit = False
             return actor
         host_class = self._host_class.options(**settings, lifetime="detached", get_if_exists=True)
         deadline = time.monotonic() + ANSWER_S
         while time.monotonic() < deadline:
-            host = host_class.remote(identity, construction, *references)
-            status = _status_of_living(host, unless=identity)
+            status = None
+            with suppress(ValueError):  # the name is taken: `get_if_exists` is not atomic through a client server
+                host = host_class.remote(identity, construction, *references)
+                status = _status_of_living(host, unless=identity)
             if status is not None and status.identity.class_name != class_name:
                 raise Conflict(
                     f"{status.identity.label} is a {status.identity.class_name}, not a {class_name}; choose another "
@@ -111,10 +118,15 @@ class RayActors:
         """End the actors without a name that this client has created."""
         for channel in list(self._owned):
             channel.mark_dead("was ended, because the client that created it was closed")
-            if ray.is_initialized():
-                ray.kill(channel.host, no_restart=True)
-        self._owned.clear()
+            self._kill(channel.host)
+        with self._closing:
+            self._closed = True
         self._shared.clear()
+
+    def _kill(self, host: Any) -> None:
+        with self._closing, suppress(ConnectionError):  # Ray must not be shut down under a call
+            if not self._closed and ray.is_initialized():
+                ray.kill(host, no_restart=True)
 
 
 def _status_of_living(host: Any, unless: Identity | None = None) -> Status | None:

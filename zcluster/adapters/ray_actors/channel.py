@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 CYCLE_CHECK_S: Final = 0.5
 
-_callbacks: Final = cache(CallbackThread)
+callbacks: Final = cache(CallbackThread)
 _channels: Final[WeakValueDictionary[str, Channel]] = WeakValueDictionary()
 _channels_lock: Final = threading.Lock()
 
@@ -126,10 +126,10 @@ def _find_cycle(host: Host) -> list[Wait] | None:
 
 
 class Channel:
-    """Sends calls in order. Unanswered calls keep it alive, and with it Ray's handle.
+    """Sends calls in order. Unanswered calls keep it alive, and with it an actor that this process owns.
 
     Attributes:
-        host: Ray's handle. Ray ends an actor without a name when the handle of its creator is dropped.
+        host: Ray's handle, or None until the first call has looked it up.
         on_share: called when a copy of the handle leaves the process.
     """
 
@@ -157,9 +157,9 @@ class Channel:
         packed = pack(RAY, Method(method), args, kwargs)
         call: CallFuture[Any] = CallFuture(self.identity, retries)
         if packed.futures:
-            inputs = Inputs(packed.futures, _callbacks(), partial(self._prepare, call, packed))
+            inputs = Inputs(packed.futures, callbacks(), partial(self._prepare, call, packed))
             call.add_done_callback(lambda _: inputs.abandon())
-            call.add_done_callback(partial(_callbacks().call, partial(_advance_after_inputs, self.identity.id)))
+            call.add_done_callback(partial(callbacks().call, partial(_advance_after_inputs, self.identity.id)))
         with self._lock:
             call.number = next(self._numbers)
             heapq.heappush(self._queued, (call.number, call))
@@ -186,7 +186,7 @@ class Channel:
         with self._lock:
             self._death = self._death or f"{self.identity.label} {cause}"
             for call in [*self._sent, *(call for _, call in self._queued)]:
-                _callbacks().call(call.fail, ActorDied(self._death))
+                callbacks().call(call.fail, ActorDied(self._death))
             self._sent.clear()
             self._queued.clear()
 
@@ -231,7 +231,7 @@ class Channel:
             self._is_asking = True
 
     def _follow(self, reference: Any, answered: Callable[[Future[Any]], None]) -> None:
-        reference.future().add_done_callback(partial(_callbacks().call, answered))
+        reference.future().add_done_callback(partial(callbacks().call, answered))
 
     def _status_answered(self, answer: Future[Any]) -> None:
         with self._lock:

@@ -7,7 +7,9 @@ import inspect
 import os
 import threading
 import warnings
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
+from functools import partial
+from queue import SimpleQueue
 from typing import Any, Final, NamedTuple
 
 import ray
@@ -86,13 +88,21 @@ class Host:
         with warnings.catch_warnings(action="ignore"):  # Ray uses one of its own deprecated calls here
             self._restarted = int(ray.get_runtime_context().was_current_actor_reconstructed)
         self._unanswered: set[str] = set()
-        self._executor = ThreadPoolExecutor(1, "zcluster-actor")
         self._loop = asyncio.new_event_loop() if identity.is_async else None
+        self._plain_calls: SimpleQueue[tuple[Future[bytes], bytes, tuple[Any, ...]]] = SimpleQueue()
         if self._loop is None:
-            self._executor.submit(self._construct, construction, values)
+            run = partial(self._run_plain_calls, construction, values)
         else:
             self._loop.call_soon(self._construct, construction, values)
-            self._executor.submit(self._loop.run_forever)
+            run = partial(self._loop.run_forever)
+        threading.Thread(target=run, name="zcluster-actor", daemon=True).start()  # it must not outlive Ray
+
+    def _run_plain_calls(self, construction: bytes, values: tuple[Any, ...]) -> None:
+        self._construct(construction, values)
+        while True:
+            running, call, arguments = self._plain_calls.get()
+            running.set_result(self._run(call, arguments))
+            del running, call, arguments
 
     def _construct(self, construction: bytes, values: tuple[Any, ...]) -> None:
         self.thread = threading.current_thread()
@@ -115,7 +125,9 @@ class Host:
         """Run a call of a `Method`, and return its outcome."""
         running: Future[bytes]
         if self._loop is None:
-            running = self._executor.submit(self._run, call, values)
+            running = Future()
+            running.set_running_or_notify_cancel()
+            self._plain_calls.put((running, call, values))
         else:
             running = asyncio.run_coroutine_threadsafe(self._run_async(call, values), self._loop)
         self._unanswered.add(key)
