@@ -155,7 +155,7 @@ def restarts(client: zcluster.Client) -> None:
         assert [call.result(120) for call in calls] == [0, 1, 2, 3]
 
 
-@promise("`options(name=…)`; `actors.get`, `list`, `end`", POOLS, refused=NOT_ON_DASK)
+@promise("`options(name=…)`; `client.actors.get`, `list`, `end`", POOLS, refused=NOT_ON_DASK)
 def named_actors(client: zcluster.Client) -> None:
     name = uuid.uuid4().hex
     named = client.options(name=name)
