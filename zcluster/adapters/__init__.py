@@ -4,6 +4,7 @@
     dask, ray   the two task adapters
     tasks       the task backend over a task adapter: futures, retries and `map`
     results     large results that stay on the workers, and futures as arguments
+    ray_results the large results that Ray keeps, and its errors
     ray_actors/ the actors' backend for Ray
     calls       pickling a call, and running it on a worker of Dask or Ray
     etcd/       the store's backend for etcd

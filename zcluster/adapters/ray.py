@@ -18,17 +18,17 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import ray
-from ray import exceptions
 
-from zcluster.adapters.calls import kept_outcome, run_call
+from zcluster.adapters.calls import run_call
+from zcluster.adapters.ray_results import OBJECT_STORE, translate
 from zcluster.adapters.results import CallbackThread, Kept
 from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
-from zcluster.errors import Closed, Conflict, Error, NotRunning, NotSupported, OverMemory, WorkerDied
+from zcluster.errors import Conflict, NotRunning, NotSupported
 from zcluster.tasks.options import RAY
 
 if TYPE_CHECKING:
@@ -47,25 +47,6 @@ def run_task(call: bytes, *values: Any) -> tuple[bytes, bytes | None]:
     """Run on a worker: return (outcome, None), or (b"", outcome) for an outcome that Ray is to keep."""
     outcome = run_call(call, *values)
     return (b"", outcome[0]) if isinstance(outcome, list) else (outcome, None)
-
-
-class ObjectStore:
-    """The `Keeper` for all clients of the program's Ray."""
-
-    def fetch(self, reference: Any) -> Future[bytes | BaseException]:
-        if not ray.is_initialized():  # a call of Ray would start another one
-            raise Closed("Ray was shut down before the program had this large result")
-        outcome: Future[bytes | BaseException] = Future()
-
-        def report(ended: Future[Any]) -> None:
-            error = ended.exception()
-            outcome.set_result(kept_outcome(ended.result()) if error is None else translate(error))
-
-        reference.future().add_done_callback(report)
-        return outcome
-
-
-OBJECT_STORE: Final = ObjectStore()
 
 
 class SharedRay:
@@ -254,14 +235,3 @@ class RayAdapter(TaskAdapter):
         unfinished = self._collector.close()
         if not _shared.leave(self) and ray.is_initialized():
             self.cancel(unfinished, running=True)  # they would take the processors of the clients that remain
-
-
-def translate(error: BaseException) -> BaseException:
-    """Return zcluster's error for one of Ray."""
-    if isinstance(error, exceptions.TaskCancelledError):
-        return CancelledError(str(error))
-    if isinstance(error, exceptions.OutOfMemoryError):
-        return OverMemory(str(error))
-    if isinstance(error, exceptions.WorkerCrashedError | exceptions.NodeDiedError | exceptions.ObjectLostError):
-        return WorkerDied(f"every worker that ran the task died: {error}")
-    return Error(f"Ray could not run the task: {type(error).__name__}: {error}")

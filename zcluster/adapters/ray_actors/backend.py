@@ -16,7 +16,6 @@ import ray
 from zcluster.actors.backend import ActorInfo, ActorRef
 from zcluster.actors.lifetime import check_class
 from zcluster.adapters.calls import pack
-from zcluster.adapters.ray import OBJECT_STORE
 from zcluster.adapters.ray_actors.channel import Channel, RayActor, callbacks
 from zcluster.adapters.ray_actors.host import (
     NAMED,
@@ -28,6 +27,7 @@ from zcluster.adapters.ray_actors.host import (
     find_host,
     read_status,
 )
+from zcluster.adapters.ray_results import OBJECT_STORE
 from zcluster.adapters.results import with_inputs
 from zcluster.errors import Conflict, Timeout, WrongType
 from zcluster.tasks.options import RAY

@@ -25,7 +25,6 @@ import ray
 
 from zcluster.actors.backend import ActorFuture
 from zcluster.adapters.calls import Packed, pack, unpack
-from zcluster.adapters.ray import OBJECT_STORE, translate
 from zcluster.adapters.ray_actors.host import (
     Host,
     Identity,
@@ -36,6 +35,7 @@ from zcluster.adapters.ray_actors.host import (
     host_of_this_thread,
     read_status,
 )
+from zcluster.adapters.ray_results import OBJECT_STORE, translate
 from zcluster.adapters.results import CallbackThread, Inputs, ResultFuture, with_inputs
 from zcluster.errors import ActorDied, CallCycle, NotSupported
 from zcluster.tasks.options import RAY

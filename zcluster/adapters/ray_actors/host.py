@@ -178,7 +178,11 @@ def ask_status(host: Any) -> Any:
 
 def read_status(host: Any, timeout_s: float | None = None) -> Status | None:
     """Return the status of a host, or None if it is gone. Raises: TimeoutError."""
+    if host is None:
+        return None
     try:
-        return None if host is None else ray.get(ask_status(host), timeout=timeout_s)
+        reference = ask_status(host)
+        status: Status = reference.future().result(timeout_s)  # inside a host, `ray.get` prints a warning
+        return status
     except ray.exceptions.RayActorError:
         return None
