@@ -35,7 +35,7 @@ MB = 1_000_000
 FAIRNESS = (
     f"all: {WORKERS} workers with one thread each, through the system's own client, after a warm-up",
     "every measurement is a fresh program with a fresh system; the system runs in other processes",
-    "Dask: the fastest of futures and one graph of `dask.delayed`, which its manual recommends for many tasks",
+    "chain and tree: Dask gets one graph of `dask.delayed`, which costs it less than a `submit` for each task",
     f"memory: {PARTS} tasks return bytes, {PARTS} transform them, {PARTS} measure them, and one adds up the sizes",
 )
 
@@ -52,6 +52,7 @@ TARGETS = (
 )
 
 Submit = Callable[..., Any]
+Shape = Callable[[Submit, int], Any]
 
 
 def increment(number: int) -> int:
@@ -86,6 +87,16 @@ def tree(submit: Submit, leaves: int) -> Any:
         pairs = zip(level[::2], level[1::2], strict=False)
         level = [submit(add, *pair) for pair in pairs] + level[len(level) // 2 * 2 :]
     return level[0]
+
+
+def compute_futures(client: Any, shape: Shape, size: int) -> int:
+    return shape(client.submit, size).result()
+
+
+def compute_delayed(shape: Shape, size: int) -> int:
+    from dask import delayed
+
+    return shape(lambda function, *args: delayed(function)(*args), size).compute()
 
 
 def milliseconds(compute: Callable[[int], int], size: int) -> float:
@@ -150,16 +161,8 @@ class Scenario:
     def graphs(self, name: str) -> Figures:
         shapes = {CHAIN: (chain, 1_000 // self.divisor), TREE: (tree, 10_000 // self.divisor)}
         with own_client() if name == OWN else dask_client() as client:
-            submit = client.submit if name == OWN else partial(client.submit, pure=False)
-            ways = [lambda shape, size: shape(submit, size).result()]
-            if name == DASK:
-                from dask import delayed
-
-                ways.append(lambda shape, size: shape(lambda call, *args: delayed(call)(*args), size).compute())
-            return {
-                title: min(milliseconds(partial(way, shape), size) for way in ways)
-                for title, (shape, size) in shapes.items()
-            }
+            compute = partial(compute_futures, client) if name == OWN else compute_delayed
+            return {title: milliseconds(partial(compute, shape), size) for title, (shape, size) in shapes.items()}
 
     def memory(self, name: str) -> Figures:
         part_bytes = 300 * MB // PARTS // self.divisor
@@ -208,6 +211,7 @@ def main() -> None:
     names = ("graphs", "memory", "actor")
     parser = scorecard.parser_for("Dependent tasks beside Dask, and an actor beside Ray.", names, SYSTEMS, timed=False)
     parser.add_argument("--measure", nargs=2, help=argparse.SUPPRESS)
+    parser.set_defaults(rounds=2)  # Dask takes long for the tree
     arguments = parser.parse_args()
     rounds, scenario = (1, Scenario(10)) if arguments.quick else (arguments.rounds, Scenario(1))
     if arguments.measure:
