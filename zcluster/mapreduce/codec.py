@@ -51,6 +51,22 @@ class Codec:
             raise Unpicklable(f"a {type(value).__name__} cannot be pickled for the shuffle: {error}") from error
         return file.getvalue()
 
+    def dumps_block(self, records: Any) -> bytes:
+        """Like `dumps`, for many small objects without cycles. It spares built-in types the costly memo."""
+        file = io.BytesIO()
+        pickler = _BuiltInsPickler(file, 5)
+        pickler.fast = True
+        try:
+            pickler.dump(records)
+        except pickle.PicklingError:
+            return self.dumps(records)
+        return file.getvalue()
+
+
+class _BuiltInsPickler(pickle.Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        raise pickle.PicklingError("not of a built-in type")
+
 
 class _Pickler(pickle.Pickler):
     def __init__(self, file: io.BytesIO, codec: Codec) -> None:

@@ -1,16 +1,18 @@
 """The job of `client.map_reduce`, whose steps call Python functions.
 
 A record of its shuffle is (encoded key, size in memory, key, packed values). It is a plain tuple, which pickles several
-times faster than a named one. A key with many values has several records.
+times faster than a named one. A key with many values has several records. Jobs with many keys spend their time on
+records, so these have two short forms: a single value stands without a list, and a key that is a `str` stands as "",
+because the encoded key holds its text.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from operator import itemgetter, length_hint
+from operator import add, itemgetter, length_hint
 from types import GeneratorType
-from typing import Any, BinaryIO, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zcluster.errors import WrongType
 from zcluster.mapreduce import files, job
@@ -24,13 +26,14 @@ from zcluster.mapreduce.text import format_line
 
 KEY_BYTES: Final = 320
 """The memory of a key with its record and its list, without what grows with the key's length."""
-STRING_KEY_WEIGHT: Final = 2
-COMPOSITE_KEY_WEIGHT: Final = 8
-"""Bytes of memory for each byte of an encoded key. The parts of a tuple are objects of their own."""
+KEY_WEIGHT: Final = 4
+"""Bytes of memory for each byte of an encoded key, or each character of a string."""
 REFERENCE_BYTES: Final = 9
 """The memory of a list's entry, with the list's spare room."""
 GROUP_BYTES_MAX: Final = 16 << 20
 """A key whose values take more memory than this gets them as `StoredValues`."""
+
+_ABSENT: Final = object()
 
 Mapper = Callable[[Any], Iterable[tuple[Any, Any]]]
 Reducer = Callable[[Any, Any], Any]
@@ -75,16 +78,29 @@ class FunctionJob(Job):
 
     def reduce(self, batches: Iterator[Records], task: Task) -> Reduced:
         path, file = task.create(task.layout.results, "result")
-        results = _ResultWriter(task, file)
-        reducer = self.reducer
-        for encoded, key, values in _groups(batches, task):
+        reducer, output = self.reducer, task.output
+        keys: list[Any] = []
+        results: list[Any] = []
+        count, room = 0, files.BLOCK_BYTES
+        for key_length, key, values in _groups(batches, task):
             try:
-                results.add(key, len(encoded), reducer(key, values))
+                result = reducer(key, values)
+                if output is not None:
+                    output.write(format_line(key, result))
+                if type(result) is not int or not -SMALL_INT < result < SMALL_INT:
+                    result = pack(result, task.codec)
+                    room -= length_hint(result)
             except Exception as error:
                 error.add_note(f"while reducing the key {short_repr(key)}")
                 raise
-        results.flush()
-        return Reduced(task.number, results.keys_written, Extent(str(path), 0, file.tell()))
+            keys.append(key)
+            results.append(result)
+            room -= 2 * VALUE_BYTES + key_length
+            if room < 0:
+                files.write_block(file, task.codec.dumps_block((keys, results)))
+                keys, results, count, room = [], [], count + len(keys), files.BLOCK_BYTES
+        files.write_block(file, task.codec.dumps_block((keys, results)))
+        return Reduced(task.number, count + len(keys), Extent(str(path), 0, file.tell()))
 
 
 class _MapBuffer:
@@ -94,11 +110,10 @@ class _MapBuffer:
         self._mapper = functions.mapper
         self._combine = functions.combine
         self._task = task
-        self._groups: dict[Any, list[Any]] = {}
-        self._encoded_keys: list[bytes] = []  # in the order of `_groups`
+        self._groups: dict[Any, Any] = {}  # a list of packed values, or a single one
+        self._encoded_keys: list[bytes] = []  # of the keys that are not strings, in the order of `_groups`
         self._room = job.BUFFER_BYTES
         self._has_sized_values = False
-        self._key_weight = STRING_KEY_WEIGHT
 
     def map_items(self, items: list[Any], locate: Callable[[int], str]) -> None:
         """Call the mapper for each item. This is the hot loop, so `pack` is written out here."""
@@ -126,19 +141,21 @@ class _MapBuffer:
                             room -= VALUE_BYTES + len(value)
                             self._has_sized_values = True
                     try:
-                        values = find(key)
+                        values = find(key, _ABSENT)
                     except TypeError:  # not hashable
                         encode_key(key)
                         raise
-                    if values is None:
-                        encoded = encode_key(key)
-                        add_encoded(encoded)
-                        groups[key] = [value]
-                        if type(key) is not str:
-                            self._key_weight = COMPOSITE_KEY_WEIGHT
-                        room -= KEY_BYTES + self._key_weight * len(encoded)
-                    else:
+                    if type(values) is list:
                         values.append(value)
+                    elif values is not _ABSENT:
+                        groups[key] = [values, value]
+                    elif type(key) is str:
+                        groups[key] = value
+                        room -= KEY_BYTES + KEY_WEIGHT * len(key)
+                    else:
+                        add_encoded(encoded := encode_key(key))
+                        groups[key] = value
+                        room -= KEY_BYTES + KEY_WEIGHT * len(encoded)
                     room -= REFERENCE_BYTES
                     if room < 0:
                         room = self._make_room()
@@ -152,47 +169,55 @@ class _MapBuffer:
         self._task.check()
         if self._combine is not None:
             self.combine()
-            used = sum(self._record_sizes())
-            if used < job.BUFFER_BYTES // 2:
-                return job.BUFFER_BYTES - used
+            if len(self._groups) * KEY_BYTES < job.BUFFER_BYTES // 2:
+                used = sum(self._record_sizes(self._encode_keys()))
+                if used < job.BUFFER_BYTES // 2:
+                    return job.BUFFER_BYTES - used
         self.spill()
         return job.BUFFER_BYTES
 
-    def _record_sizes(self) -> list[int]:
-        weight, groups = self._key_weight, self._groups.values()
+    def _encode_keys(self) -> list[bytes]:
+        others = iter(self._encoded_keys)
+        return [key.encode("utf-8", "surrogatepass") if type(key) is str else next(others) for key in self._groups]
+
+    def _record_sizes(self, encoded_keys: list[bytes]) -> list[int]:
+        groups = self._groups.values()
         sizes = [
-            KEY_BYTES + weight * len(encoded) + VALUE_BYTES * len(values)
-            for encoded, values in zip(self._encoded_keys, groups, strict=True)
+            KEY_BYTES + KEY_WEIGHT * length + (VALUE_BYTES * len(values) if type(values) is list else 0)
+            for length, values in zip(map(len, encoded_keys), groups, strict=True)
         ]
         if not self._has_sized_values:
             return sizes
-        return [size + sum(map(length_hint, values)) for size, values in zip(sizes, groups, strict=True)]
+        lengths = (sum(map(length_hint, values)) if type(values) is list else length_hint(values) for values in groups)
+        return list(map(add, sizes, lengths))
 
     def combine(self) -> None:
         combine, codec = self._combine, self._task.codec
         if combine is None:
             return
         for key, values in self._groups.items():
-            if len(values) > 1:
+            if type(values) is list:
                 try:
                     value = pack(combine(key, unpack(values) if self._has_sized_values else values), codec)
                 except Exception as error:
                     error.add_note(f"while combining the key {short_repr(key)}")
                     raise
-                self._groups[key] = [value]
+                self._groups[key] = value
                 if type(value) is str or type(value) is bytes:
                     self._has_sized_values = True
 
     def spill(self) -> None:
         partitions = self._task.partitions
         by_partition: list[Records] = [[] for _ in range(partitions)]
-        for record in zip(self._encoded_keys, self._record_sizes(), self._groups, self._groups.values(), strict=True):
+        encoded_keys = self._encode_keys()
+        keys = ["" if type(key) is str else key for key in self._groups]
+        for record in zip(encoded_keys, self._record_sizes(encoded_keys), keys, self._groups.values(), strict=True):
             records = by_partition[partition_of(record[0], partitions)]
-            if record[1] <= files.BLOCK_BYTES:
+            if record[1] <= files.BLOCK_BYTES or type(record[3]) is not list:
                 records.append(record)
             else:
                 encoded, _, key, values = record
-                key_size = KEY_BYTES + self._key_weight * len(encoded)
+                key_size = KEY_BYTES + KEY_WEIGHT * len(encoded)
                 records += [(encoded, key_size + size, key, part) for size, part in cut(values)]
         self._groups.clear()
         self._encoded_keys.clear()
@@ -214,8 +239,8 @@ def _check_pair(pair: Any) -> None:
         )
 
 
-def _groups(batches: Iterator[Records], task: Task) -> Iterator[tuple[bytes, Any, Sequence[Any]]]:
-    """Join sorted records, and yield (encoded key, key, values). Stored values last until the next group."""
+def _groups(batches: Iterator[Records], task: Task) -> Iterator[tuple[int, Any, Sequence[Any]]]:
+    """Join sorted records, and yield (length of the key, key, values). Stored values last until the next group."""
     current, current_key, group_size = None, None, 0
     group: list[Any] = []
     stored: StoredValues | None = None
@@ -223,54 +248,25 @@ def _groups(batches: Iterator[Records], task: Task) -> Iterator[tuple[bytes, Any
         for batch in batches:
             task.check()
             for encoded, size, key, values in batch:
+                if type(values) is not list:
+                    values = [values]
                 if encoded != current:
                     if current is not None:
-                        yield current, current_key, stored or unpack(group)
+                        yield len(current), current_key, unpack(group) if stored is None else stored.move_in(group)
                     if stored is not None:
                         stored.remove_file()
-                    current, current_key, group_size, group, stored = encoded, key, size, values, None
-                elif stored is not None:
-                    stored.add_packed(values)
-                else:
-                    group += values
-                    group_size += size
-                    if group_size > GROUP_BYTES_MAX:
+                    current_key = encoded.decode("utf-8", "surrogatepass") if type(key) is str else key
+                    current, group_size, group, stored = encoded, size, values, None
+                    continue
+                group += values
+                group_size += size
+                if group_size > GROUP_BYTES_MAX:
+                    if stored is None:
                         stored = StoredValues(task.directory)
-                        for _, part in cut(group):
-                            stored.add_packed(part)
-                        group.clear()
-                    values.clear()
+                    stored.move_in(group)
+                    group_size = 0
         if current is not None:
-            yield current, current_key, stored or unpack(group)
+            yield len(current), current_key, unpack(group) if stored is None else stored.move_in(group)
     finally:
         if stored is not None:
             stored.remove_file()
-
-
-class _ResultWriter:
-    """Writes a reduce task's results for the program, and to its part file if it has one."""
-
-    def __init__(self, task: Task, file: BinaryIO) -> None:
-        self.keys_written = 0
-        self._codec = task.codec
-        self._file = file
-        self._output = task.output
-        self._keys: list[Any] = []
-        self._values: list[Any] = []
-        self._room = files.BLOCK_BYTES
-
-    def add(self, key: Any, key_length: int, value: Any) -> None:
-        if self._output is not None:
-            self._output.write(format_line(key, value))
-        value = pack(value, self._codec)
-        self._keys.append(key)
-        self._values.append(value)
-        self._room -= 2 * VALUE_BYTES + key_length + length_hint(value)
-        if self._room < 0:
-            self.flush()
-
-    def flush(self) -> None:
-        if self._keys:
-            files.write_block(self._file, self._codec.dumps((self._keys, self._values)))
-            self.keys_written += len(self._keys)
-            self._keys, self._values, self._room = [], [], files.BLOCK_BYTES

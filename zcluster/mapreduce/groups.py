@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from operator import index, length_hint
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from zcluster.mapreduce import files
 from zcluster.mapreduce.codec import Codec
@@ -34,9 +34,10 @@ def pack(value: Any, codec: Codec) -> Any:
 
 def unpack(values: list[Any]) -> list[Any]:
     """Return the original values. That is the same list if it has no pickles."""
-    if bytes not in map(type, values):
-        return values
-    return [pickle.loads(value) if type(value) is bytes else value for value in values]
+    for value in values:
+        if type(value) is bytes:
+            return [pickle.loads(value) if type(value) is bytes else value for value in values]
+    return values
 
 
 def cut(values: list[Any]) -> Iterator[tuple[int, list[Any]]]:
@@ -59,11 +60,15 @@ class StoredValues(Sequence[Any]):
         self._offsets = [0]
         self._cached: tuple[int, list[Any]] = (-1, [])
 
-    def add_packed(self, values: list[Any]) -> None:
-        files.write_block(self._file, pickle.dumps(values, 5))
+    def move_in(self, packed: list[Any]) -> Self:
+        """Append packed values, and empty their list."""
+        for _, values in cut(packed):
+            files.write_block(self._file, pickle.dumps(values, 5))
+            self._counts.append(self._counts[-1] + len(values))
+            self._offsets.append(self._file.tell())
         self._file.flush()
-        self._counts.append(self._counts[-1] + len(values))
-        self._offsets.append(self._file.tell())
+        packed.clear()
+        return self
 
     def remove_file(self) -> None:
         self._path.unlink(missing_ok=True)

@@ -73,7 +73,7 @@ class Shuffle:
         """Write records in blocks, and return the size in memory of the largest."""
         largest = 0
         for size, block in files.cut_into_blocks(records, map(self._record_size, records)):
-            files.write_block(file, self._codec.dumps(block))
+            files.write_block(file, self._codec.dumps_block(block))
             largest = max(largest, size)
         return largest
 
