@@ -139,8 +139,8 @@ class Scenario:
             "".join(choose.choices("abcdefghijklmnopqrstuvwxyz", k=choose.randint(3, 9))) for _ in range(VOCABULARY)
         ]
         weights = list(accumulate(1 / rank for rank in range(1, VOCABULARY + 1)))
-        for _ in range(self._lines):
-            yield " ".join(choose.choices(words, cum_weights=weights, k=WORDS_PER_LINE)) + "\n"
+        quarter = [choose.choices(words, cum_weights=weights, k=WORDS_PER_LINE) for _ in range(self._lines // 4)]
+        yield from [" ".join(line) + "\n" for line in quarter] * 4  # drawing takes longer than counting
 
     def _amount_lines(self) -> Iterator[str]:
         """Every key occurs, and the numbers add up to 100 for each pair of lines."""
