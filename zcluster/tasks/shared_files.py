@@ -59,6 +59,8 @@ SPARE_BYTES_MAX: Final = 256 << 20
 """Files of at least the minimum size are kept for reuse, up to the maximum in total."""
 CROWDED_FILES: Final = 256
 """A directory with this many files gets no spares, because finding one would take longer than it saves."""
+URGENT: Final = ".urgent"
+"""Ends the name of a result that must be unpickled on arrival."""
 ALIGNMENT: Final = 64
 """Arrays use the parts of a file in place, so the parts must be aligned."""
 MAPPINGS_MAX: Final = 16_384
@@ -328,6 +330,10 @@ class InFile(list[bytes]):
 class SharedResult(InFile):
     """The parts of a result. The file keeps its name as long as this object lives."""
 
+    def is_urgent(self) -> bool:
+        """Return whether the result depends on its runner. The runner decides, so that the client reads nothing."""
+        return self.path.endswith(URGENT)
+
     def private_parts(self) -> list[Any]:
         """Return the parts for unpickling. The program may change them, and dependants still get the original."""
         with suppress(OSError):
@@ -489,8 +495,9 @@ class RunnerFiles:
         """Return the parts of the arguments. Raises: OSError, if the client is gone."""
         return map_path(*_locate(self._find(), reference))
 
-    def keep(self, parts: Sequence[Part]) -> bytes | None:
-        """Write a result, and return the reference to it; None if there is no space."""
+    def keep(self, parts: Sequence[Part], urgent: bool = False) -> bytes | None:
+        """Write a result, and return the reference to it; None if there is no space. See `SharedResult.is_urgent`."""
+        name = f"r{self._number}.{os.getpid()}.{next(self._results)}{URGENT if urgent else ''}"
         with suppress(OSError):
-            return _write(self._find(), f"r{self._number}.{os.getpid()}.{next(self._results)}", parts)
+            return _write(self._find(), name, parts)
         return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import multiprocessing
 import operator
 import os
 import random
@@ -253,6 +254,20 @@ def test_the_program_never_unpickles_an_input(pool: TaskPool, monkeypatch: pytes
         sizes = pool.submit(lambda lists: [*map(len, lists)], inputs)
         assert not wait([sizes], TIMEOUT_S).not_done
     assert sizes.result() == [3, LARGE]
+
+
+def pipe_with_message(padding: int) -> tuple[Any, bytes]:
+    reader, writer = multiprocessing.Pipe(duplex=False)
+    writer.send("hello")
+    return reader, bytes(padding)
+
+
+@pytest.mark.parametrize("padding", [0, LARGE])
+def test_an_input_that_holds_a_descriptor_is_received_at_once_and_sent_on(pool: TaskPool, padding: int) -> None:
+    future = pool.submit(pipe_with_message, padding)
+    assert pool.submit(lambda made: made[0].recv(), future).result(TIMEOUT_S) == "hello"
+    with future.result()[0] as reader:  # a descriptor can be fetched from its runner only once
+        assert reader.readable
 
 
 def test_a_dependant_gets_the_result_as_it_was_returned(pool: TaskPool) -> None:

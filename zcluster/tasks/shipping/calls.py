@@ -28,6 +28,7 @@ from zcluster.tasks.shipping.payload import (
     DumpByValue,
     PickledResult,
     Singles,
+    depends_on_runner,
     dump,
     dump_by_value,
     dump_exception,
@@ -99,7 +100,7 @@ def run_call(
         data, views = dump_parts(value, dump_by_value)
         if views is None:
             return _new_tuple(Outcome, (RETURNED, data, None))
-        reference = None if files is None else files.keep([data, *views])
+        reference = None if files is None else files.keep([data, *views], depends_on_runner(data))
         if reference is None:
             return Outcome(RETURNED, b"", [data, *map(bytes, views)])
         return Outcome(RETURNED, reference, None)

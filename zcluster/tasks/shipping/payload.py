@@ -360,13 +360,17 @@ class Loaded(list[bytes]):
         self.outcome = outcome(RETURNED, data, buffers)
 
 
+def depends_on_runner(pickled: bytes) -> bool:
+    return pickled.find(HANDED_OVER, 0, SEARCHED_BYTES_MAX) >= 0
+
+
 def load_if_urgent(data: bytes, buffers: Buffers) -> Buffers:
     """Unpickle a result now if it depends on its runner, and return it as `Loaded`. Otherwise return `buffers`."""
     if type(buffers) is SharedResult:
-        pickled = buffers.head(SEARCHED_BYTES_MAX)
+        urgent = buffers.is_urgent()
     else:
-        pickled = bytes(buffers[0][:SEARCHED_BYTES_MAX]) if buffers else data
-    return Loaded(data, buffers) if pickled.find(HANDED_OVER) >= 0 else buffers
+        urgent = depends_on_runner(bytes(buffers[0][:SEARCHED_BYTES_MAX]) if buffers else data)
+    return Loaded(data, buffers) if urgent else buffers
 
 
 def outcome(status: int, data: bytes, buffers: Buffers) -> tuple[Any, BaseException | None]:
