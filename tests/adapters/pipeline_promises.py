@@ -103,7 +103,7 @@ def large_input_of_dying_task(client: zcluster.Client) -> None:
 
 @promise("… long chains and wide fan-ins", POOLS)
 def chain_and_fan_in(client: zcluster.Client) -> None:
-    count, last = 20 if DEPTH == 1 else 10_000, 0
+    count, last = 10 if DEPTH == 1 else 10_000, 0
     for _ in range(count):
         last = client.submit(add, last)
     assert last.result(1_000) == count

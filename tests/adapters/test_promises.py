@@ -21,7 +21,16 @@ from tests.polling import until
 CASES = sorted(((backend, promise) for promise in PROMISES for backend in promise.backends), key=lambda case: case[0])
 
 
-@pytest.mark.parametrize(("backend", "promise"), CASES, ids=[f"{e}-{p.check.__name__}" for e, p in CASES])
+def case(backend: str, promise: Promise) -> Any:
+    """Most of the cluster's rows about actors are deep, because tests/integration/actors covers them too."""
+    check = promise.check
+    is_deep = (
+        backend == "zcluster" and check.__module__ == actor_promises.__name__ and check is not actor_promises.actor
+    )
+    return pytest.param(backend, promise, id=f"{backend}-{check.__name__}", marks=[pytest.mark.deep] if is_deep else [])
+
+
+@pytest.mark.parametrize(("backend", "promise"), [case(*each) for each in CASES])
 def test_backend_keeps_promise(backend: str, promise: Promise, connect: Callable[[str], zcluster.Client]) -> None:
     client = connect(backend)
     if backend in promise.refused:
