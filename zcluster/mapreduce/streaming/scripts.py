@@ -206,7 +206,7 @@ class Launcher(NamedTuple):
         close_stdin: Callable[[], None],
         blocks: Iterator[bytes],
     ) -> Iterator[bytes]:
-        """Feed the script and yield its output, until it has exited and its output has ended."""
+        """Feed the script and yield its output, until it has failed, or has exited and its output has ended."""
         assert process.stdout is not None and process.stderr is not None
         stdout, stderr = process.stdout.fileno(), process.stderr.fileno()
         for descriptor in (stdin, stdout):
@@ -233,6 +233,8 @@ class Launcher(NamedTuple):
                 elif descriptor == exited or not (chunk := os.read(descriptor, CHUNK_BYTES)):
                     poller.unregister(descriptor)
                     awaited.discard(descriptor)
+                    if descriptor == exited and self._is_failure(process.wait()):
+                        awaited.clear()  # a child that it has left behind may never close the output
                 elif descriptor == stdout:
                     yield chunk
                 else:
@@ -250,8 +252,11 @@ class Launcher(NamedTuple):
         self.messages.add(data[:cut].splitlines())
         return data[cut:]
 
+    def _is_failure(self, code: int) -> bool:
+        return code < 0 or (code > 0 and self.exit_is_failure)
+
     def _judge(self, command: Command, code: int) -> None:
-        if code == 0 or (code > 0 and not self.exit_is_failure):
+        if not self._is_failure(code):
             return
         ending = f"exited with code {code}" if code > 0 else f"was killed by signal {-code} ({signal.strsignal(-code)})"
         stderr = f"Its standard error:\n{self.messages.text}" if self.messages.text else "It wrote no error message."
