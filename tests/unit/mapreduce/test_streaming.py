@@ -87,6 +87,12 @@ def test_key_field_options_without_their_class_give_a_warning():
     assert Properties([options, (properties.PARTITIONER, "KeyFieldBasedPartitioner")]).warnings() == []
 
 
+def test_a_separator_written_as_an_escape_gives_a_warning():
+    (warning,) = Properties([(properties.MAP_OUTPUT_SEPARATOR, r"\t")]).warnings()
+    assert r"write $'\t'" in warning
+    assert Properties([(properties.MAP_OUTPUT_SEPARATOR, "\t"), ("my.separator", r"\t")]).warnings() == []
+
+
 def test_a_key_ends_at_its_separator_or_with_the_line():
     records = LineFormat().parse(b"a\tb\tc\n\xff\n\n\tv\n")
     assert records == [(b"a", b"b\tc"), (b"\xff", b""), (b"", b""), (b"", b"v")]

@@ -81,6 +81,7 @@ _OLD_NAMES: Final = SUPPORTED | {
 _NEW_NAMES: Final = {old: new for new, old in _OLD_NAMES.items() if old}
 
 _HADOOP_PREFIXES: Final = ("mapreduce.", "mapred.", "stream.", "textinputformat.")
+_ESCAPE: Final = re.compile(r"\\(?:[tn]|[0-7]{1,3}|x[0-9A-Fa-f]{2}|u[0-9A-Fa-f]{4})")
 _HARMLESS: Final = re.compile(
     r"""\.( job\.(name|priority|tags|queuename|queue\.name|acl-.*|ubertask\..*|running\..*)
           | job\.counters\..* | job\.(map|reduce)\.capacity
@@ -109,16 +110,21 @@ class Properties:
             self.values[name] = value
 
     def warnings(self) -> list[str]:
-        """Name the options whose class is not chosen. Hadoop ignores them too, but that is rarely meant."""
+        """Name the settings that work as in Hadoop, but hardly as they were meant."""
         needs = {
             PARTITIONER_OPTIONS: (PARTITIONER, "KeyFieldBasedPartitioner"),
             PARTITIONER_FIELDS: (PARTITIONER, "KeyFieldBasedPartitioner"),
             COMPARATOR_OPTIONS: (COMPARATOR, "KeyFieldBasedComparator"),
         }
-        return [
+        unchosen = [
             f"{name} has no effect without -D {chooser}={java_class}"
             for name, (chooser, java_class) in needs.items()
             if name in self.values and hadoop_class(self.values.get(chooser, "").strip()) != java_class
+        ]
+        return unchosen + [
+            f"{name} is the text {value}, backslash included; for the character, write $'{value}' in the shell"
+            for name, value in self.values.items()
+            if name in SUPPORTED and name.endswith("separator") and _ESCAPE.fullmatch(value)
         ]
 
     def number(self, name: str, default: int, minimum: int = 0) -> int:
