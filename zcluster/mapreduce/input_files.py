@@ -7,7 +7,7 @@ Lines and encodings do not live here: see `lines`.
 
 from __future__ import annotations
 
-import glob
+import fnmatch
 import importlib
 import os
 import re
@@ -25,6 +25,7 @@ SAMPLE_BYTES: Final = 512
 HIDDEN: Final = (".", "_")
 """Prefixes of the names that a directory does not contribute, such as `_SUCCESS` and `.DS_Store`."""
 
+_WILDCARD: Final = re.compile(r"[*?[]")
 _COMPRESSIONS: Final = re.compile(rb"(?P<gzip>\x1f\x8b)|(?P<bz2>BZh[1-9](?:1AY&SY|\x17rE8P\x90))|(?P<lzma>\xfd7zXZ\0)")
 """The first bytes of each format, under the name of the module that reads it."""
 _OTHER_FORMATS: Final = {
@@ -44,14 +45,23 @@ _OTHER_SUFFIXES: Final = (".br", ".deflate", ".lz4", ".lzma", ".snappy")
 
 
 # -- finding ----------------------------------------------------------------------------------------------------------
-def find_files(pattern: str, *, hidden: tuple[str, ...] = (), required: bool = True) -> list[str]:
+def local_path(location: str) -> str:
+    """Return the path of a path or a `file:` URI. Raises: InvalidInput, for any other URI."""
+    if location.startswith(("file:///", "file://localhost/")):
+        return "/" + location.split("/", 3)[3]
+    if "://" in location:
+        raise InvalidInput(f"{location} is not a local path; only this machine's files can be used")
+    return location.removeprefix("file:") if location.startswith("file:/") else location
+
+
+def find_files(pattern: str, *, hidden: tuple[str, ...] = (".",), required: bool = True) -> list[str]:
     """Return the absolute paths of the files that a path, a directory or a glob pattern stands for, in sorted order.
 
     A file that is also found through a symbolic link, such as `latest.log`, is returned once.
 
     Args:
-        hidden: prefixes of the names that wildcards do not match, besides the dot.
-    Raises: InvalidInput, if there is none and one is `required`.
+        hidden: prefixes of the names that wildcards do not match.
+    Raises: InvalidInput, if there is none and one is `required`, or if a directory cannot be listed.
     """
     if not pattern or "\0" in pattern:
         raise InvalidInput(f"{pattern!r} is not a path")
@@ -60,10 +70,9 @@ def find_files(pattern: str, *, hidden: tuple[str, ...] = (), required: bool = T
         matches = [str(path)]
     else:  # the part of the pattern that exists is a name, even if it contains brackets
         root = next(parent for parent in path.parents if os.path.lexists(parent))
-        names = glob.glob(str(path.relative_to(root)), root_dir=root, recursive=True)
-        matches = [str(root / name) for name in sorted(names) if not os.path.basename(name).startswith(hidden)]
+        matches = sorted(_expand(str(root), path.relative_to(root).parts, hidden, frozenset()))
     if not matches and required:
-        problem = "no file matches" if re.search(r"[*?[]", pattern) else "there is no file or directory"
+        problem = "no file matches" if _WILDCARD.search(pattern) else "there is no file or directory"
         raise InvalidInput(f"{problem} {path}")
     files: dict[str, str] = {}
     for match in matches:
@@ -72,6 +81,33 @@ def find_files(pattern: str, *, hidden: tuple[str, ...] = (), required: bool = T
     if not files and required:
         raise InvalidInput(f"there are no files in {path}; names that begin with . or _ do not count")
     return list(files.values())
+
+
+def _expand(path: str, parts: tuple[str, ...], hidden: tuple[str, ...], parents: frozenset[str]) -> Iterator[str]:
+    """Yield what the parts of a pattern match below a path.
+
+    `glob` will not do: it skips a directory that it cannot list in silence, and its `**` follows links in circles.
+    """
+    if not parts:
+        if os.path.lexists(path):
+            yield path
+        return
+    if not os.path.isdir(path):
+        return
+    part, rest = parts[0], parts[1:]
+    names = [part]
+    if _WILDCARD.search(part):
+        skipped = tuple(prefix for prefix in hidden if not part.startswith(prefix))
+        with _reading(path):
+            names = [name for name in fnmatch.filter(os.listdir(path), part) if not name.startswith(skipped)]
+    if part == "**":
+        real_path = os.path.realpath(path)
+        if real_path in parents:  # a link to a directory above
+            return
+        yield from _expand(path, rest or ("*",), hidden, parents)
+        rest, parents = parts, parents | {real_path}
+    for name in names:
+        yield from _expand(os.path.join(path, name), rest, hidden, parents)
 
 
 def _files_below(path: str, parents: frozenset[str]) -> Iterator[str]:

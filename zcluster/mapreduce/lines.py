@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.formatting import plural
-from zcluster.mapreduce.input_files import InputFile, find_files, snapshot
+from zcluster.mapreduce.input_files import InputFile, find_files, local_path, snapshot
 
 PathName = str | os.PathLike[str]
 
@@ -70,7 +70,7 @@ def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors
     except LookupError as error:
         raise InvalidInput(str(error)) from None
     codec = codecs.lookup(encoding).name
-    files = [file for pattern in patterns for file in find_files(os.fsdecode(pattern))]
+    files = [file for pattern in patterns for file in find_files(local_path(os.fsdecode(pattern)))]
     return Lines(files, _WITHOUT_MARK.get(codec, codec), errors)
 
 

@@ -139,6 +139,7 @@ def test_paths_patterns_and_directories_are_resolved_at_the_call(tmp_path, monke
     for name in ("a b.log", "c[1].log", "c1.log", "d/e.log", "d/f/g.txt", "d/_SUCCESS", "d/.hidden/h"):
         write(root / name, name.encode())
     (root / "d/f/up").symlink_to(root / "d")
+    (root / "d/f/up again").symlink_to(root / "d")  # with two circles, following links until ELOOP would never end
     (root / "latest.log").symlink_to("c1.log")
     monkeypatch.chdir(root)
     monkeypatch.setenv("HOME", str(root))
@@ -154,6 +155,34 @@ def test_paths_patterns_and_directories_are_resolved_at_the_call(tmp_path, monke
         assert list(lines) == expected
 
 
+def test_wildcards_skip_hidden_names_at_every_depth(tmp_path):
+    for name in ("a/part", "a/_SUCCESS", "a/_temporary/part", "_logs/part", ".git/part"):
+        write(tmp_path / name)
+    for pattern, expected in [
+        ("**", ["a/part"]),
+        ("**/part", ["a/part"]),
+        ("*/*", ["a/part"]),
+        ("*/_temporary/p*", ["a/_temporary/part"]),
+        ("_*/part", ["_logs/part"]),
+    ]:
+        found = input_files.find_files(f"{tmp_path}/{pattern}", hidden=input_files.HIDDEN)
+        assert found == [str(tmp_path / name) for name in expected], pattern
+
+
+def test_a_pattern_does_not_skip_a_directory_that_cannot_be_listed(tmp_path, monkeypatch):
+    write(tmp_path / "open/a.log")
+    closed, listdir = str(write(tmp_path / "closed/b.log").parent), os.listdir
+
+    def refusing_listdir(path):  # permissions would not stop root
+        if path == closed:
+            raise PermissionError(13, "Permission denied")
+        return listdir(path)
+
+    monkeypatch.setattr(os, "listdir", refusing_listdir)
+    with pytest.raises(zcluster.InvalidInput, match="closed: Permission denied"):
+        zcluster.lines(tmp_path / "*/*.log")
+
+
 def test_arguments_that_give_no_lines_are_errors(tmp_path):
     path = write(tmp_path / "file")
     os.mkfifo(tmp_path / "pipe")
@@ -165,6 +194,7 @@ def test_arguments_that_give_no_lines_are_errors(tmp_path):
         ([tmp_path / "pipe"], "not a regular file"),
         ([[]], "at least one path"),
         ([""], "not a path"),
+        (["s3://bucket/logs"], "s3://bucket/logs is not a local path"),
     ]:
         with pytest.raises(zcluster.InvalidInput, match=message):
             list(zcluster.lines(*arguments))

@@ -13,12 +13,12 @@ from typing import Final, NamedTuple
 
 from zcluster.errors import InvalidInput
 from zcluster.mapreduce.driver import Run, split_size
-from zcluster.mapreduce.input_files import HIDDEN, find_files
+from zcluster.mapreduce.input_files import HIDDEN, find_files, local_path
 from zcluster.mapreduce.lines import Lines
 from zcluster.mapreduce.streaming import properties as names
 from zcluster.mapreduce.streaming.job import Report, StreamingJob, Surroundings
 from zcluster.mapreduce.streaming.properties import Properties, as_environment
-from zcluster.mapreduce.streaming.shipped import choose_shipped, local_path, stage
+from zcluster.mapreduce.streaming.shipped import choose_shipped, stage
 from zcluster.tasks.client.pool import TaskPool
 
 SPLIT_BYTES_MIN: Final = 16 << 20

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from zcluster.errors import InvalidInput
 from zcluster.mapreduce.files import reporting
+from zcluster.mapreduce.input_files import local_path
 
 COPY_BYTES_MAX: Final = 16 << 20
 """Larger files are linked. Scripts are copied, to make them executable and to let Python import their neighbours."""
@@ -22,15 +23,6 @@ COPY_BYTES_MAX: Final = 16 << 20
 class Shipped(NamedTuple):
     source: Path
     is_archive: bool
-
-
-def local_path(location: str) -> str:
-    """Return the path of a path or a `file:` URI. Raises: InvalidInput, for any other URI."""
-    if location.startswith(("file:///", "file://localhost/")):
-        return "/" + location.split("/", 3)[3]
-    if "://" in location:
-        raise InvalidInput(f"{location} is not a local path; only this machine's files can be used")
-    return location.removeprefix("file:") if location.startswith("file:/") else location
 
 
 def choose_shipped(files: Iterable[str], archives: Iterable[str]) -> dict[str, Shipped]:
