@@ -328,6 +328,7 @@ client.map_reduce(mapper, hang, inputs(), partitions=1, output=place + "/out", s
 """
 
 
+@pytest.mark.deep(keep=["SIGKILL"])
 @pytest.mark.parametrize("ending", [signal.SIGKILL, signal.SIGINT], ids=lambda ending: ending.name)
 def test_a_program_that_is_killed_leaves_nothing(cluster, place: Path, tmp_path: Path, ending: signal.Signals) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
