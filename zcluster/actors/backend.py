@@ -11,12 +11,18 @@ finds and ends actors, and its references carry calls.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+import sys
+from collections.abc import Callable, Generator, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from zcluster.tasks.client.backend import TaskFuture
 
 if TYPE_CHECKING:
+    import asyncio
+
     from zcluster.tasks.protocol import Options
 
 T = TypeVar("T")
@@ -29,9 +35,26 @@ class ActorFuture(TaskFuture[T]):
     """
 
     def __await__(self) -> Generator[Any, None, T]:
-        import asyncio
+        from zcluster.tasks.client.aio import wrap_future  # blocking programs never load asyncio
 
-        return asyncio.wrap_future(self).__await__()
+        return wrap_future(self).__await__()
+
+    # `asyncio.wait` takes its arguments for asyncio futures, and would not wake up without these two methods.
+    def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
+        if getattr(fn, "__module__", None) == "asyncio.tasks":
+            fn = partial(_call_in_loop, sys.modules["asyncio"].get_running_loop(), fn)
+        super().add_done_callback(fn)
+
+    def remove_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
+        with self._condition:
+            self._done_callbacks: list[object] = [
+                added for added in self._done_callbacks if fn not in (added, *getattr(added, "args", ()))
+            ]
+
+
+def _call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[Future[T]], object], future: Future[T]) -> None:
+    with suppress(RuntimeError):  # the loop is closed
+        loop.call_soon_threadsafe(callback, future)
 
 
 class ActorInfo(NamedTuple):

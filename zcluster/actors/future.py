@@ -62,7 +62,7 @@ class CallFuture(ActorFuture[T]):
             self.set_exception(_NOT_DECODED)
 
     def _invoke_callbacks(self) -> None:
-        if self._done_callbacks:  # type: ignore[attr-defined]
+        if self._done_callbacks:
             self.link.links.callbacks.put(super()._invoke_callbacks)  # type: ignore[misc]
 
     # -- queries ------------------------------------------------------------------------------------------------------

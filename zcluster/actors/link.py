@@ -271,6 +271,9 @@ class Links:
         self.callbacks = Callbacks(self.channel)
         self._links: dict[str, Link] = {}
         self._numbers = itertools.count(1)
+        self._has_flushed = False
+        if (util := sys.modules.get("multiprocessing.util")) is not None:  # its forked children skip `atexit`
+            util.Finalize(None, _flush_at_exit, exitpriority=0)
 
     def submit(self, spec: ClusterSpec, actor_id: str, call: CallFuture[Any]) -> None:
         """Add a call to its actor's link. Blocks while that link is full."""
@@ -296,7 +299,10 @@ class Links:
         del self._links[link.actor_id]
 
     def flush(self) -> None:
-        """Wait until all calls have been sent, and report those that were not."""
+        """Wait until all calls have been sent, and report those that were not. Does nothing the second time."""
+        if self._has_flushed:
+            return
+        self._has_flushed = True
         if not self.channel.wait(lambda: all(link.is_flushed() for link in list(self._links.values())), EXIT_S):
             actors = ", ".join(link.actor_id for link in list(self._links.values()) if not link.is_flushed())
             sys.stderr.write(

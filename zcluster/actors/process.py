@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from zcluster.tasks import peers
 from zcluster.tasks.actor_records import address_of
-from zcluster.tasks.worker import runner, startup
+from zcluster.tasks.worker import startup
 from zcluster.transport import liveness
 
 _BUFFERED_FILES: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
@@ -22,17 +22,12 @@ def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
     """Run until the actor is ended. Raises: the constructor's exception; Interrupted."""
     from zcluster.actors import server  # the creator imports this module too, and needs no server
 
-    def construct() -> object:
-        instance = cls(*args, **kwargs)
-        runner.report_constructed()
-        return instance
-
     startup.actor_id = actor_id
     atexit.register(_flush_files)  # runs after the actor's own handlers
     liveness.pool_task = None  # a lock that the actor takes lasts as long as its process
     with peers.listen(address_of(actor_id, os.getpid()), socket.SOCK_STREAM) as listener:
         os.register_at_fork(after_in_child=listener.close)
-        server.serve(cls, construct, listener, actor_id)
+        server.serve(cls, lambda: cls(*args, **kwargs), listener, actor_id)
 
 
 def _flush_files() -> None:

@@ -10,12 +10,16 @@ first `await` on. A plain method occupies the loop until it returns.
 from __future__ import annotations
 
 import inspect
+import os
 import select
 import socket
+import sys
 import threading
 import time
+import traceback
 from collections import OrderedDict
 from collections.abc import Callable
+from contextvars import copy_context
 from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -42,7 +46,8 @@ from zcluster.tasks.protocol import ENDED, PYTHON, RETURNED
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.calls import Outcome, failed_call, run_coroutine
 from zcluster.tasks.shipping.setup import log_channel
-from zcluster.tasks.worker.runner import flush_output
+from zcluster.tasks.worker.runner import flush_output, report_constructed
+from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     import asyncio
@@ -92,6 +97,7 @@ class Server:
         self._listener = listener
         self._instance: object = None
         self._is_closed = False
+        self._forks = liveness.forks
         self._queued: OrderedDict[IncomingCall, None] = OrderedDict()
         self._running: set[IncomingCall] = set()
         self._wake: Callable[[], object] | None = None  # set while the main thread must be woken for the next call
@@ -100,11 +106,16 @@ class Server:
             self.channel.watch(listener.fileno(), select.EPOLLIN, self._accept)
 
     def close(self) -> None:
-        """Stop accepting connections, and release the instance so that it is finalized and its files are flushed."""
-        with self.channel.lock:
-            self._is_closed = True
-            self.channel.unwatch(self._listener.fileno())
+        """Stop serving, and release the instance so that it is finalized and its files are flushed."""
+        self._stop_serving()
         self._instance = None
+
+    def _stop_serving(self) -> None:
+        """Accept no more connections, and start and answer no more calls."""
+        with self.channel.lock:
+            if not self._is_closed:
+                self._is_closed, self._wake = True, None
+                self.channel.unwatch(self._listener.fileno())
 
     # -- receiving, with the channel's lock ---------------------------------------------------------------------------
     def _accept(self, events: int) -> None:
@@ -161,9 +172,20 @@ class Server:
         call.caller.connection.send(Reply(number, outcome.status, outcome.data, sizes), outcome.buffers)
 
     # -- running, in the main thread ----------------------------------------------------------------------------------
+    def _construct(self, construct: Callable[[], object]) -> None:
+        try:
+            self._instance = construct()
+        except BaseException as error:
+            self._exit_if_forked(error)
+            raise
+        self._exit_if_forked(None)
+        report_constructed()
+
     def _take(self, wake: Callable[[], object] | None) -> IncomingCall | None:
         """Return the next call. If there is none, the next arrival calls `wake`."""
         with self.channel.lock:
+            if self._is_closed:
+                return None
             if not self._queued:
                 self._wake = wake
                 return None
@@ -181,6 +203,7 @@ class Server:
         return getattr(self._instance, request.method)(*args, **kwargs)
 
     def _returned(self, call: IncomingCall, value: Any) -> Outcome:
+        self._exit_if_forked(None)
         try:
             return Outcome(RETURNED, *payload.dump(value, dump_standalone))
         except Exception as error:
@@ -190,8 +213,22 @@ class Server:
             failure.__cause__ = error
             return failed_call(failure)
 
+    def _raised(self, error: BaseException) -> Outcome:
+        """Return the outcome of a method that raised. Its traceback begins in the method."""
+        self._exit_if_forked(error)
+        trace = error.__traceback__
+        while trace is not None and trace.tb_next is not None and trace.tb_next.tb_frame.f_globals is globals():
+            trace = trace.tb_next
+        return failed_call(error.with_traceback(trace), dump_standalone)
+
+    def _exit_if_forked(self, error: BaseException | None) -> None:
+        if self._forks != liveness.forks:
+            _exit_forked_child(error)
+
     def _finish(self, call: IncomingCall, outcome: Outcome) -> None:
         """Reply after the call's output. Raises: Interrupted if the actor is being ended, even if it was caught."""
+        if self._is_closed:
+            return
         if interrupt.requested:
             raise interrupt.Interrupted
         if log_channel.unconfirmed:
@@ -207,7 +244,7 @@ class Server:
         return bool(self._queued)
 
     def run_plain(self, construct: Callable[[], object]) -> NoReturn:
-        self._instance = construct()
+        self._construct(construct)
         arrived = threading.Event()
         while True:
             if not self.channel.wait(self._has_calls, IDLE_S):
@@ -224,24 +261,46 @@ class Server:
             value = self._invoke(call)
             outcome = self._returned(call, run_coroutine(value) if type(value) is CoroutineType else value)
         except BaseException as error:
-            outcome = _raised(error)
+            outcome = self._raised(error)
         self._finish(call, outcome)
 
-    async def run_async(self, construct: Callable[[], object]) -> NoReturn:
+    def run_async(self, construct: Callable[[], object]) -> NoReturn:
         import asyncio
 
-        self._instance = construct()
-        arrived = asyncio.Event()
-        wake = partial(asyncio.get_running_loop().call_soon_threadsafe, arrived.set)
-        while True:
-            arrived.clear()
-            call = self._take(wake)
-            if call is None:
-                await arrived.wait()
-            else:
-                asyncio.create_task(self._run_async(call))  # noqa: RUF006 the call refers to it before it first waits
-                del call
-                await asyncio.sleep(0)  # the task takes its first step before the next call is taken
+        async def construct_in_loop() -> None:
+            self._construct(construct)
+
+        with asyncio.Runner() as runner:
+            loop, context = runner.get_loop(), copy_context()
+            loop.set_exception_handler(_report_unless_interrupted)
+            runner.run(construct_in_loop(), context=context)
+            loop.call_soon(self._start_next, loop, context=context)
+            try:
+                while True:
+                    self._run_loop(loop)
+            finally:
+                self._stop_serving()  # the runner now cancels the methods, whose callers must get ActorDied
+
+    def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Run the loop until it stops. A task's SystemExit stops it too, and is left to those who await the task."""
+        try:
+            loop.run_forever()
+        except SystemExit as error:
+            self._exit_if_forked(error)
+            frames = traceback.walk_tb(error.__traceback__)
+            if interrupt.requested or not any(frame.f_code.co_flags & inspect.CO_COROUTINE for frame, _ in frames):
+                raise
+
+    def _start_next(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Start calls until none is left. This is no task, so a method that cancels all tasks does not stop it."""
+        call = self._take(partial(loop.call_soon_threadsafe, self._start_next, loop, context=copy_context()))
+        if call is not None:
+            loop.create_task(self._run_async(call)).add_done_callback(partial(self._on_task_done, call))
+            loop.call_soon(self._start_next, loop)  # the task takes its first step before that
+
+    def _on_task_done(self, call: IncomingCall, task: asyncio.Task[None]) -> None:
+        if task.cancelled() and call in self._running:  # before its first step
+            self._finish(call, _CANCELLED)
 
     async def _run_async(self, call: IncomingCall) -> None:
         import asyncio
@@ -253,9 +312,7 @@ class Server:
                 value = await value
             outcome = self._returned(call, value)
         except BaseException as error:
-            if interrupt.requested:
-                raise
-            outcome = _CANCELLED if isinstance(error, asyncio.CancelledError) else _raised(error)
+            outcome = _CANCELLED if isinstance(error, asyncio.CancelledError) else self._raised(error)
         self._finish(call, outcome)
 
     # -- for the monitor, with the channel's lock ---------------------------------------------------------------------
@@ -297,12 +354,28 @@ class Server:
             self._reply(call, failed_call(error))
 
 
-def _raised(error: BaseException) -> Outcome:
-    """Return the outcome of a method that raised. Its traceback begins in the method."""
-    trace = error.__traceback__
-    while trace is not None and trace.tb_next is not None and trace.tb_next.tb_frame.f_globals is globals():
-        trace = trace.tb_next
-    return failed_call(error.with_traceback(trace), dump_standalone)
+def _report_unless_interrupted(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    if not isinstance(context.get("exception"), interrupt.Interrupted):
+        loop.default_exception_handler(context)
+
+
+def _exit_forked_child(error: BaseException | None) -> NoReturn:
+    """End a child that the actor's code has forked, and that has left that code, as a script's child would end.
+
+    If it went on, it would run the queued calls a second time.
+    """
+    code = 0
+    try:
+        if isinstance(error, SystemExit) and isinstance(error.code, int | None):
+            code = (error.code or 0) & 0xFF
+        elif error is not None:
+            code = 1
+            sys.stderr.writelines(
+                [f"{error}\n"] if isinstance(error, SystemExit) else traceback.format_exception(error)
+            )
+        flush_output()
+    finally:
+        os._exit(code)
 
 
 def serve(cls: type, construct: Callable[[], object], listener: socket.socket, actor_id: str) -> NoReturn:
@@ -310,10 +383,9 @@ def serve(cls: type, construct: Callable[[], object], listener: socket.socket, a
     server = Server(cls, listener, actor_id)
     monitor.watch_actor(server)
     try:
-        if not any(inspect.iscoroutinefunction(getattr(cls, name, None)) for name in method_names(cls)):
+        if any(inspect.iscoroutinefunction(getattr(cls, name, None)) for name in method_names(cls)):
+            server.run_async(construct)
+        else:
             server.run_plain(construct)
-        import asyncio
-
-        asyncio.run(server.run_async(construct))
     finally:
         server.close()

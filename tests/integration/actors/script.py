@@ -1,11 +1,13 @@
 """A user's script for `test_calls`: its classes and functions are in `__main__`. Takes the cluster's directory."""
 
 import dataclasses
+import multiprocessing
 import os
 import sys
 import threading
 
 import zcluster
+from tests.polling import until
 
 rate = 2
 calls = 0
@@ -29,6 +31,9 @@ class Shop:
         global calls
         calls += 1
         return function(value), rate, calls
+
+    def count(self):
+        return calls
 
     def move(self, point):
         if not isinstance(point, Point):
@@ -56,5 +61,10 @@ with zcluster.connect(sys.argv[1]) as client:
         os._exit(shop.apply(abs, -1).result()[0] - 1)
     assert os.waitpid(child, 0)[1] == 0
     assert shop.apply(abs, -1).result() == (1, 2, 3)
+
+    sender = multiprocessing.get_context("fork").Process(target=shop.apply, args=(len, bytes(8 << 20)))
+    sender.start()  # it exits without waiting for the call, which is too large for the socket's buffer
+    sender.join()
+    until(lambda: shop.count().result() == 4)
 
 stranger.note(b"x" * (1 << 20))  # arrives although the program exits at once

@@ -129,6 +129,37 @@ def test_failures_of_a_call_leave_the_actor_running(a) -> None:
     assert a.run(os.getpid).result() == pid
 
 
+def fork_and_leave(gate, leave):
+    wait_for_file(gate)
+    if (child := os.fork()) == 0:
+        return leave()
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+@pytest.mark.parametrize("which", ["a", "overlapping"])
+def test_child_that_a_method_forks_exits_and_runs_no_other_call(request, which, gate, tmp_path) -> None:
+    actor, log = request.getfixturevalue(which), tmp_path / "log"
+    run = actor.run if which == "a" else actor.run_async
+    forks = [run(fork_and_leave, gate, leave) for leave in (lambda: sys.exit(3), lambda: 1 / 0, lambda: "returned")]
+    queued = run(Subject().append_line, str(log), "once")
+    until(forks[0].running)
+    gate.touch()
+    assert [future.result(LIMIT_S) for future in (*forks, queued)] == [3, 1, 0, None]
+    assert log.read_text() == "once\n"
+
+
+def test_awaiting_a_call_does_not_hang(a, gate) -> None:
+    async def main() -> None:
+        future = a.run(wait_for_file, gate)
+        assert await asyncio.wait([future], timeout=0) == (set(), {future})
+        asyncio.get_running_loop().call_soon(gate.touch)
+        assert await asyncio.wait([future], timeout=LIMIT_S) == ({future}, set())
+        with pytest.raises(RuntimeError, match="StopIteration"):
+            await asyncio.wait_for(a.run(next, iter([])), LIMIT_S)
+
+    asyncio.run(main(), debug=True)  # which refuses a callback in the wrong thread
+
+
 def test_large_values_in_both_directions_do_not_block_each_other(a) -> None:
     values = [os.urandom(1 << 20) * 3 for _ in range(3)]
     assert [future.result(LIMIT_S) for future in [a.echo(value) for value in values]] == values
@@ -164,7 +195,8 @@ def test_script_passes_its_classes_and_functions_and_forks(client, tmp_path) -> 
     named = client.options(name="notes").actor(Subject)
     script = Path(__file__).with_name("script.py")
     command = [sys.executable, "-W", "error", "-W", "ignore:This process", str(script), client.spec.directory]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    environment = os.environ | {"PYTHONPATH": str(script.parents[3])}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     until(lambda: named.take_notes().result() == [b"x" * (1 << 20)])
     assert client.actors.end(named)
@@ -187,6 +219,26 @@ def test_running_async_method_can_be_cancelled(overlapping) -> None:
     assert not future.cancel()
     future.cancel(running=True)
     until(future.cancelled)
+
+
+def test_neither_a_subtask_that_exits_nor_cancelling_all_tasks_ends_the_actor(overlapping) -> None:
+    async def leave() -> None:
+        sys.exit(2)
+
+    def cancel_others() -> None:
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+
+    assert isinstance(overlapping.run_async(lambda: asyncio.create_task(leave())).exception(LIMIT_S), SystemExit)
+    overlapping.run_async(cancel_others).result(LIMIT_S)
+    assert overlapping.run_async(abs, -1).result(LIMIT_S) == 1
+
+
+def test_async_calls_raise_actor_died_if_a_signal_ends_the_actor(client) -> None:
+    actor = client.actor(AsyncSubject)
+    waiting = actor.wait_for_release(1)
+    actor.run_async(lambda: asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGINT))
+    assert isinstance(waiting.exception(LIMIT_S), zcluster.ActorDied)
 
 
 # -- deaths -----------------------------------------------------------------------------------------------------------

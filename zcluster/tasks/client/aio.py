@@ -48,8 +48,23 @@ class AsyncTasks(TaskFacade[AsyncTaskBackend]):
         return self._open_backend().map_async(MapRequest(function, iterables, self.task_options, timeout, chunksize))
 
 
+class _Wrapper(asyncio.Future[T]):
+    def set_exception(self, exception: type | BaseException, /) -> None:
+        if isinstance(exception, StopIteration):  # an asyncio future refuses it, and would stay pending for ever
+            cause, exception = exception, RuntimeError("the call raised StopIteration")
+            exception.__cause__ = cause
+        super().set_exception(exception)
+
+
+def wrap_future(future: Future[T]) -> asyncio.Future[T]:
+    """Like `asyncio.wrap_future`, but turn StopIteration into RuntimeError, as a coroutine does."""
+    wrapper: asyncio.Future[T] = _Wrapper()
+    asyncio.futures._chain_future(future, wrapper)  # type: ignore[attr-defined]
+    return wrapper
+
+
 def _as_future(awaitable: Awaitable[T] | Future[T]) -> asyncio.Future[T]:
-    return asyncio.wrap_future(awaitable) if isinstance(awaitable, Future) else asyncio.ensure_future(awaitable)
+    return wrap_future(awaitable) if isinstance(awaitable, Future) else asyncio.ensure_future(awaitable)
 
 
 async def gather(awaitables: Iterable[Awaitable[T] | Future[T]]) -> list[T]:
