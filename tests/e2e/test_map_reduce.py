@@ -338,6 +338,8 @@ def test_a_program_that_is_killed_leaves_nothing(cluster, place: Path, tmp_path:
             runner = int(program.stdout.readline())
             watching = guards(psutil.Process(program.pid))
             assert len(watching) == len(os.listdir(place)) == 2
+            for guard in watching:  # as when a service is stopped
+                guard.terminate()
         finally:
             program.send_signal(ending)
         assert program.wait(60) == -ending

@@ -13,6 +13,8 @@ import time
 from collections.abc import Iterable, Iterator, Sized
 from typing import Any, Final
 
+from zcluster.tasks.shipping.payload import ATOMS
+
 TASK_S: Final = 0.5
 GROWTH: Final = 16
 """A batch has at most this many times the items of the last one that finished."""
@@ -20,7 +22,6 @@ BATCH_BYTES_MAX: Final = 8 << 20
 ITEM_BYTES: Final = 48
 READ_S: Final = 1.0
 """A batch is submitted after this long, however few items a slow iterable has given."""
-_NUMBERS: Final = frozenset((int, float, bool, type(None)))
 
 _short: Final = reprlib.Repr()
 _short.maxstring = _short.maxother = 200
@@ -70,27 +71,25 @@ class Batches:
             first += len(items)
 
     def _read(self) -> list[Any]:
+        """Read the next batch. Each item is as it was when it was read, even if the iterable changed it afterwards."""
         items: list[Any] = []
+        pickles: dict[int, bytes] = {}  # by position
         room, wanted = BATCH_BYTES_MAX, self._wanted
         deadline = time.monotonic() + READ_S
-        previous, previous_pickle, repeats = None, None, 0
         for item in self._items:
-            kind = type(item)
-            if kind is str or kind is bytes or kind in _NUMBERS:
+            if type(item) in ATOMS:
                 room -= ITEM_BYTES + item.__sizeof__()
-                previous = None
+            elif (data := _try_pickle(item)) is None:
+                room -= ITEM_BYTES + sys.getsizeof(item)
             else:
-                data = _try_pickle(item)
-                room -= ITEM_BYTES + (sys.getsizeof(item) if data is None else len(data))
-                if item is not previous:
-                    repeats = 0
-                elif previous_pickle is not None and data != previous_pickle:  # the iterable refills one object
-                    items[-repeats:] = [pickle.loads(previous_pickle) for _ in range(repeats)]
-                    repeats = 0
-                previous, previous_pickle, repeats = item, data, repeats + 1
+                room -= ITEM_BYTES + len(data)
+                pickles[len(items)] = data
             items.append(item)
             if room <= 0 or len(items) >= wanted or time.monotonic() > deadline:
                 break
+        for position, data in pickles.items():
+            if _try_pickle(items[position]) != data:
+                items[position] = pickle.loads(data)
         return items
 
 

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from zcluster.errors import WrongType
 from zcluster.mapreduce import files, job
 from zcluster.mapreduce.batches import Batch, short_repr
+from zcluster.mapreduce.codec import Codec
 from zcluster.mapreduce.files import Extent
 from zcluster.mapreduce.groups import SMALL_INT, SMALL_TYPES, VALUE_BYTES, StoredValues, cut, pack, unpack
 from zcluster.mapreduce.job import Job, Task
@@ -32,6 +33,8 @@ REFERENCE_BYTES: Final = 9
 """The memory of a list's entry, with the list's spare room."""
 GROUP_BYTES_MAX: Final = 16 << 20
 """A key whose values take more memory than this gets them as `StoredValues`."""
+PICKLES_BYTES_MAX: Final = 4 << 20
+"""At most this much of a key's pickled values is loaded at once. As objects they can take 30 times the memory."""
 
 _ABSENT: Final = object()
 
@@ -198,7 +201,10 @@ class _MapBuffer:
         for key, values in self._groups.items():
             if type(values) is list:
                 try:
-                    value = pack(combine(key, unpack(values) if self._has_sized_values else values), codec)
+                    if self._has_sized_values:
+                        value = _combine_in_parts(combine, key, values, codec)
+                    else:
+                        value = pack(combine(key, values), codec)
                 except Exception as error:
                     error.add_note(f"while combining the key {short_repr(key)}")
                     raise
@@ -224,7 +230,24 @@ class _MapBuffer:
         self._task.spill(by_partition)
 
 
+def _combine_in_parts(combine: Reducer, key: Any, values: list[Any], codec: Codec) -> Any:
+    """Combine packed values, loading only some at a time. Return one packed value, or several if they do not shrink."""
+    size = sum(map(length_hint, values))
+    while size > PICKLES_BYTES_MAX and len(values) > 2:
+        count = max(2, len(values) * PICKLES_BYTES_MAX // size)
+        parts = (values[start : start + count] for start in range(0, len(values), count))
+        values = [pack(combine(key, unpack(part)), codec) for part in parts]
+        size, size_before = sum(map(length_hint, values)), size
+        if size > 0.75 * size_before:
+            return values
+    return pack(combine(key, unpack(values)), codec)
+
+
 def _check_pairs(pairs: Any) -> None:
+    if isinstance(pairs, tuple) and len(pairs) == 2:  # ((x, y), (sum, count)) could be one pair or two
+        raise WrongType(
+            f"the mapper returned the tuple {short_repr(pairs)}; write `yield key, value`, or return a list of pairs"
+        )
     if isinstance(pairs, Mapping):
         raise WrongType(f"the mapper returned a {type(pairs).__name__}, not (key, value) pairs; return its .items()")
     if isinstance(pairs, str | bytes) or not isinstance(pairs, Iterable):
@@ -260,7 +283,7 @@ def _groups(batches: Iterator[Records], task: Task) -> Iterator[tuple[int, Any, 
                     continue
                 group += values
                 group_size += size
-                if group_size > GROUP_BYTES_MAX:
+                if group_size > (PICKLES_BYTES_MAX if type(values[0]) is bytes else GROUP_BYTES_MAX):
                     if stored is None:
                         stored = StoredValues(task.directory)
                     stored.move_in(group)

@@ -10,7 +10,7 @@ import pickle
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import chain
-from operator import index, length_hint
+from operator import eq, index, length_hint
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -42,10 +42,8 @@ def unpack(values: list[Any]) -> list[Any]:
 
 def cut(values: list[Any]) -> Iterator[tuple[int, list[Any]]]:
     """Cut packed values into lists of about one block, and yield each with its size."""
-    count_max = files.BLOCK_BYTES // VALUE_BYTES
-    for start in range(
-        0, len(values), count_max
-    ):  # the sizes of all values at once could take more memory than they do
+    count_max = files.BLOCK_BYTES // VALUE_BYTES  # the sizes of all values at once could take more memory than they do
+    for start in range(0, len(values), count_max):
         some = values[start : start + count_max]
         yield from files.cut_into_blocks(some, [VALUE_BYTES + length for length in map(length_hint, some)])
 
@@ -82,7 +80,13 @@ class StoredValues(Sequence[Any]):
         return self._counts[-1]
 
     def __iter__(self) -> Iterator[Any]:
-        return chain.from_iterable(map(self._block, range(len(self._counts) - 1)))
+        # With a generator in it, the iterator cannot be pickled as a result, which would outlive the file.
+        return chain.from_iterable(self._block(number) for number in range(len(self._counts) - 1))
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, list | StoredValues) and len(self) == len(other) and all(map(eq, self, other))
+
+    __hash__ = None  # type: ignore[assignment]
 
     def __getitem__(self, position: Any) -> Any:
         if isinstance(position, slice):

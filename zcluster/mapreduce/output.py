@@ -29,7 +29,7 @@ class Output:
         self.staging = Scratch(next(parent for parent in path.parents if os.path.lexists(parent)))
 
     def commit(self, parts: Sequence[Path], suffix: str) -> None:
-        """Publish these synced files as part-00000 and so on, each name ending in `suffix`. Raises: Conflict, StorageError."""
+        """Publish these synced files as part-00000 and so on, followed by `suffix`. Raises: Conflict, StorageError."""
         whole = self.staging.path / "whole"
         with files.reporting("create", self.path):
             whole.mkdir()

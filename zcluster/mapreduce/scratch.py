@@ -28,8 +28,11 @@ LEFTOVER_AGE_S: Final = 60
 """A younger directory may be unlocked because it is just being created."""
 ON_DISK: Final = Path("/var/tmp")
 _LOCK: Final = "lock"
+# Service managers and batch systems send their signal to all processes of a program, including the guard.
 # `rm` fails if a task that still runs creates a file at the same moment.
-_GUARD: Final = 'read -r line; for attempt in 1 2 3 4 5; do rm -rf -- "$1" && break; sleep 1; done'
+_GUARD: Final = (
+    'trap "" HUP INT TERM; read -r line; for attempt in 1 2 3 4 5; do rm -rf -- "$1" && break; sleep 1; done'
+)
 
 _guards: Final[set[subprocess.Popen[bytes]]] = set()
 

@@ -36,6 +36,7 @@ def tiny_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job, "BUFFER_BYTES", 20_000)
     monkeypatch.setattr(files, "BLOCK_BYTES", 2_000)
     monkeypatch.setattr(functions, "GROUP_BYTES_MAX", 8_000)
+    monkeypatch.setattr(functions, "PICKLES_BYTES_MAX", 2_000)
     monkeypatch.setattr(shuffle, "MERGE_BYTES", 40_000)
     monkeypatch.setattr(shuffle, "SEGMENTS_MAX", 3)
 
@@ -116,6 +117,10 @@ def test_the_values_of_a_hot_key_are_a_sequence_on_disk(run) -> None:
         assert isinstance(values, StoredValues)
         with pytest.raises(IndexError):
             values[1_000]
+        assert values == list(range(1_000))
+        assert values != list(range(999))
+        with pytest.raises(TypeError, match="cannot pickle"):
+            pickle.dumps(map(str, values))
         return len(values), sum(values), sum(values), values[0], values[-1], values[498:501], values
 
     ((_, seen),) = run(lambda number: [("k", number)], inspect, range(500), range(500, 1_000))
@@ -146,6 +151,27 @@ def test_memory_is_bounded_in_bytes(count: int, pair, tmp_path: Path, monkeypatc
     finally:
         tracemalloc.stop()
     assert peak < 400_000
+
+
+def test_only_a_few_pickled_values_are_loaded_at_once(run) -> None:
+    def join(key, values):
+        assert len(values) == 2 or len(values) <= 15
+        return bytes(200), [number for _, numbers in values for number in numbers]
+
+    def reducer(key, values):
+        return type(values), [number for _, numbers in values for number in numbers]
+
+    pairs = [("k", (bytes(200), [number])) for number in range(200)]
+    assert dict(run(one_pair, reducer, pairs, combine=join)) == {"k": (list, list(range(200)))}
+    assert dict(run(one_pair, reducer, pairs[:20])) == {"k": (StoredValues, list(range(20)))}
+
+
+def test_a_combiner_that_shrinks_nothing_loses_nothing(run) -> None:
+    def join(key, values):
+        return b"".join(values)
+
+    values = [b"%100d" % number for number in range(300)]
+    assert run(lambda value: [("k", value)], join, values, combine=join) == [("k", b"".join(values))]
 
 
 def test_a_merge_keeps_no_spill_file_open(run, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,7 +210,8 @@ def test_classes_and_functions_without_an_importable_name_travel(run) -> None:
 @pytest.mark.parametrize(
     ("mapper", "error", "text"),
     [
-        (lambda item: ("ab", 1), WrongType, "gave 'ab', which is not a .key, value. pair"),
+        (lambda item: ["ab", 1], WrongType, "gave 'ab', which is not a .key, value. pair"),
+        (lambda item: (("x", "y"), (5, 1)), WrongType, "returned the tuple .*write `yield key, value`"),
         (lambda item: [(1, 2, 3)], WrongType, r"gave \(1, 2, 3\)"),
         (lambda item: [{1, 2}], WrongType, "not a .key, value. pair"),
         (lambda item: None, WrongType, "returned None; it must yield"),
@@ -275,10 +302,11 @@ def test_an_iterable_may_refill_one_object() -> None:
     def rows():
         row = []
         for number in [0, 1, 1, 2, 3, 3]:
-            row[:] = [number]
-            yield row
+            row.append(number)
+            yield row if number < 2 else ("inside", row)
+            row.clear()
 
     source = Batches(rows(), 1)
     source.record(1, 0)
     sent = [item for batch in source for item in pickle.loads(pickle.dumps(batch.items))]
-    assert sent == [[0], [1], [1], [2], [3], [3]]
+    assert sent == [[0], [1], [1], ("inside", [2]), ("inside", [3]), ("inside", [3])]
