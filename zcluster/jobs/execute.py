@@ -10,14 +10,11 @@ from __future__ import annotations
 import importlib
 import os
 import pickle
-import sys
 import time
-import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from functools import cache, lru_cache, partial
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -31,6 +28,8 @@ from zcluster.jobs.records import INLINE_BYTES_MAX, QueueKeys
 from zcluster.jobs.run import Run, current
 from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Returned, Suspended
 from zcluster.jobs.values import NONE, signature_of
+from zcluster.tasks.forks import exit_fork
+from zcluster.transport import liveness
 from zcluster.types import SECOND
 
 if TYPE_CHECKING:
@@ -149,7 +148,7 @@ class JobTask:
         return arguments
 
     def _call(self, journal: Journal, arguments: bytes) -> Outcome:
-        pid = os.getpid()
+        forks = liveness.forks
         try:
             args, kwargs = self._signature.decode_arguments(arguments)
             result = self._function(*args, **kwargs)
@@ -158,13 +157,13 @@ class JobTask:
 
                 result = asyncio.run(result)
         except BaseException as error:  # after a timeout or a cancellation, the task runner discards this outcome
-            if os.getpid() != pid:
-                _exit_fork(error)
+            if liveness.forks != forks:
+                exit_fork(error)
             if journal.ending is not None:
                 return Suspended(None)
             return describe(error, skipped_frames=1, final=error is journal.final_error)
-        if os.getpid() != pid:
-            _exit_fork(SystemExit())
+        if liveness.forks != forks:
+            exit_fork()
         if result is None:
             return Returned(NONE, journal.has_data)
         try:
@@ -175,23 +174,6 @@ class JobTask:
         except Exception as error:  # if it left the task, the job would count as not started, and run again
             return describe(error, final=True)
         return Returned(data, journal.has_data)
-
-
-def _exit_fork(ending: BaseException) -> NoReturn:
-    """End a process that a job has forked, as the end of a script would. Its outcome is not the job's."""
-    code = 1
-    try:
-        if not isinstance(ending, SystemExit):
-            traceback.print_exception(ending)
-        elif isinstance(ending.code, int | None):
-            code = (ending.code or 0) % 256
-        else:
-            sys.stderr.write(f"{ending.code}\n")
-        for stream in (sys.stdout, sys.stderr):
-            with suppress(OSError, ValueError):
-                stream.flush()
-    finally:
-        os._exit(code)
 
 
 @lru_cache(maxsize=1024)

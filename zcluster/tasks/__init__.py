@@ -26,6 +26,7 @@ Imports go from `client` to `worker` to `shipping`; the router imports none of t
     shared_files  large arguments and results in shared memory
     failures      failed runs as text, for logs and the dashboard
     interrupt     ending a running task for a timeout or a cancel
+    forks         ending a process that a task has forked, when it leaves the task
     peers         sockets between a program and its runners, each end checking the user of the other
     actor_records the state of an actor, and the messages about it; `actor_files` stores it. See `zcluster.actors`
 

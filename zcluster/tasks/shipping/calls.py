@@ -18,6 +18,7 @@ from types import CoroutineType
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zcluster.errors import Unpicklable
+from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.interrupt import Interrupted
 from zcluster.tasks.protocol import CHUNK, KEYWORDS, RAISED, REFERENCE, RETURNED, Buffers
 from zcluster.tasks.shared_files import RunnerFiles
@@ -35,6 +36,7 @@ from zcluster.tasks.shipping.payload import (
     dump_parts,
     load,
 )
+from zcluster.transport import liveness
 
 T = TypeVar("T")
 
@@ -76,6 +78,7 @@ def run_call(
         chunk_failures: receives the failures of a chunk's calls, which the status does not show.
         reload: unpickles `function` again, if it carries data as a `partial` or a bound method does.
     """
+    forks = liveness.forks
     try:
         arguments: Any = () if data == NO_ARGUMENTS else _load_arguments(data, buffers, files)
         if flags & CHUNK:
@@ -92,7 +95,11 @@ def run_call(
         if type(value) is CoroutineType:
             value = run_coroutine(value)
     except BaseException as error:
+        if liveness.forks != forks:
+            exit_fork(error)
         return failed_call(error, dump_by_value)
+    if liveness.forks != forks:
+        exit_fork()
     if value is None:
         return _RETURNED_NONE
     del arguments  # their memory may be needed for the result
@@ -135,31 +142,37 @@ def run_chunk(
     """
     results: list[Any] = []
     failures: dict[int, bytes] = {}
-    began, atoms = time.monotonic_ns(), ATOMS
+    began, atoms, forks = time.monotonic_ns(), ATOMS, liveness.forks
     remaining = iter(items.items if isinstance(items, Singles) else items)
     while True:
         try:
             if isinstance(items, Singles):
                 for argument in remaining:
                     value = function(argument)
-                    results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone))
+                    results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone, forks))
+                    if liveness.forks != forks:
+                        exit_fork()
             # Iterating may unpickle the arguments, and a failure of that belongs to the call.
             for arguments in remaining:
                 value = function(*arguments)
-                results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone))
+                results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone, forks))
+                if liveness.forks != forks:
+                    exit_fork()
             return ChunkResult(time.monotonic_ns() - began, results, failures)
         except Interrupted:
             raise
         except BaseException as error:
+            if liveness.forks != forks:
+                exit_fork(error)
             failures[len(results)] = _failure(error, dump_by_value)
             results.append(None)
 
 
-def _preserve(value: Any, dump_by_value: DumpByValue, alone: bool) -> Any:
+def _preserve(value: Any, dump_by_value: DumpByValue, alone: bool, forks: int) -> Any:
     """Return the result in a form that later calls cannot change. Raises: Unpicklable; a coroutine's exception."""
     if type(value) is CoroutineType:
         value = run_coroutine(value)
-    if alone or (type(value) is tuple and ATOMS.issuperset(map(type, value))):
+    if alone or liveness.forks != forks or (type(value) is tuple and ATOMS.issuperset(map(type, value))):
         return value
     try:
         return PickledResult(value, dump_by_value)

@@ -31,6 +31,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.protocol import UNPREPARED, Buffers, Context, Definition
 from zcluster.tasks.shared_files import RunnerFiles
 from zcluster.tasks.shipping import calls, description
@@ -44,6 +45,7 @@ from zcluster.tasks.shipping.pickling.plain import Evaluated, Keep, plain_pickle
 from zcluster.tasks.shipping.setup import environment, logs, own_modules, settings
 from zcluster.tasks.shipping.setup.environment import EnvironmentDescription
 from zcluster.tasks.shipping.setup.preparation import SetupApplier
+from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     from zcluster.tasks.shipping.globals.inherited import Inheritance
@@ -227,6 +229,7 @@ class Namespace:
         self._setup.settle()
 
     def _run_initializer(self, definition: UnpackedDefinition) -> None:
+        forks = liveness.forks
         try:
             function, args = (self._inheritance and self._inheritance.initializer) or rebuild.load(definition.data)
             with self._binder.initializing():
@@ -234,8 +237,12 @@ class Namespace:
                 if isinstance(result, types.CoroutineType):
                     calls.run_coroutine(result)
         except BaseException as error:
+            if liveness.forks != forks:
+                exit_fork(error)
             trace = "".join(traceback.format_exception(error))
             self._initializer_failure = f"the initializer raised {error!r}\n{trace}".encode(errors="replace")
+        if liveness.forks != forks:
+            exit_fork()
 
     # -- children that tasks spawn with `multiprocessing` -------------------------------------------------------------
     def _prepare_child(self, name: str) -> dict[str, Any]:
