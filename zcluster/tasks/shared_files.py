@@ -156,7 +156,9 @@ def _release(path: str, may_keep: bool) -> None:
     """Turn a file into a spare, or remove it."""
     directory, _, name = path.rpartition("/")
     with suppress(OSError):  # it was removed together with all the cluster's files
-        size = os.stat(path).st_size
+        status = os.stat(path)
+        size = status.st_size
+        may_keep = may_keep and status.st_nlink == 1  # two clients must not both reuse an adopted file
         spares = _spares(directory) if may_keep and size >= SPARE_BYTES_MIN else None
         if spares is not None and size + sum(other for other, _ in spares) <= SPARE_BYTES_MAX:
             os.rename(path, f"{directory}/s{size}.{name}")

@@ -105,6 +105,19 @@ def test_memory_is_used_again_once_nobody_has_the_data(client: ClientFiles, dire
     assert files(directory) == []
 
 
+def test_only_one_client_reuses_an_adopted_file(client: ClientFiles, directory: Path) -> None:
+    other = ClientFiles(CLIENT + 1)
+    other.open("", "")
+    other.sweep({1: None})  # it has a task in flight, so it keeps spares
+    result = client.take(RunnerFiles("", "").of(CLIENT, 1).keep(LARGE))
+    adopted = other.adopt(result)
+    del result, adopted
+    first = RunnerFiles("", "").of(CLIENT, 2).keep([b"1" * 2_000_000])
+    RunnerFiles("", "").of(CLIENT + 1, 1).keep([b"2" * 2_000_000])
+    assert bytes(client.take(first)[0][:1]) == b"1"
+    other.close()
+
+
 def test_no_descriptor_is_kept(client: ClientFiles) -> None:
     before = len(os.listdir("/proc/self/fd"))
     kept = [client.lend(DATA) for _ in range(10)]
