@@ -32,6 +32,7 @@ _own_namespaces: dict[str, dict[str, Any]] = {}
 OWN_MADE_MAX: Final = 64
 _numbers = itertools.count(1)
 _MADE_HERE: Final = "__zcluster_made__"
+_CARRIED: Final = "__zcluster_carried__"
 
 
 def goes_by_value(name: str) -> bool:
@@ -58,6 +59,17 @@ def module_name(namespace: dict[str, Any]) -> str:
     made = f"={name}#{os.getpid()}.{next(_numbers)}"
     _own_namespaces[made] = namespace
     return made
+
+
+def is_made_by_task(module: str) -> bool:
+    """In a runner, return whether this is an anonymous module that the program need not know."""
+    return f"#{os.getpid()}." in module or _CARRIED in _received_namespaces.get(module, ())
+
+
+def add_carried_globals(namespace: dict[str, Any], carried: dict[str, Any]) -> None:
+    """Give an anonymous module the globals that have come with one of its functions."""
+    for name, value in {**carried, _CARRIED: True}.items():
+        namespace.setdefault(name, value)
 
 
 def forget_old_modules() -> set[str]:

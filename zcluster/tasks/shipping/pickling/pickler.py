@@ -39,6 +39,7 @@ from zcluster.tasks.shipping.pickling.modules import (
     globals_of,
     goes_by_value,
     is_importable,
+    is_made_by_task,
     module_name,
     original_name,
     replaced,
@@ -209,6 +210,8 @@ class Pickler(pickle.Pickler):
 
     _shares_data = False
     """If False, mutable data is copied, as arguments are, even if it is also the value of a global."""
+    _carries_globals = False
+    """If True, a function that `exec` has made in a task, as for a named tuple, takes along the globals it reads."""
     _use: reducers.Use = "result"
     exports: ExportedObjects | None = None
     inheritance: InheritedObjects | None = None
@@ -377,6 +380,8 @@ class Pickler(pickle.Pickler):
         }
         if getattr(function, "__type_params__", None):
             state["__type_params__"] = getattr(function, "__type_params__", ())
+        if self._carries_globals and is_made_by_task(module):
+            state["globals"] = {read: namespace[read] for read in reads if read in namespace}
         args = ((module, name.variable), serial, code.bytes, function.__closure__, reads)
         return make_function, args, state, None, None, set_function
 
@@ -545,6 +550,8 @@ def dump_for_here(value: Any, keep: Callable[[pickle.PickleBuffer], Any] | None,
 
 class ResultPickler(Pickler):
     """Writes a runner's results. Classes that came from the program go back as the program's own."""
+
+    _carries_globals = True
 
     def _class(self, cls: type, name: GlobalName) -> Any:
         return self._by_number(cls) if cls in classes.received else super()._class(cls, name)

@@ -23,7 +23,7 @@ from typing import Any, Final, Protocol
 from zcluster.tasks.protocol import Definition
 from zcluster.tasks.shipping.definitions import MAIN, GlobalName, UnpackedDefinition
 from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals
-from zcluster.tasks.shipping.pickling.modules import attribute, globals_of, originals
+from zcluster.tasks.shipping.pickling.modules import add_carried_globals, attribute, globals_of, originals
 from zcluster.tasks.shipping.pickling.plain import BoundedFile
 from zcluster.tasks.shipping.pickling.value_types import CONTAINERS, PLAIN
 
@@ -192,6 +192,8 @@ def set_function(function: types.FunctionType, state: dict[str, Any]) -> None:
             importlib.import_module(name)
     for file, first, text in state.pop("source"):
         _add_source(file, first, text)
+    if "globals" in state:
+        add_carried_globals(function.__globals__, state.pop("globals"))
     function.__dict__.clear()
     function.__dict__.update(state.pop("attributes"))
     for name, value in state.items():
