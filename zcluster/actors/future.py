@@ -10,6 +10,7 @@ from zcluster.actors.backend import ActorFuture
 from zcluster.actors.pickling import Arguments
 from zcluster.client.channel import Shield
 from zcluster.errors import Closed, Error
+from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.futures import CANCEL_WAIT_S
 from zcluster.tasks.protocol import ENDED, RETURNED
 from zcluster.tasks.shipping import payload
@@ -48,6 +49,11 @@ class CallFuture(ActorFuture[T]):
         self.keeps = keeps
         self.missing = len(arguments.inputs)
         self.size = len(arguments.data) + sum(map(len, arguments.buffers or ()))
+
+    @property
+    def relays(self) -> Callbacks:
+        """See `when_done`."""
+        return self.link.links.relays
 
     # -- completion, with the channel's lock held ---------------------------------------------------------------------
     def settle(self, status: int, data: bytes = b"", buffers: Any = None) -> None:

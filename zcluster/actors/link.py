@@ -269,6 +269,7 @@ class Links:
         self.forks = liveness.forks
         self.channel = process_channel()
         self.callbacks = Callbacks(self.channel)
+        self.relays = Callbacks(self.channel)  # for dependants, which no done-callback may delay
         self._links: dict[str, Link] = {}
         self._numbers = itertools.count(1)
         self._has_flushed = False

@@ -332,6 +332,46 @@ def test_a_result_of_another_client_outlives_that_client(pool: TaskPool, single:
     assert pool.submit(change, large).result(TIMEOUT_S)[0] == b"xxx"
 
 
+def test_a_done_callback_may_wait_for_a_dependant_on_another_client(pool: TaskPool, single: Processes) -> None:
+    first, second, results = Future(), Future(), Future()
+    with TaskPool(single.spec) as other:
+        dependant = other.submit(abs, pool.submit(same, second))
+
+        def wait_for_dependant(_: Any) -> None:
+            second.set_result(-2)
+            results.set_result(dependant.result(TIMEOUT_S))
+
+        pool.submit(same, first).add_done_callback(wait_for_dependant)
+        first.set_result(1)
+        assert results.result(TIMEOUT_S) == 2
+
+
+def test_a_graph_goes_on_while_a_map_reads_its_generator(pool: TaskPool) -> None:
+    def items() -> Iterator[int]:
+        future = pool.submit(abs, pool.submit(abs, -1))
+        assert wait([future], TIMEOUT_S).done  # unlike `result`, this leaves the connection to another thread
+        yield future.result()
+
+    assert list(pool.map(str, items())) == ["1"]
+
+
+def test_dependants_share_one_copy_of_a_large_result_of_another_future(pool: TaskPool, single: Processes) -> None:
+    large, approval = Future(), Future()
+    before = set(shared_directory(single).glob("*/a*"))
+    dependants = [pool.submit(operator.getitem, large, approval) for _ in range(5)]
+    large.set_result(b"x" * LARGE)
+    (copy,) = set(shared_directory(single).glob("*/a*")) - before
+    approval.set_result(0)
+    assert [one.result(TIMEOUT_S) for one in dependants] == [ord("x")] * 5
+    until(lambda: not copy.exists())
+
+
+def test_a_class_that_a_task_has_made_keeps_its_generated_code(pool: TaskPool) -> None:
+    made = pool.submit(lambda: namedtuple("Point", "x y")(1, 2))
+    assert pool.submit(same, made).result(TIMEOUT_S)._replace(x=3) == (3, 2)
+    assert made.result(TIMEOUT_S).y == 2
+
+
 def test_an_input_survives_the_removal_of_all_files(pool: TaskPool, single: Processes) -> None:
     gc.collect()
     until(lambda: not results_in_files(single))

@@ -82,6 +82,7 @@ class Link:
         workers: number of workers in the cluster; at least 1.
         calls, outbox: see `CallTable`.
         waiting: the calls that wait for their inputs. They are not in `calls`, have no number, and take no room.
+        relays: hands results to the dependants on other connections. No done-callback can delay it.
         refused: if set, `put` raises this error.
         on_output: receives the output of tasks, without the lock, before any result that came with it or after it.
     """
@@ -132,6 +133,7 @@ class Link:
             quick=self._should_spin,
         )
         self.callbacks = Callbacks(self.channel)
+        self.relays = Callbacks(self.channel)
         self._loans = Loans(self.id, self.channel, self.calls, self._submit_loaned)
         self._cancellations = Cancellations(self.channel, self._table, self._send_frame, self._loans.register)
         self._output = OutputQueue(self.channel, self._show_output, self._apply_delayed, self._send_frame)
@@ -596,7 +598,7 @@ class Link:
             self._fail_all(self.no_router())
         if now >= self._check_cluster_at:
             self.files.sweep(self.calls)
-            self._check_cluster_at = now + CHECK_CLUSTER_NS if self.calls else NEVER
+            self._check_cluster_at = NEVER if self.is_idle() else now + CHECK_CLUSTER_NS
             if self.calls and not self._connected and self._hello_again_at == NEVER and self._ping():
                 self._introduce()  # a router sends WHO only once, and our HELLO may have failed
             if not self._follow_successor() and self.calls and self.router_lost() and (reason := why_silent(self.spec)):

@@ -2,8 +2,8 @@
 
     input                                its result reaches the dependant
     a task of the same connection        as it arrived: the pickle, or the name of its shared file
-    a task of another connection         the same, from a done-callback; a shared file gets a second name
-    any other future                     pickled from `result()`, in a done-callback
+    a task of another connection         the same, from that connection's `relays`; a shared file gets a second name
+    any other future                     pickled from `result()`, once for all dependants that overlap
 
 A dependant waits in its client (`waiting`), which owns the results and keeps each call's arguments until the call has
 ended. So the death of a runner, a worker or the router costs no finished input, and the router needs no graph.
@@ -20,7 +20,7 @@ from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.futures import ClusterFuture
 from zcluster.tasks.client.waiting import Dependant, Failure
 from zcluster.tasks.protocol import AHEAD, ENDED, RETURNED
-from zcluster.tasks.shared_files import SharedResult
+from zcluster.tasks.shared_files import InFile, SharedResult
 from zcluster.tasks.shipping.calls import Outcome
 from zcluster.tasks.shipping.pickling.futures import Futures, when_done
 from zcluster.tasks.shipping.program import Program
@@ -70,7 +70,7 @@ def _supply(link: Link, program: Program, dependant: Dependant, future: Any) -> 
         return False
     try:
         outcome = _outcome_of(link, program, future)
-    except Exception as error:  # a done-callback has no caller to tell
+    except Exception as error:  # a callback has no caller to tell
         outcome = error
     with link.channel.lock:
         return link.waiting.supply(dependant, future, outcome)
@@ -80,15 +80,21 @@ def _outcome_of(link: Link, program: Program, future: Any) -> Failure:
     if future.cancelled():
         return _CANCELLED
     encoded = future.encoded_outcome() if type(future) is ClusterFuture else None
-    if encoded is not None:
-        status, data, buffers = encoded
-        if type(buffers) is SharedResult and future._link is not link:
-            buffers = link.own_files().adopt(buffers)
-        return Outcome(status, data, buffers)
-    error: BaseException | None = future.exception()
-    if error is not None:
-        return error
-    return Outcome(RETURNED, *program.dump_result(future.result()))
+    shared = encoded[2] if encoded is not None and type(encoded[2]) is SharedResult else None
+    if encoded is not None and (shared is None or future._link is link):
+        return Outcome(*encoded)
+    if (copy := link.waiting.copies.get(future)) is not None:
+        return Outcome(RETURNED, b"", copy)
+    if shared is not None:
+        outcome = Outcome(RETURNED, b"", link.own_files().adopt(shared))
+    else:
+        error: BaseException | None = future.exception()
+        if error is not None:
+            return error
+        outcome = Outcome(RETURNED, *program.dump_result(future.result(), link.own_files()))
+    if isinstance(outcome.buffers, InFile):
+        link.waiting.copies[future] = outcome.buffers
+    return outcome
 
 
 def _complete(link: Link, program: Program, call: Call, results: list[Outcome]) -> None:

@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar
 from zcluster.errors import Closed
 from zcluster.tasks.client.backend import TaskBackend, TaskFuture
 from zcluster.tasks.client.call import NOT_PREPARED, Call
+from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.connection import ROUTER_S, Link
 from zcluster.tasks.protocol import ENDED, RETURNED, Buffers, TaskId
 from zcluster.tasks.shipping import payload
@@ -61,9 +62,8 @@ class ClusterFuture(TaskFuture[T]):
     _done_callbacks: Any = ()
     _outcome: tuple[int, bytes, Buffers] | None = None
     _made_condition: threading.Condition | None = None
-    _original: tuple[int, bytes, Buffers] | None = (
-        None  # `_outcome` after decoding, if the program can change the value
-    )
+    _original: tuple[int, bytes, Buffers] | None = None
+    """`_outcome` after decoding, if the program can change the value."""
     _dependants: list[Callable[[Any], None]] | None = None
 
     def __init__(self, link: Link, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int) -> None:
@@ -87,6 +87,11 @@ class ClusterFuture(TaskFuture[T]):
                 # Use another thread, because the caller may hold the conditions of other futures.
                 threading.Thread(target=reclaim_in_thread, args=(self._link, self), daemon=True).start()
         return condition
+
+    @property
+    def relays(self) -> Callbacks:
+        """See `when_done`."""
+        return self._link.relays
 
     # -- completion, with the channel's lock held ---------------------------------------------------------------------
     def settle(self, status: int, data: bytes, buffers: Buffers) -> None:
@@ -354,7 +359,7 @@ def _wait_for_inputs(link: Link, call: Call, deadline: Nanoseconds) -> bool:
 
 
 def _own_inputs(link: Link, call: Call) -> list[Call]:
-    """Return the unfinished inputs on this connection. One on another is reclaimed when it gets its done-callback."""
+    """Return the unfinished inputs on this connection. One on another is reclaimed when it gets its waiter."""
     inputs = link.waiting.inputs_of(call)
     return [one for one in inputs if type(one) is ClusterFuture and one._link is link and not one.done()]
 

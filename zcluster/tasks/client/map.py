@@ -14,6 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
+from contextlib import nullcontext
 from itertools import chain, islice, repeat
 from typing import Any, Final, cast
 
@@ -250,7 +251,8 @@ class Map:
         target = self._in_flight_target()
         if self._in_flight > target // 2 and self._in_flight > CHUNKS_PER_WORKER * self._link.workers:
             return
-        with self._link.channel.lock:
+        # Only the consumer reads a lazy input. It holds no lock meanwhile: a generator may submit tasks or wait.
+        with self._link.channel.lock if self._eager else nullcontext():
             while not self._exhausted and self._in_flight < target:
                 if self._in_flight and self._link.is_loaded():
                     break
@@ -271,30 +273,35 @@ class Map:
             items.extend(islice(self._items, size - len(items)))  # keeps the items read before an exception
         except Exception as error:
             self._items, self._failure = iter(()), error
-        self._exhausted = not items
+        if not items:
+            self._exhausted = True
+            return
         try:
             chunks = self._pickled(items)
             taken = sum(chunk.count for chunk in chunks)
             self._put_back[:0] = items[taken:]
             del items[taken:]
-            for chunk in chunks:
-                if not chunk.done():
-                    if chunk.inputs:
-                        put_dependant(self._link, self.program, chunk, chunk.inputs, gather=True)
-                    else:
-                        self._link.put(chunk, gather=True)
-                    self._in_flight += 1
-                self._chunks.append(chunk)
-                self._unread += chunk.count
+            with self._link.channel.lock:
+                if not self._exhausted:  # not cancelled meanwhile
+                    self._put(chunks)
         except Exception as error:  # a closed pool
             self._exhausted, self._failure = True, error
         if self._left is not None:
             self._left -= len(items)
 
+    def _put(self, chunks: list[Chunk]) -> None:
+        for chunk in chunks:
+            if not chunk.done():
+                if chunk.inputs:
+                    put_dependant(self._link, self.program, chunk, chunk.inputs, gather=True)
+                else:
+                    self._link.put(chunk, gather=True)
+                self._in_flight += 1
+            self._chunks.append(chunk)
+            self._unread += chunk.count
+
     def _pickled(self, items: list[Any]) -> list[Chunk]:
         """Return one chunk. If an item cannot be pickled, return a chunk per item, so that only that item fails."""
-        if not items:
-            return []
         try:
             return [Chunk(self, items)]
         except Unpicklable:

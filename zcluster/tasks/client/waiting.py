@@ -11,9 +11,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakValueDictionary
 
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.protocol import RETURNED
+from zcluster.tasks.shared_files import InFile
 from zcluster.tasks.shipping.calls import Outcome
 from zcluster.types import NEVER, Nanoseconds
 
@@ -48,12 +50,14 @@ class WaitingCalls:
     Attributes:
         calls: all of them, in the order of their submission. Never replaced.
         due: those that can be submitted, or must fail. May include some that have been removed.
+        copies: the large results that were pickled or adopted for dependants, as long as one of those holds them.
         release_at: when the connection must call `release_due`.
     """
 
     def __init__(self) -> None:
         self.calls: dict[Call, Dependant] = {}
         self.due: deque[Dependant] = deque()
+        self.copies: WeakValueDictionary[Any, InFile] = WeakValueDictionary()
         self.release_at: Nanoseconds = NEVER
 
     def supply(self, dependant: Dependant, future: Any, outcome: Failure) -> bool:

@@ -253,7 +253,7 @@ class Program:
         outer, current.futures = current.futures, futures  # `collecting`, inlined
         try:
             data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
-            if _BY_VALUE in data:
+            if data.find(_BY_VALUE) >= 0:  # faster than `in`
                 with recording() as references:
                     data, views = payload.dump_parts(value, self._variables.dump_by_value, True)
         except Exception as error:
@@ -264,7 +264,7 @@ class Program:
             current.futures = outer
         if references is not None or futures:
             prepared = self._widen(prepared, data, references or References(), has_inputs=bool(futures))
-        elif payload.BY_NAME in data or (self._variables.others and self._variables.may_name_own_code(data)):
+        elif data.find(payload.BY_NAME) >= 0 or (self._variables.others and self._variables.may_name_own_code(data)):
             prepared = self._widen(prepared, data, References())
         if views is None:
             return prepared, data, None
@@ -272,11 +272,11 @@ class Program:
             return prepared, b"", [data, *map(bytes, views)]
         return prepared, *files.lend([data, *views])
 
-    def dump_result(self, value: Any) -> inputs.Encoded:
+    def dump_result(self, value: Any, files: ClientFiles | None = None) -> inputs.Encoded:
         """Pickle the result of a future that has no encoded form, for `join_results`. Raises: Unpicklable."""
         try:
             with recording() as references:
-                encoded = payload.dump(value, self._variables.dump_by_value)
+                data, views = payload.dump_parts(value, self._variables.dump_by_value)
             if references.handles:
                 raise Unpicklable("it holds a handle from scatter(); pass that as an argument of its own")
         except Exception as error:
@@ -284,7 +284,9 @@ class Program:
             raise Unpicklable(
                 f"the result of a future among the arguments (a {kind}) cannot be pickled: {error}"
             ) from error
-        return encoded
+        if views is None:
+            return data, None
+        return (b"", [data, *map(bytes, views)]) if files is None else files.lend([data, *views])
 
     def join_results(
         self, data: bytes, buffers: Buffers, results: Iterable[inputs.Encoded], files: ClientFiles | None = None
