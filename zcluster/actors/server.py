@@ -10,10 +10,8 @@ first `await` on. A plain method occupies the loop until it returns.
 from __future__ import annotations
 
 import inspect
-import os
 import select
 import socket
-import sys
 import threading
 import time
 import traceback
@@ -42,6 +40,7 @@ from zcluster.actors.pickling import dump_standalone, load_arguments
 from zcluster.actors.stacks import Survey
 from zcluster.errors import CallCycle, Conflict, Unpicklable
 from zcluster.tasks import interrupt, peers
+from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.protocol import ENDED, PYTHON, RETURNED
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.calls import Outcome, failed_call, run_coroutine
@@ -223,7 +222,7 @@ class Server:
 
     def _exit_if_forked(self, error: BaseException | None) -> None:
         if self._forks != liveness.forks:
-            _exit_forked_child(error)
+            exit_fork(error)  # or it would run the queued calls a second time
 
     def _finish(self, call: IncomingCall, outcome: Outcome) -> None:
         """Reply after the call's output. Raises: Interrupted if the actor is being ended, even if it was caught."""
@@ -357,25 +356,6 @@ class Server:
 def _report_unless_interrupted(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     if not isinstance(context.get("exception"), interrupt.Interrupted):
         loop.default_exception_handler(context)
-
-
-def _exit_forked_child(error: BaseException | None) -> NoReturn:
-    """End a child that the actor's code has forked, and that has left that code, as a script's child would end.
-
-    If it went on, it would run the queued calls a second time.
-    """
-    code = 0
-    try:
-        if isinstance(error, SystemExit) and isinstance(error.code, int | None):
-            code = (error.code or 0) & 0xFF
-        elif error is not None:
-            code = 1
-            sys.stderr.writelines(
-                [f"{error}\n"] if isinstance(error, SystemExit) else traceback.format_exception(error)
-            )
-        flush_output()
-    finally:
-        os._exit(code)
 
 
 def serve(cls: type, construct: Callable[[], object], listener: socket.socket, actor_id: str) -> NoReturn:
