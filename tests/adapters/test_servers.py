@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
@@ -69,6 +70,17 @@ def check(backend: str, address: str) -> None:
             print(promise.call, flush=True)
             with pytest.raises(zcluster.NotSupported) if backend in promise.refused else nullcontext():
                 promise.check(client)
+    if backend == "ray":
+        check_named_actor_after_reconnecting(address)
+
+
+def check_named_actor_after_reconnecting(address: str) -> None:
+    with zcluster.connect(address) as client:
+        old = client.options(name="lasting").actor(deque, [1, 2])
+        assert old.pop().result(60) == 2
+    with zcluster.connect(address) as client:
+        assert client.actors.get("lasting").pop().result(60) == 1
+        assert isinstance(old.pop().exception(60), zcluster.ActorDied)
 
 
 @pytest.mark.parametrize("backend", ["dask", "ray"])

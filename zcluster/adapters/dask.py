@@ -183,7 +183,7 @@ class DaskAdapter(TaskAdapter):
                 self._end(future.key, Kept(self, future))
         batch = [future for future in batch if future.key in self._calls]
         finished = [future for future in batch if future.status == "finished"]
-        others = [future for future in batch if future not in finished] if len(finished) < len(batch) else []
+        others = [future for future in batch if future.status != "finished"]
         try:
             results = await self._client.gather(finished, asynchronous=True)
         except Exception:
@@ -203,7 +203,7 @@ class DaskAdapter(TaskAdapter):
 
     def fetch(self, reference: Any) -> Future[bytes | BaseException]:
         """Implement `Keeper`."""
-        if self._closed:
+        if self._closed or self._client.status == "closed":  # Dask closes its clients at exit
             raise Closed("the client was closed before it had this large result")
         return asyncio.run_coroutine_threadsafe(self._outcome(reference), self._client.loop.asyncio_loop)
 

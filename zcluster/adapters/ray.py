@@ -16,6 +16,7 @@ The design follows from how Ray behaves (ray/_private/worker.py, ray/_common/ray
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -79,6 +80,8 @@ class SharedRay:
             is_last = self._clients == {client}
             self._clients.discard(client)
             if is_last:
+                if (channel := sys.modules.get("zcluster.adapters.ray_actors.channel")) is not None:
+                    channel.end_channels()
                 ray.shutdown()
             return is_last
 

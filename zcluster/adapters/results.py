@@ -10,23 +10,26 @@ neither a task's exception nor its retries, nor the futures of other clients.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from zcluster.adapters.calls import Packed, dump_failure, dump_result, unpack
-from zcluster.errors import Closed
+from zcluster.errors import Closed, NotSupported
 from zcluster.tasks.client.backend import TaskFuture
 from zcluster.tasks.shipping.payload import ATOMS
 from zcluster.tasks.shipping.pickling.futures import when_done
+from zcluster.transport import liveness
 
 T = TypeVar("T")
 
-FETCH_AT_CLOSE_S: Final = 60
+FETCH_S: Final = 60
+"""The least time for fetching a large result. Programs expect a done future to answer even `result(timeout=0)`."""
 
 
 class Keeper(Protocol):
@@ -58,7 +61,10 @@ class CallbackThread:
 
     def _run(self) -> None:
         while (callback := self._queue.get()) is not None:
-            callback()
+            try:
+                callback()
+            except BaseException:  # such as SystemExit in a done callback; every later result needs this thread
+                logging.getLogger("concurrent.futures").exception("exception calling a callback")
             del callback  # it may hold the last reference to a result
 
 
@@ -69,12 +75,13 @@ class ResultFuture(TaskFuture[T]):
     _is_unread = False  # the result is large, and `result` has not unpickled it yet
     _is_input = False
     _is_wanted = False
+    _forks = 0  # of the process that can fetch the result
     _fetching: Future[bytes | BaseException] | None = None
 
     def succeed(self, result: Any, outcome: bytes | Kept | None) -> None:
         """Set the result, which is ignored if the outcome is kept. Do nothing if the future is done."""
         if self._begin_settling():
-            self._is_unread = isinstance(outcome, Kept)
+            self._is_unread, self._forks = isinstance(outcome, Kept), liveness.forks
             if self._is_unread or type(result) not in ATOMS:  # the program cannot change an atom
                 self._encoded = outcome
             if self._is_wanted:
@@ -96,13 +103,25 @@ class ResultFuture(TaskFuture[T]):
     def result(self, timeout: float | None = None) -> T:
         super().result(timeout)
         if self._is_unread:
+            self._read(None if timeout is None else max(timeout, FETCH_S))
+        return super().result()
+
+    def _read(self, timeout: float | None) -> None:
+        """Replace a large result by its value, or by the error that prevents that. Raises: TimeoutError."""
+        try:
             result, error = unpack(self._fetch(timeout))
-            if error is not None:
-                raise error
-            with self._condition:
-                if self._is_unread:  # all threads get the same object
-                    self._result, self._is_unread = result, False
-        return cast(T, self._result)
+        except TimeoutError:
+            raise
+        except Exception as failure:
+            result, error = None, failure
+        with self._condition:
+            if self._is_unread:  # all threads get the same object
+                self._result, self._exception, self._is_unread = result, error, False
+
+    def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
+        # asyncio calls `result` in its loop, which a fetch would block, and waits for ever if that call raises.
+        is_awaited = getattr(fn, "__module__", None) == "asyncio.futures"
+        super().add_done_callback(partial(_call_after_reading, fn) if is_awaited else fn)
 
     def _fetch(self, timeout: float | None) -> bytes:
         encoded = self._encoded
@@ -113,6 +132,8 @@ class ResultFuture(TaskFuture[T]):
             )
         if not isinstance(encoded, Kept):
             return encoded
+        if self._forks != liveness.forks:
+            raise NotSupported("a forked child cannot fetch a large result: call result() before the fork")
         fetching = self._fetching = self._fetching or encoded.keeper.fetch(encoded.reference)
         outcome = fetching.result(timeout)  # after a timeout, the next call takes up the same request
         self._fetching = None
@@ -125,7 +146,7 @@ class ResultFuture(TaskFuture[T]):
         self._is_wanted = True
         encoded = self._encoded
         if self._is_unread and self._fetching is None and isinstance(encoded, Kept):
-            with suppress(Closed):
+            with suppress(Exception):  # `result` asks again, and raises it
                 self._fetching = encoded.keeper.fetch(encoded.reference)
 
     def as_input(self, keeper: Keeper | None) -> bytes | Kept:
@@ -136,12 +157,33 @@ class ResultFuture(TaskFuture[T]):
             return encoded if encoded.keeper is keeper else self._fetch(None)
         return dump_result(self.result()) if encoded is None else encoded
 
-    def leave_keeper(self) -> None:
-        """Prepare for the end of the client: fetch a kept result, unless it was read or was only an intermediate."""
+    def leave_keeper(self, timeout: float) -> bool:
+        """Fetch a kept result, unless it was read or was only an intermediate. Return False if the time ran out."""
         try:
-            self._encoded = self._fetch(FETCH_AT_CLOSE_S) if self._is_unread and not self._is_input else None
+            self._encoded = self._fetch(timeout) if self._is_unread and not self._is_input else None
         except Exception as error:
             self._encoded = dump_failure(Closed(f"the client closed before it had this large result: {error!r}"))
+            return not isinstance(error, TimeoutError)
+        return True
+
+
+def _call_after_reading(callback: Callable[[Any], object], future: Any) -> None:
+    def read_and_call() -> None:
+        future._read(None)
+        callback(future)
+
+    if future._is_unread:
+        threading.Thread(target=read_and_call, name="zcluster-fetch", daemon=True).start()
+    else:
+        callback(future)
+
+
+def fetch_before_close(futures: Sequence[ResultFuture[Any]]) -> None:
+    """Fetch the large results that the program may still read. Wait for a system that does not answer only once."""
+    timeout = FETCH_S
+    for future in futures:
+        if not future.leave_keeper(timeout):
+            timeout = 0
 
 
 class Inputs:

@@ -22,7 +22,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from zcluster.adapters.calls import Packed, Scattered, pack, unpack
-from zcluster.adapters.results import CallbackThread, Inputs, Keeper, Kept, ResultFuture, with_inputs
+from zcluster.adapters.results import (
+    CallbackThread,
+    Inputs,
+    Keeper,
+    Kept,
+    ResultFuture,
+    fetch_before_close,
+    with_inputs,
+)
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
 from zcluster.tasks.client.backend import MapRequest, TaskFuture
 from zcluster.tasks.protocol import NO_RERUN, Options
@@ -326,17 +334,23 @@ class AdapterBackend:
         if self._closed:
             return
         self._closed = True
-        if self._owner is self:
-            with self.starting:
-                kept = list(self.kept)
-            for future in kept:
-                future.leave_keeper()
+        try:
+            if self._owner is self:
+                self._close_adapter()
+        finally:
+            error = Closed("the client was closed before the task had ended")
+            for backend in (self, *self._siblings):
+                for future in list(backend._unfinished):
+                    future.fail(error)
+
+    def _close_adapter(self) -> None:
+        with self.starting:
+            kept = list(self.kept)
+        try:
+            fetch_before_close(kept)
+        finally:  # Ctrl-C ends only the fetching
             self.adapter.close()
             self.adapter.callbacks.close()
-        error = Closed("the client was closed before the task had ended")
-        for backend in (self, *self._siblings):
-            for future in list(backend._unfinished):
-                future.fail(error)
 
 
 class Chunk(NamedTuple):

@@ -277,6 +277,16 @@ class Channel:
             call.succeed(result, answer.result()) if error is None else call.fail(error)
 
 
+def end_channels() -> None:
+    """Fail the calls of all handles, because Ray is being shut down. A later connection gets new channels."""
+    with _channels_lock:
+        channels = list(_channels.values())
+        _channels.clear()
+    for channel in channels:
+        channel.mark_dead("cannot be reached, because the client was closed; get a new handle from an open client")
+        channel.host = None  # Ray refuses the handles of an earlier connection
+
+
 def _advance_after_inputs(actor_id: str, call: Future[Any]) -> None:
     """Let the calls go on that were queued behind a failed or cancelled one."""
     if (channel := _channels.get(actor_id)) is not None:
