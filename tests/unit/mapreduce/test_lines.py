@@ -21,6 +21,11 @@ TEXT = "one\n\nnaïve \x0c form feed\u2028and\x85separators\n日本語 😀\n"
 LINES = TEXT.split("\n")[:-1]
 
 
+def gzipped(data):
+    """Compress without a time stamp, because the data is part of test ids, on which all of pytest's processes agree."""
+    return gzip.compress(data, mtime=0)
+
+
 def write(path: Path, data: bytes = b"x\n") -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
@@ -41,9 +46,9 @@ def read(splits) -> list[str]:
         TEXT.replace("\n", "\r\n").encode("utf-16"),
         codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
         TEXT.encode("utf-32"),
-        gzip.compress(TEXT.encode("utf-8-sig")),
-        gzip.compress(TEXT.encode("utf-16")),
-        gzip.compress(TEXT.encode()[:8]) + gzip.compress(b"") + gzip.compress(TEXT.encode()[8:]),
+        gzipped(TEXT.encode("utf-8-sig")),
+        gzipped(TEXT.encode("utf-16")),
+        gzipped(TEXT.encode()[:8]) + gzipped(b"") + gzipped(TEXT.encode()[8:]),
         bz2.compress(TEXT.encode()[:8]) + bz2.compress(TEXT.encode()[8:]),
         lzma.compress(TEXT.encode(), preset=0),
     ],
@@ -56,7 +61,7 @@ def test_every_form_of_a_file_gives_the_same_lines(tmp_path, data):
         assert read(lines.splits(size)) == LINES
 
 
-@pytest.mark.parametrize("data", [b"", codecs.BOM_UTF8, codecs.BOM_UTF16_LE, gzip.compress(b""), bz2.compress(b"")])
+@pytest.mark.parametrize("data", [b"", codecs.BOM_UTF8, codecs.BOM_UTF16_LE, gzipped(b""), bz2.compress(b"")])
 def test_an_empty_file_has_no_lines(tmp_path, data):
     lines = zcluster.lines(write(tmp_path / "file", data))
     assert list(lines) == read(lines.splits(1)) == []
@@ -96,7 +101,7 @@ def test_encoding_applies_to_files_without_a_byte_order_mark(tmp_path, encoding)
     "data",
     [
         b"fine\r\n" * 99 + b"caf\xe9\nmore\n",
-        gzip.compress(b"fine\n" * 99 + b"caf\xe9\nmore\n"),
+        gzipped(b"fine\n" * 99 + b"caf\xe9\nmore\n"),
         ("fine\r\n" * 99 + "caf\ud800\nmore\n").encode("utf-16", "surrogatepass"),
     ],
     ids=["plain", "gzip", "utf-16"],
@@ -119,8 +124,8 @@ def tar_archive() -> bytes:
 @pytest.mark.parametrize(
     ("name", "data", "message"),
     [
-        ("a.gz", gzip.compress(TEXT.encode())[:-3], "is truncated"),
-        ("a.gz", gzip.compress(TEXT.encode())[:-8] + bytes(8), "is damaged"),
+        ("a.gz", gzipped(TEXT.encode())[:-3], "is truncated"),
+        ("a.gz", gzipped(TEXT.encode())[:-8] + bytes(8), "is damaged"),
         ("a.xz", lzma.compress(b"", preset=0)[:8] + bytes(40), "is damaged"),
         ("a.zst", b"\x28\xb5\x2f\xfd....", "has the zstd format"),
         ("a.snappy", b"....", "has the snappy format"),
