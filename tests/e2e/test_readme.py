@@ -120,11 +120,11 @@ def test_tutorial_prints_what_it_shows(clone: Path) -> None:
 
 def test_commands_can_be_pasted_one_after_the_other(clone: Path) -> None:
     """All but the commands that wait for a person or need lost data."""
-    use, streams, manage, _, faults = blocks("docs/command-line.md", "sh")
+    use, streams, actors, manage, _, faults = blocks("docs/command-line.md", "sh")
     backup, wipe, _ = blocks("docs/operations.md", "sh")
     faults = faults.replace("--every 5s --for 1m", "--every 1s --for 1s --rate 100")
 
-    output, failed = paste([*blocks("README.md", "sh"), use, streams, manage, backup, wipe, faults], clone)
+    output, failed = paste([*blocks("README.md", "sh"), use, streams, actors, manage, backup, wipe, faults], clone)
 
     assert failed == ["zcluster status"] * 2, output  # its exit code reports the injected fault
     assert "b'hello'\n1024\n" in output

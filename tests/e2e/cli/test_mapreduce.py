@@ -215,4 +215,4 @@ def test_a_signal_leaves_no_files_and_no_processes(
 
     until(lambda: all(has_ended(int(pid)) for pid in Path("pids").read_text().split()))
     until(lambda: set(os.listdir()) - {private_home.name} == {"in", "reduce.sh", "pids"})
-    until(lambda: not list(private_home.glob("**/cluster.json")))
+    until(lambda: not any("cluster.json" in files for _, _, files in os.walk(private_home)))
