@@ -20,7 +20,7 @@ def fork(ending: str, log: Path | None = None) -> object:
     if pid := os.fork():
         return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     if ending == "return":
-        return ["from the child"]
+        return "from the child"
     raise SystemExit(7) if ending == "exit" else ValueError("in the child")
 
 

@@ -10,6 +10,7 @@ arguments are pickled separately (`payload.Separate`), and each result is pickle
 
 from __future__ import annotations
 
+import os
 import pickle
 import time
 from collections.abc import Callable, Coroutine, Iterable
@@ -59,6 +60,17 @@ class ChunkResult(NamedTuple):
 
 _new_tuple: Final = tuple.__new__  # takes half the time of a named tuple's constructor
 _RETURNED_NONE: Final = Outcome(RETURNED, pickle.dumps(None, 5), None)
+_atoms = set(ATOMS)
+
+
+def _divert_running_chunks() -> None:
+    """In a forked child, send the next result of a chunk to `_preserve`, which exits. A check for each call is slow."""
+    global _atoms
+    _atoms.clear()
+    _atoms = set(ATOMS)
+
+
+os.register_at_fork(after_in_child=_divert_running_chunks)
 
 
 def run_call(
@@ -142,7 +154,7 @@ def run_chunk(
     """
     results: list[Any] = []
     failures: dict[int, bytes] = {}
-    began, atoms, forks = time.monotonic_ns(), ATOMS, liveness.forks
+    began, atoms, forks = time.monotonic_ns(), _atoms, liveness.forks
     remaining = iter(items.items if isinstance(items, Singles) else items)
     while True:
         try:
@@ -150,14 +162,10 @@ def run_chunk(
                 for argument in remaining:
                     value = function(argument)
                     results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone, forks))
-                    if liveness.forks != forks:
-                        exit_fork()
             # Iterating may unpickle the arguments, and a failure of that belongs to the call.
             for arguments in remaining:
                 value = function(*arguments)
                 results.append(value if type(value) in atoms else _preserve(value, dump_by_value, alone, forks))
-                if liveness.forks != forks:
-                    exit_fork()
             return ChunkResult(time.monotonic_ns() - began, results, failures)
         except Interrupted:
             raise
@@ -172,7 +180,9 @@ def _preserve(value: Any, dump_by_value: DumpByValue, alone: bool, forks: int) -
     """Return the result in a form that later calls cannot change. Raises: Unpicklable; a coroutine's exception."""
     if type(value) is CoroutineType:
         value = run_coroutine(value)
-    if alone or liveness.forks != forks or (type(value) is tuple and ATOMS.issuperset(map(type, value))):
+    if liveness.forks != forks:
+        exit_fork()
+    if alone or (type(value) is tuple and ATOMS.issuperset(map(type, value))):
         return value
     try:
         return PickledResult(value, dump_by_value)
