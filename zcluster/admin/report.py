@@ -88,11 +88,7 @@ def describe(
         "network": faults.describe([n["name"] for n in nodes], {n["name"]: n.get("faults", ()) for n in nodes}),
         "routers": routers,
         "workers": workers,
-        "workers_down": [
-            {"name": p["name"], "exit": p["exit"]}
-            for p in processes.values()
-            if p["kind"] == "worker" and p["state"] == "restarting"
-        ],
+        "workers_down": _describe_workers_down(processes),
         "workers_expected": sum(n.phase != LEAVING for n in spec.nodes) * spec.settings.workers,
         "queued": router.get("queued", 0),
         "tasks_per_s": router.get("tasks_per_s", 0.0),
@@ -115,6 +111,14 @@ def describe(
             if process["pid"] is not None:
                 process |= _usage(process)
     return report
+
+
+def _describe_workers_down(processes: Mapping[str, Map]) -> list[Map]:
+    return [
+        {"name": process["name"], "exit": process["exit"]}
+        for process in processes.values()
+        if process["kind"] == "worker" and process["state"] == "restarting"
+    ]
 
 
 def _describe_workers(spec: ClusterSpec, processes: Mapping[str, Map], router: Map) -> list[Map]:
