@@ -35,7 +35,7 @@ class _Task(NamedTuple):
 
 
 class _Waiting(NamedTuple):
-    """What a function waits for: all of `targets`, or with `is_any` the first of them."""
+    """The wait of one function: for all of `targets`, or with `is_any` for the first of them."""
 
     targets: Iterable[Any]
     timeout_s: float | None = None
