@@ -21,3 +21,30 @@ Read in this order:
 The others serve these: `definition` (the decorator), `schedule` (cron), `values` and `exceptions` (their stored
 forms), `options` and `request` (a new job), `presence` (proof of death), `rate`, and `info` and `overview` (reports).
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from zcluster.jobs.retries import Abort, Retry
+
+__all__ = [
+    "Abort",
+    "Retry",
+]
+
+_MODULES = {
+    "Abort": "retries",
+    "Retry": "retries",
+}
+"""The module of each public name. They are imported on first use, so that `records` alone stays cheap to import."""
+
+if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any name
+
+    def __getattr__(name: str) -> object:
+        if name not in _MODULES:
+            raise AttributeError(f"module 'zcluster.jobs' has no attribute {name!r}")
+        import importlib
+
+        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -9,8 +9,9 @@ import importlib
 import inspect
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from functools import partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 from weakref import WeakValueDictionary
@@ -22,6 +23,7 @@ from zcluster.jobs.schedule import Schedule, cron_schedule
 from zcluster.types import SECOND
 
 Function = Callable[..., Any]
+Exceptions = type[BaseException] | Collection[type[BaseException]]
 F = TypeVar("F", bound=Function)
 
 DEFAULT_QUEUE: Final = "default"
@@ -42,6 +44,7 @@ class JobSpec(NamedTuple):
 
     Attributes:
         rate: the number of starts, and the period.
+        keep_failed, retry_on, backoff_max: None if they were not given.
     """
 
     name: str
@@ -54,6 +57,13 @@ class JobSpec(NamedTuple):
     rate: tuple[int, int] | None = None
     rerun: bool = True
     keep: int = KEEP_S * SECOND
+    keep_failed: int | None = None
+    retry_on: tuple[type[BaseException], ...] | None = None
+    backoff_max: int | None = None
+    jitter: float = 0.0
+    overlap: int = 1
+    expires: int = 0
+    hide_arguments: bool = False
     schedule: Schedule | None = None
 
 
@@ -75,6 +85,13 @@ def job(
     timezone: str | None = None,
     rerun: bool = True,
     keep: Duration = KEEP_S,
+    keep_failed: Duration | None = None,
+    retry_on: Exceptions | None = None,
+    backoff_max: Duration | None = None,
+    jitter: float = 0,
+    overlap: int = 1,
+    expires: Duration | None = None,
+    hide_arguments: bool = False,
 ) -> Callable[[F], F]: ...
 def job(
     function: Function | None = None,
@@ -93,6 +110,13 @@ def job(
     timezone: str | None = None,
     rerun: bool = True,
     keep: Duration = KEEP_S,
+    keep_failed: Duration | None = None,
+    retry_on: Exceptions | None = None,
+    backoff_max: Duration | None = None,
+    jitter: float = 0,
+    overlap: int = 1,
+    expires: Duration | None = None,
+    hide_arguments: bool = False,
 ) -> Function:
     """Mark a function, or an `async def`, as one that `client.jobs.enqueue` accepts. It can still be called directly.
 
@@ -103,7 +127,7 @@ def job(
         queue: the queue of its jobs.
         priority: jobs with a higher priority start first.
         retries: the number of further attempts after an exception or a timeout.
-        backoff: the wait before the first retry. It doubles with each further one, up to a day.
+        backoff: the wait before the first retry. It doubles with each further one, up to `backoff_max`.
         timeout: the time after which an attempt is stopped.
         concurrency: the number of its jobs that may run at once.
         rate: the number of its jobs that may start per period, such as "10/s" or "3/5m". Starts are evenly spaced.
@@ -112,6 +136,13 @@ def job(
         timezone: the time zone of `cron`, such as "Europe/Berlin"; by default UTC.
         rerun: with False, a job whose process is lost fails instead of running again.
         keep: how long a job stays after it is done or cancelled.
+        keep_failed: how long a failed job stays; by default until it is retried or cancelled.
+        retry_on: the exception classes that are retried; by default all. A timeout is a `zcluster.TaskTimeout`.
+        backoff_max: the longest wait before a retry; by default a day.
+        jitter: each wait before a retry is shortened at random by up to this fraction, from 0 to 1.
+        overlap: the number of its runs that may share one process, as coroutines or on threads.
+        expires: a job that has not begun this long after it was due is cancelled.
+        hide_arguments: keep the arguments of its jobs out of listings.
     Raises: InvalidInput, WrongType.
     """
     spec = JobSpec(
@@ -125,20 +156,37 @@ def job(
         None if rate is None else options.checked_rate(rate),
         options.checked_flag("rerun", rerun),
         options.checked_duration("keep", keep),
-        _checked_schedule(cron, every, timezone),
+        None if keep_failed is None else options.checked_duration("keep_failed", keep_failed),
+        None if retry_on is None else options.checked_exceptions("retry_on", retry_on),
+        None if backoff_max is None else options.checked_duration("backoff_max", backoff_max),
+        options.checked_fraction("jitter", jitter),
+        options.checked_integer("overlap", overlap, 1),
+        options.checked_limit("expires", expires),
+        options.checked_flag("hide_arguments", hide_arguments),
+        checked_schedule(cron, every, timezone),
     )
+    _check_retries(spec)
+    return partial(_decorate, spec) if function is None else _decorate(spec, function)
 
-    def mark(function: F) -> F:
-        _check_function(function, spec)
-        named, earlier = spec._replace(name=spec.name or _default_name(function)), spec_of(function)
-        if earlier is not None and earlier != named and defined.get(earlier.name) is function:
-            raise InvalidInput(
-                f"{function.__name__} is already the job function {earlier.name!r}, and can have only one name and "
-                "one schedule; for another, decorate a second function that calls it"
-            )
-        return mark_job(function, named)
 
-    return mark if function is None else mark(function)
+def _check_retries(spec: JobSpec) -> None:
+    if spec.retry_on and not spec.retries:
+        raise InvalidInput("retry_on has no effect without retries; add retries=, such as retries=3")
+    if spec.backoff_max is not None and spec.backoff_max < spec.backoff:
+        raise InvalidInput("backoff_max must be at least backoff, which is the first wait")
+    if (spec.backoff_max or spec.jitter) and not spec.backoff:
+        raise InvalidInput("backoff_max and jitter have no effect without backoff; add backoff=, such as backoff=1")
+
+
+def _decorate(spec: JobSpec, function: F) -> F:
+    _check_function(function, spec)
+    named, earlier = spec._replace(name=spec.name or default_name(function)), spec_of(function)
+    if earlier is not None and earlier != named and defined.get(earlier.name) is function:
+        raise InvalidInput(
+            f"{function.__name__} is already the job function {earlier.name!r}, and can have only one name and "
+            "one schedule; for another, decorate a second function that calls it"
+        )
+    return mark_job(function, named)
 
 
 def mark_job(function: F, spec: JobSpec) -> F:
@@ -150,7 +198,8 @@ def mark_job(function: F, spec: JobSpec) -> F:
     return function
 
 
-def _checked_schedule(cron: str | None, every: Duration | None, timezone: str | None) -> Schedule | None:
+def checked_schedule(cron: str | None, every: Duration | None, timezone: str | None) -> Schedule | None:
+    """Return the schedule that these arguments give, if any. Raises: InvalidInput."""
     if cron is not None and every is not None:
         raise InvalidInput("give cron or every, not both")
     if cron is not None:
@@ -179,7 +228,7 @@ def _check_function(function: object, spec: JobSpec) -> None:
             raise InvalidInput(f"a schedule calls {function.__name__} without arguments: {error}") from None
 
 
-def _default_name(function: Function) -> str:
+def default_name(function: Function) -> str:
     return options.checked_name("name", f"{module_name(function.__module__)}:{function.__qualname__}")
 
 

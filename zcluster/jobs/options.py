@@ -57,6 +57,28 @@ def checked_duration(what: str, value: object) -> int:
     return round(seconds * SECOND)
 
 
+def checked_fraction(what: str, value: object) -> float:
+    if not isinstance(value, int | float) or not 0 <= value <= 1:
+        raise InvalidInput(f"{what} must be a number from 0 to 1, not {value!r}")
+    return float(value)
+
+
+def checked_exceptions(what: str, value: object) -> tuple[type[BaseException], ...]:
+    """Convert an exception class, or a collection of them, to a tuple."""
+    kinds = tuple(value) if isinstance(value, tuple | list | set | frozenset) else (value,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+        raise WrongType(f"{what} must be exception classes, such as (OSError,), not {value!r}")
+    return kinds
+
+
+def checked_limit(what: str, value: object) -> int:
+    """Convert a duration above 0 to nanoseconds, and None to 0."""
+    limit = 0 if value is None else checked_duration(what, value)
+    if value is not None and not limit:
+        raise InvalidInput(f"{what} must be more than 0 seconds; leave it out for no limit")
+    return limit
+
+
 def checked_time(what: str, value: object) -> int:
     """Convert a datetime with a time zone, or seconds since the epoch, to nanoseconds since the epoch."""
     if isinstance(value, datetime) and value.utcoffset() is None:

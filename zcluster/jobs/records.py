@@ -3,10 +3,14 @@
     zcluster/jobs/QUEUE/job/ID               JobRecord
                         runner/ID            RunnerRecord, bound to its job runner's lease
                         schedule/FUNCTION    ScheduleRecord
+                        stored-schedule/NAME StoredSchedule
+                        paused               PauseRecord; no job is claimed while it exists
+                        gave-way             GaveWayRecord
                         signal/REF/NAME      empty; the job REF has been sent a value, or its child has ended
                         summary              SummaryRecord
                         turn                 changes with every claim that a limit or a key depends on
     zcluster/job-data/QUEUE/REF/...          the parts of a job that job runners need not see; see `DataKeys`
+    zcluster/job-unique/QUEUE/TEXT           the REF of the job that was enqueued with `unique=TEXT`, until it ends
     zcluster/job-rates/FUNCTION              the time of the function's latest start, as decimal text
 
 REF names one life of a job: its creation time and its id. A job that reuses an id therefore inherits nothing.
@@ -28,6 +32,9 @@ from zcluster.errors import FormatTooNew, StorageError
 FORMAT: Final = 1
 ROOT: Final = "zcluster/jobs/"
 RATES: Final = "zcluster/job-rates/"
+LEVEL: Final = 1
+"""What this release's job runners obey. Those of level 0 ignore pauses and stored schedules, and drop the fields of a
+job after `reserve`."""
 INLINE_BYTES_MAX: Final = 1024
 """Larger arguments and results get a key of their own, so that records stay cheap to watch and to compare."""
 RESERVE: Final = bytes(64)
@@ -36,6 +43,7 @@ STEP_HEADER_BYTES: Final = 32
 """The most that a StepRecord adds to its value."""
 ADAPTER_OPERATIONS_MAX: Final = 124
 """The operations of one transaction on an adapter. etcd takes 128."""
+ATTEMPTS_KEPT: Final = 20
 
 State = Literal["waiting", "running", "done", "failed", "cancelled"]
 STATES: Final[tuple[State, ...]] = get_args(State)
@@ -90,6 +98,11 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         result: empty if there is none, or if it is in a data key.
         has_data: it may have data keys.
         reserve: padding. A job that grows into it can still be run when the store is full.
+        unique: the text of its key in `QueueKeys.uniques`, which is deleted when the job ends.
+        hidden: listings leave out its arguments.
+        expires: nanoseconds within which it must begin once it is due; 0 leaves that to its function.
+        keep_failed: nanoseconds for which it stays once it has failed; None for no limit.
+        duration: the nanoseconds that its latest finished run took; 0 if the function was not called.
     """
 
     format: int
@@ -121,6 +134,22 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     error_type: str = ""
     has_data: bool = False
     reserve: bytes = b""
+    unique: str = ""
+    hidden: bool = False
+    expires: int = 0
+    keep_failed: int | None = None
+    duration: int = 0
+
+
+class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
+    """An attempt that ended without a result. `error_type` is empty unless it raised an exception or timed out."""
+
+    format: int
+    attempt: int
+    started: int
+    ended: int
+    error: str
+    error_type: str
 
 
 class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -132,6 +161,8 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
         present: it holds a mark that proves it alive; see `presence`.
         serial: differs in each registration, and has a fixed size so that a full store accepts the next one.
         imported: those of its functions that are defined outside its modules.
+        hidden: those of its functions that have `hide_arguments`.
+        level: see LEVEL.
     """
 
     format: int
@@ -144,6 +175,8 @@ class RunnerRecord(msgspec.Struct, frozen=True, array_like=True):
     draining: bool = False
     serial: bytes = b""
     imported: frozenset[str] = frozenset()
+    hidden: frozenset[str] = frozenset()
+    level: int = 0
 
 
 def owners(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:
@@ -165,16 +198,78 @@ def owners(runners: Mapping[str, RunnerRecord]) -> dict[str, str]:
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The first time of a schedule for which no job has been made. `text` and `timezone` identify the schedule."""
+    """The first time of a schedule for which no job has been made. `text` and `timezone` identify the schedule.
+
+    Attributes:
+        job: the id of its latest job, which holds the schedule up until it has ended.
+    """
 
     format: int
     text: str
     timezone: str
     next: int
+    job: str = ""
+
+
+class StoredSchedule(msgspec.Struct, frozen=True, array_like=True):
+    """A schedule that was made at run time. `cron`, `timezone` and `every` are those of a `schedule.Schedule`.
+
+    Attributes:
+        arguments: those of each job; see `values`.
+        next, job: as in a ScheduleRecord.
+    """
+
+    format: int
+    function: str
+    arguments: bytes
+    cron: str
+    timezone: str
+    every: int
+    next: int
+    job: str = ""
+    priority: int = 0
+    hidden: bool = False
+
+
+class PauseRecord(msgspec.Struct, frozen=True, array_like=True):
+    format: int
+    since: int
+
+
+class GaveWayRecord(msgspec.Struct, frozen=True, array_like=True):
+    """When ended jobs were last deleted before their `keep` was over, because the store was nearly full."""
+
+    format: int
+    at: int
+
+
+class FunctionFigures(msgspec.Struct, array_like=True, gc=False):
+    """What the jobs of one function have done. The counts are those of a `histogram.Histogram` of TASKS_MS.
+
+    Attributes:
+        ended: state -> the jobs that have ended so.
+        retried: the attempts after which a job had to wait for another.
+        run_counts, run_sum: the duration of each run.
+        wait_counts, wait_sum: the time from when a job was due until its first start.
+        oldest_due: since when its next job has been ready to start.
+    """
+
+    ended: dict[str, int]
+    retried: int
+    run_counts: list[int]
+    run_sum: int
+    wait_counts: list[int]
+    wait_sum: int
+    oldest_due: int = 0
 
 
 class SummaryRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The counts of a queue, for readers that cannot afford to list it. See `info.QueueInfo` for the fields."""
+    """The counts of a queue, for readers that cannot afford to list it. See `info.QueueInfo` for most fields.
+
+    Attributes:
+        figures: by function. A new senior job runner adds to those of its predecessor.
+        unstartable: function -> why its latest job could not be started.
+    """
 
     format: int
     functions: dict[str, dict[str, int]]
@@ -182,6 +277,8 @@ class SummaryRecord(msgspec.Struct, frozen=True, array_like=True):
     oldest_due: int
     recent_failures: list[str]
     totals: dict[str, int]
+    figures: dict[str, FunctionFigures] = {}
+    unstartable: dict[str, str] = {}
 
 
 class StepRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -235,6 +332,10 @@ def _format_of(value: bytes) -> int:
 JOB: Final = Reader(JobRecord)
 RUNNER: Final = Reader(RunnerRecord)
 SCHEDULE: Final = Reader(ScheduleRecord)
+STORED_SCHEDULE: Final = Reader(StoredSchedule)
+PAUSE: Final = Reader(PauseRecord)
+GAVE_WAY: Final = Reader(GaveWayRecord)
+ATTEMPT: Final = Reader(AttemptRecord)
 SUMMARY: Final = Reader(SummaryRecord)
 STEP: Final = Reader(StepRecord)
 
@@ -247,6 +348,15 @@ def reference(job_id: str, created: int) -> str:
 def id_of(ref: str) -> str:
     """Return the job id in a REF."""
     return ref.partition(".")[2].replace("%2F", "/").replace("%25", "%")
+
+
+def schedule_key(function: str) -> str:
+    """Return the `key` of the jobs of a function's own schedule, which keeps them from overlapping."""
+    return f"schedule of {function}"
+
+
+def stored_schedule_key(name: str) -> str:
+    return f"schedule named {name}"
 
 
 def sent_signal(name: str) -> str:
@@ -266,7 +376,11 @@ class QueueKeys:
         self.jobs = prefix + "job/"
         self.runners = prefix + "runner/"
         self.schedules = prefix + "schedule/"
+        self.stored_schedules = prefix + "stored-schedule/"
         self.signals = prefix + "signal/"
+        self.uniques = f"zcluster/job-unique/{queue}/"
+        self.paused = prefix + "paused"
+        self.gave_way = prefix + "gave-way"
         self.summary = prefix + "summary"
         self.turn = prefix + "turn"
 
@@ -287,6 +401,7 @@ class DataKeys:
         started: on Dask and Ray, the serial of the latest claim whose task has started, and a unique suffix.
         steps: a StepRecord each.
         outcomes: a StepRecord for each failure of a step that the job has seen, and each outcome of a child.
+        attempts: an AttemptRecord for each of the latest ATTEMPTS_KEPT attempts, in no order.
         messages: the values of `Job.send`.
     """
 
@@ -301,4 +416,5 @@ class DataKeys:
         self.started = prefix + "started"
         self.steps = prefix + "step/"
         self.outcomes = prefix + "outcome/"
+        self.attempts = prefix + "attempt/"
         self.messages = prefix + "message/"

@@ -29,9 +29,19 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from zcluster.jobs import records, transitions
+from zcluster.jobs import rate, records, transitions
 from zcluster.jobs.backlog import Backlog, Entry, Rank, ready_rank
-from zcluster.jobs.records import FORMAT, DataKeys, JobRecord, Parent, QueueKeys, RunnerRecord, ScheduleRecord
+from zcluster.jobs.definition import JobSpec
+from zcluster.jobs.records import (
+    FORMAT,
+    DataKeys,
+    JobRecord,
+    Parent,
+    QueueKeys,
+    RunnerRecord,
+    ScheduleRecord,
+    schedule_key,
+)
 from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.jobs.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Write
 from zcluster.jobs.values import NO_ARGUMENTS
@@ -58,6 +68,14 @@ class Deployed(NamedTuple):
     schedule: Schedule | None = None
     priority: int = 0
 
+    @classmethod
+    def of(cls, spec: JobSpec, queue: str) -> Deployed:
+        """Return a function as the scheduler of a queue sees it. Its schedule belongs to its own queue."""
+        interval = 0 if spec.rate is None else rate.start_interval(spec.rate)
+        shared = {name: getattr(spec, name) for name in Policy._fields if name != "start_interval"}
+        policy = Policy(start_interval=interval, **shared)
+        return cls(policy, spec.schedule if spec.queue == queue else None, spec.priority)
+
 
 class Actions(NamedTuple):
     """The tasks to submit and to cancel. A run in `recall` is cancelled only if it has not started."""
@@ -82,7 +100,7 @@ class Batch:
     def is_full(self) -> bool:
         if not self.writes:
             return False
-        return self._operations_left < 5 or self._bytes > BATCH_BYTES or len(self.writes) >= self._writes_max
+        return self._operations_left < 7 or self._bytes > BATCH_BYTES or len(self.writes) >= self._writes_max
 
     def all_writes(self) -> list[Write]:
         return self.writes if self.turn is None else [*self.writes, self.turn]
@@ -104,6 +122,7 @@ class LocalRun(msgspec.Struct, gc=False):
     outcome: Outcome | None = None
     stopped: bool = False
     recalled: bool = False
+    is_short: bool = False
 
 
 class HeldChildren:
@@ -153,7 +172,8 @@ class Scheduler:
         self.runs: dict[str, LocalRun] = {}
         self.owned: list[str] = []
         self.is_senior = False
-        self._identity = identity
+        hidden = frozenset(name for name, deployed in functions.items() if deployed.policy.hide_arguments)
+        self._identity = replace(identity, hidden=hidden, level=records.LEVEL)
         self._functions = functions
         self._operations_max = self._writes_max = operations_max
         self._attempts_max = attempts_max
@@ -381,7 +401,7 @@ class Scheduler:
                 continue
             jobs: tuple[tuple[str, bytes], ...] = ()
             if stored is not None and (stored.text, stored.timezone) == (schedule.text, schedule.timezone):
-                if stored.next > now or _schedule_key(function) in self.backlog.lines:
+                if stored.next > now or schedule_key(function) in self.backlog.lines:
                     continue
                 jobs = self._scheduled_job(function, stored.next, now)
             following = ScheduleRecord(FORMAT, schedule.text, schedule.timezone, schedule.next_after(now))
@@ -393,7 +413,7 @@ class Scheduler:
         if job_id in self.backlog.jobs:
             return ()
         record = JobRecord(
-            FORMAT, function, now, now, NO_ARGUMENTS, deployed.policy.keep, deployed.priority, _schedule_key(function)
+            FORMAT, function, now, now, NO_ARGUMENTS, deployed.policy.keep, deployed.priority, schedule_key(function)
         )
         return ((self.keys.jobs + job_id, records.encode(replace(record, reserve=records.RESERVE))),)
 
@@ -420,7 +440,7 @@ class Scheduler:
             if entry.id in self.runs or is_refused or (is_suspect and has_suspect):
                 self._passed_over.append(entry)
             else:
-                batch.add(transitions.claim(self.keys, entry, self.id, policy.keep, entry.timed_out, now))
+                batch.add(transitions.claim(self.keys, entry, self.id, policy, entry.timed_out, now))
                 batch.popped.append(entry)
                 room -= self._weight(record.function)
                 claimed[record.function] += 1
@@ -452,6 +472,8 @@ class Scheduler:
         policy = self._functions[function].policy
         if policy.start_interval or not policy.rerun:
             return SLOT
+        if policy.overlap > 1:
+            return -(-SLOT // policy.overlap)
         return max(WEIGHT_MIN, min(SLOT, self._durations.get(function, SLOT)))
 
     def _sweep(self, batch: Batch, now: int) -> Iterator[Write]:
@@ -531,6 +553,7 @@ class Scheduler:
             if run is None and entry is not None and is_mine:
                 function = entry.record.function
                 run = self.runs[job_id] = LocalRun(function, self._weight(function), now)
+                run.is_short = run.weight < SLOT and self._functions[function].policy.overlap == 1
                 self._load += run.weight
                 if is_wanted and not self.draining:
                     actions.start.append(entry)
@@ -548,15 +571,15 @@ class Scheduler:
     def _stuck_at(self) -> int:
         """Return the time at which the oldest job that was claimed as a short one is overdue."""
         for run in self.runs.values():
-            if run.weight < SLOT and run.outcome is None:
+            if run.is_short and run.outcome is None:
                 return run.since + STUCK
         return NEVER
 
     def _recall(self) -> Iterator[str]:
         for job_id, run in self.runs.items():
-            if run.outcome is None and not run.recalled and (self._recall_all or run.weight < SLOT):
+            if run.outcome is None and not run.recalled and (self._recall_all or run.is_short):
                 self._load += SLOT - run.weight
-                run.weight, run.recalled = SLOT, True
+                run.weight, run.recalled, run.is_short = SLOT, True, False
                 self._durations.pop(run.function, None)
                 yield job_id
         self._recall_all = False
@@ -577,8 +600,3 @@ class Scheduler:
         """Return whether no job runs here or waits for this job runner, provided that `plan` has just returned None."""
         paced = (function for function in self.owned if self._functions[function].policy.start_interval)
         return not self.runs and not self.orphans() and not any(map(self.backlog.peek_ready, paced))
-
-
-def _schedule_key(function: str) -> str:
-    """Return the `key` of a schedule's jobs, which keeps them from overlapping."""
-    return f"schedule of {function}"

@@ -15,14 +15,18 @@ A write applies only if the record still has the value from which it was derived
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
 from zcluster.jobs.records import (
+    ATTEMPTS_KEPT,
     ENDED,
+    FORMAT,
     INLINE_BYTES_MAX,
+    AttemptRecord,
     JobRecord,
     QueueKeys,
     Wait,
@@ -33,7 +37,7 @@ from zcluster.jobs.records import (
 from zcluster.types import SECOND
 
 BACKOFF_MAX: Final = 86_400 * SECOND
-"""The back-off stops doubling here."""
+"""The back-off stops doubling here, unless the function has a `backoff_max`."""
 SUSPECT_INTERRUPTIONS: Final = 2
 """A job that has lost this many job runners in a row may be the cause. Such jobs run one at a time."""
 _CLAIM_BYTES: Final = 28
@@ -50,12 +54,16 @@ class Returned(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
 
 
 class Raised(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The function has raised an exception, or was stopped by a limit. `final`: a retry cannot help."""
+    """The function has raised an exception, or was stopped by a limit. `final`: a retry cannot help.
+
+    `logged`: the job's process has logged it.
+    """
 
     error: str
     error_type: str
     traceback: str = ""
     final: bool = False
+    logged: bool = False
 
 
 class Suspended(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -78,11 +86,18 @@ class Lost(msgspec.Struct, frozen=True, array_like=True, tag=4):
     charged: bool
 
 
-Outcome = Returned | Raised | Suspended | NotStarted | Lost
+class Deferred(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """The function has raised `Retry`. `after` is in nanoseconds."""
+
+    after: int
+    reason: str
+
+
+Outcome = Returned | Raised | Suspended | NotStarted | Lost | Deferred
 
 
 class Policy(NamedTuple):
-    """The rules for the jobs of one function, as deployed. Durations are in nanoseconds."""
+    """The rules for the jobs of one function, as deployed. See `definition.JobSpec`."""
 
     keep: int
     retries: int = 0
@@ -90,6 +105,12 @@ class Policy(NamedTuple):
     rerun: bool = True
     concurrency: int = 0
     start_interval: int = 0
+    keep_failed: int | None = None
+    backoff_max: int | None = None
+    jitter: float = 0.0
+    overlap: int = 1
+    expires: int = 0
+    hide_arguments: bool = False
 
 
 class Stored(Protocol):
@@ -142,7 +163,7 @@ def add_write(transaction: Operations, write: Write) -> None:
 
 
 # -- transitions ------------------------------------------------------------------------------------------------------
-def claim(keys: QueueKeys, job: Stored, runner: str, keep: int, expired: bool, now: int) -> Write:
+def claim(keys: QueueKeys, job: Stored, runner: str, policy: Policy, expired: bool, now: int) -> Write:
     """Give a waiting job to a job runner. `expired`: the time for which the workflow waited has come."""
     old, wait = job.record, job.record.wait
     if wait is not None and wait.pending:
@@ -152,10 +173,12 @@ def claim(keys: QueueKeys, job: Stored, runner: str, keep: int, expired: bool, n
         state="running",
         serial=old.serial + 1,
         runner=runner,
-        keep=keep,
+        keep=policy.keep,
+        keep_failed=policy.keep_failed,
+        hidden=old.hidden or policy.hide_arguments,
         attempt=old.attempt + (not old.resumes),
         resumes=False,
-        due=0,
+        due=0 if old.started else min(old.due, now),  # `expires` counts from it, also if this claim is undone
         wait=wait,
         first_started=old.first_started or now,
         started=now,
@@ -164,53 +187,78 @@ def claim(keys: QueueKeys, job: Stored, runner: str, keep: int, expired: bool, n
     return _write(keys, job, running)
 
 
-def settle(keys: QueueKeys, job: Stored, outcome: Outcome, policy: Policy, attempts_max: int, now: int) -> Write:
-    """Store the outcome of a run. A job that was cancelled meanwhile only loses its job runner."""
+def settle(
+    keys: QueueKeys, job: Stored, outcome: Outcome, policy: Policy, attempts_max: int, now: int, duration: int = 0
+) -> Write:
+    """Store the outcome of a run that took `duration`. A job that was cancelled meanwhile only loses its job runner."""
     old = job.record
     if old.state != "running":
         return _write(keys, job, _released(old))
+    if isinstance(outcome, Returned):
+        return _complete(keys, job, outcome, now, duration)
+    new, data = _released(old, duration), keys.data(job.id, old)
     others: list[tuple[str, bytes | None]] = []
     match outcome:
-        case Returned(result, has_data):
-            if len(result) > INLINE_BYTES_MAX:
-                others.append((keys.data(job.id, old).result, result))
-                result, has_data = b"", True
-            new = replace(
-                old,
-                state="done",
-                serial=old.serial + 1,
-                runner="",
-                ended=now,
-                wait=None,
-                result=result,
-                error="",
-                error_type="",
-                has_data=old.has_data or has_data,
-                reserve=b"",
-            )
         case Raised():
-            new = _after_exception(_released(old), outcome, policy, now)
-            others.append((keys.data(job.id, old).traceback, outcome.traceback.encode() or None))
+            new = _after_exception(new, outcome, policy, now)
+            others.append((data.traceback, outcome.traceback.encode() or None))
+            others.append(_attempt(keys, job, outcome.error, outcome.error_type, now))
+        case Deferred(after, reason):
+            new = replace(new, state="waiting", due=now + after, deaths=0, interruptions=0)
+            others.append(_attempt(keys, job, reason, "", now))
         case Suspended(wait):
             due = 0 if wait is None else wait.until
-            new = replace(_released(old), state="waiting", resumes=True, due=due, wait=wait or old.wait)
-            new = replace(new, deaths=0, interruptions=0)
+            new = replace(new, state="waiting", resumes=True, due=due, wait=wait or old.wait, deaths=0, interruptions=0)
         case NotStarted(_, reason):
-            new = _put_back(_released(old), reason)
-        case Lost():
-            new = _after_loss(_released(old), outcome, policy, attempts_max, now)
+            new = _put_back(new, reason)
+        case Lost(reason):
+            new = _after_loss(new, outcome, policy, attempts_max, now)
+            others.append(_attempt(keys, job, reason, "", now))
             if new.state == "failed":
-                others.append((keys.data(job.id, old).traceback, None))
-    if not policy.rerun and isinstance(outcome, Raised | Suspended):
-        others.append((keys.data(job.id, old).begun, None))
+                others.append((data.traceback, None))
+    if not policy.rerun and isinstance(outcome, Raised | Suspended | Deferred):
+        others.append((data.begun, None))
     return _write(keys, job, new, others)
 
 
-def _released(record: JobRecord) -> JobRecord:
-    return replace(record, serial=record.serial + 1, runner="", has_data=True, reserve=b"")
+def _complete(keys: QueueKeys, job: Stored, returned: Returned, now: int, duration: int) -> Write:
+    old, is_large = job.record, len(returned.result) > INLINE_BYTES_MAX
+    done = replace(
+        old,
+        state="done",
+        serial=old.serial + 1,
+        runner="",
+        due=0,
+        ended=now,
+        wait=None,
+        result=b"" if is_large else returned.result,
+        error="",
+        error_type="",
+        has_data=old.has_data or returned.has_data or is_large,
+        duration=duration,
+        reserve=b"",
+    )
+    return _write(keys, job, done, [(keys.data(job.id, old).result, returned.result)] if is_large else None)
+
+
+def _released(record: JobRecord, duration: int = 0) -> JobRecord:
+    return replace(record, serial=record.serial + 1, runner="", has_data=True, duration=duration, reserve=b"")
+
+
+def _attempt(keys: QueueKeys, job: Stored, error: str, error_type: str, now: int) -> tuple[str, bytes]:
+    """Return the key and value that describe the attempt which is ending."""
+    record = job.record
+    key = f"{keys.data(job.id, record).attempts}{record.attempt % ATTEMPTS_KEPT}"
+    return key, encode(AttemptRecord(FORMAT, record.attempt, record.started, now, error, error_type))
+
+
+def is_final(record: JobRecord, raised: Raised, retries: int) -> bool:
+    """Return whether this outcome of the run with this claim makes the job fail for good."""
+    return raised.final or record.failures >= retries
 
 
 def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int) -> JobRecord:
+    is_last = is_final(record, raised, policy.retries)
     record = replace(
         record,
         failures=record.failures + 1,
@@ -219,9 +267,13 @@ def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int
         error=raised.error,
         error_type=raised.error_type,
     )
-    if raised.final or record.failures > policy.retries:
+    if is_last:
         return replace(record, state="failed", ended=now)
-    pause = min(policy.backoff << min(record.failures - 1, 64), max(policy.backoff, BACKOFF_MAX))
+    longest = max(policy.backoff, BACKOFF_MAX) if policy.backoff_max is None else policy.backoff_max
+    pause = min(policy.backoff << min(record.failures - 1, 64), longest)
+    if policy.jitter:
+        chance = int.from_bytes(blake2b(b"%d %d" % (record.created, record.serial), digest_size=4).digest()) / 2**32
+        pause -= int(pause * policy.jitter * chance)
     return replace(record, state="waiting", due=now + pause if pause else 0)
 
 
@@ -231,7 +283,7 @@ def _put_back(record: JobRecord, reason: str) -> JobRecord:
         record = replace(record, error=reason, error_type="")
     if record.started == record.first_started:
         return replace(record, state="waiting", attempt=record.attempt - 1, first_started=0, started=0)
-    return replace(record, state="waiting", resumes=True)
+    return replace(record, state="waiting", resumes=True, due=0)
 
 
 def _after_loss(record: JobRecord, lost: Lost, policy: Policy, attempts_max: int, now: int) -> JobRecord:
@@ -240,7 +292,7 @@ def _after_loss(record: JobRecord, lost: Lost, policy: Policy, attempts_max: int
         return _died(record, f"{lost.reason}. That happened in {record.deaths} attempts, so it is not run again", now)
     if lost.charged and not policy.rerun:
         return _died(record, f"{lost.reason}. The job has rerun=False, so it is not run again", now)
-    return replace(record, state="waiting")
+    return replace(record, state="waiting", due=0)
 
 
 def _died(record: JobRecord, reason: str, now: int) -> JobRecord:
@@ -254,7 +306,7 @@ def reclaim(keys: QueueKeys, job: Stored, attempts_max: int, now: int) -> Write:
     new = _released(job.record)
     if new.state != "running":
         return _write(keys, job, new)
-    new = replace(new, state="waiting", interruptions=new.interruptions + 1)
+    new = replace(new, state="waiting", due=0, interruptions=new.interruptions + 1)
     if new.interruptions <= max(attempts_max, SUSPECT_INTERRUPTIONS):
         return _write(keys, job, new)
     reason = f"its job runner vanished in {new.interruptions} attempts in a row, so it is not run again"
@@ -277,6 +329,7 @@ def retry(keys: QueueKeys, job: Stored, now: int) -> Write:
         serial=old.serial + 1,
         queued=now,
         replace=False,
+        unique="",  # another job may hold it by now
         due=old.due if old.wait is not None and old.wait.pending else 0,  # a sleep goes on; a delay does not
         resumes=False,
         failures=0,
@@ -317,6 +370,9 @@ def _write(
             size_bytes = min(len(record.reserve) + spare, 255)  # a longer field has a longer header
             record = replace(record, reserve=bytes(size_bytes))
             value = encode(record)
-    elif record.parent is not None:
-        others = [*(others or ()), (_parent_signal(record), b"")]
+    else:
+        if record.parent is not None:
+            others = [*(others or ()), (_parent_signal(record), b"")]
+        if record.unique and not job.record.ended:
+            others = [*(others or ()), (keys.uniques + record.unique, None)]
     return Write(keys.jobs + job.id, job.value, value, record, tuple(others) if others else ())
