@@ -1,18 +1,25 @@
-"""The times at which a periodic job is due. Pure.
+"""The times at which a periodic job is due.
 
-Cron lines are evaluated by `cronsim`, which follows Debian's cron when the clocks change: a fixed time that is skipped
-comes right after the change, and one that is repeated counts once.
+`cronsim` finds the wall-clock times that match a cron line. This module turns them into instants, as Debian's cron does
+when the clocks change, with or without a field for seconds:
+
+                                        a skipped time           a repeated time
+    fixed minute and hour               comes at the change      counts once, in its first pass
+    minute or hour begins with a star   is left out              counts in both passes
 """
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, tzinfo
+from bisect import bisect_left
+from datetime import UTC, datetime, timedelta, tzinfo
+from time import time_ns
 from typing import Final, NamedTuple
 
 from zcluster.errors import InvalidInput
 from zcluster.types import SECOND
 
 NEVER: Final = 2**63 - 1
+_YEARS_AHEAD_MAX: Final = 50
 _ALIASES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -37,12 +44,40 @@ class Schedule(NamedTuple):
         """Return the first time of the schedule after `time`, in nanoseconds since the epoch; NEVER if it has none."""
         if self.every:
             return (time // self.every + 1) * self.every
-        from cronsim import CronSim
+        line, zone, after = _ALIASES.get(self.cron, self.cron), _zone(self.timezone), time // SECOND
+        now = datetime.fromtimestamp(after, zone)
+        wall = now.replace(tzinfo=None, fold=0)
+        # In the first pass of a repeated hour, the wall-clock times just behind us will come again.
+        repeated = timedelta(seconds=now.replace(fold=1).timestamp() - after)
+        found = [_first_instant(line, zone, start, after) for start in {wall, wall - repeated}]
+        return min((instant * SECOND for instant in found if instant is not None), default=NEVER)
 
-        start = datetime.fromtimestamp(time // SECOND, _zone(self.timezone))
-        times = (int(moment.timestamp()) * SECOND for moment in CronSim(_ALIASES.get(self.cron, self.cron), start))
-        # During a repeated hour, cronsim may first name a time in the hour's earlier pass.
-        return next((later for later in times if later > time), NEVER)
+
+def _first_instant(line: str, zone: tzinfo, wall: datetime, after: int) -> int | None:
+    """Go through the matching wall-clock times after `wall`, and return their first instant after `after`."""
+    from cronsim import CronSim
+
+    is_fixed = not any(field.startswith("*") for field in line.split()[-5:-3])
+    last_year, matches = wall.year + _YEARS_AHEAD_MAX, CronSim(line, wall)
+    while (match := next(matches, None)) is not None and match.year <= last_year:
+        first, second = (int(match.replace(tzinfo=zone, fold=fold).timestamp()) for fold in (0, 1))
+        if first > second:  # the clocks skip this time; see PEP 495
+            change = _clock_change(zone, second, first)
+            if is_fixed and change > after:
+                return change
+            matches = CronSim(line, datetime.fromtimestamp(change, zone).replace(tzinfo=None) - timedelta(seconds=1))
+        elif first > after:
+            return first
+        elif second > after and not is_fixed:
+            return second
+    return None
+
+
+def _clock_change(zone: tzinfo, before: int, after: int) -> int:
+    """Return the instant between two others at which the zone's offset changes."""
+    offset = datetime.fromtimestamp(after, zone).utcoffset()
+    instants = range(before, after + 1)
+    return instants[bisect_left(instants, True, key=lambda at: datetime.fromtimestamp(at, zone).utcoffset() == offset)]
 
 
 def cron_schedule(line: object, timezone: object) -> Schedule:
@@ -60,7 +95,7 @@ def cron_schedule(line: object, timezone: object) -> Schedule:
         raise InvalidInput(f'there is no time zone {timezone!r}; give a name such as "Europe/Berlin"') from None
     schedule = Schedule(" ".join(line.split()), str(timezone))
     try:
-        first = schedule.next_after(0)
+        first = schedule.next_after(time_ns())
     except CronSimError as error:
         raise InvalidInput(f"cron={line!r}: {str(error).lower()}; it needs {expected}") from None
     if first == NEVER:
