@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -31,6 +32,8 @@ SETTING_FLAGS: Final = (
     "preferred_leader",
     "quota_bytes",
 )
+SERVICE_VARIABLES: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "SUPERVISOR_ENABLED")
+"""systemd and supervisord set these for a service."""
 
 
 @verb("up")
@@ -90,7 +93,7 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
     """
 
     def start() -> Cluster:
-        return _start(app, _settings(app, flags, config_file), wait_s)
+        return _start(app, _settings(app, flags, config_file), wait_s, foreground)
 
     if foreground:
         run_in_foreground(app, start)
@@ -103,7 +106,7 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
         raise
 
 
-def _start(app: App, given: dict[str, Any], wait_s: float) -> Cluster:
+def _start(app: App, given: dict[str, Any], wait_s: float, foreground: bool) -> Cluster:
     """Start or find it, and tell."""
     began = time.monotonic()
     app.transient(f'   starting cluster "{app.name}" …')
@@ -113,7 +116,7 @@ def _start(app: App, given: dict[str, Any], wait_s: float) -> Cluster:
     if "balance" not in given and not report["already_running"]:
         _warn_of_lost_policy(app, cluster)
     app.emit(report)
-    show_ending(app, cluster, report, time.monotonic() - began)
+    show_ending(app, cluster, report, time.monotonic() - began, foreground)
     return cluster
 
 
@@ -169,7 +172,7 @@ class StepReporter:
             app.step(f"router + {plural(count, 'worker')} ready" if count else "router ready", "", seconds)
 
 
-def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: float) -> None:
+def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: float, foreground: bool = False) -> None:
     """Print the summary of `up`, with next steps that can be pasted."""
     app.clear_transient()
     if app.quiet:
@@ -186,8 +189,19 @@ def show_ending(app: App, cluster: Cluster, report: dict[str, Any], seconds: flo
     argument = "" if app.name == "default" else f'"{app.name}"'
     app.show(f"\n  Python     from zcluster import connect; client = connect({argument})")
     app.show(f"  Data       {_short(report['directory'])}   (kept on down)")
+    if foreground or _is_in_service(cluster):
+        app.show(f"\nSee:  {app.command} status")
+        return
     whom = words.leader_word(report["engine"])
     app.show(f"\nTry:  {app.command} kill {whom} && {app.command} status\nStop: {app.command} down")
+
+
+def _is_in_service(cluster: Cluster) -> bool:
+    """Return whether a service manager runs this command, or the cluster has a deployed application."""
+    from zcluster.system import deployments
+
+    is_managed = not sys.stdout.isatty() and any(name in os.environ for name in SERVICE_VARIABLES)
+    return is_managed or bool(deployments.read_valid(cluster.directory))
 
 
 def _short(path: str) -> str:

@@ -15,6 +15,7 @@ import pytest
 from tests.unit.cli.conftest import FakeCluster, OnSteps, Run, a_node
 from zcluster.cli.app import App
 from zcluster.cli.foreground import Terminated
+from zcluster.cli.clusters import SERVICE_VARIABLES
 from zcluster.errors import Conflict, Timeout
 from zcluster.status import ChangeStep
 
@@ -61,6 +62,8 @@ class FakeUp:
 def up(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeUp:
     fake = FakeUp(cluster)
     monkeypatch.setattr("zcluster.admin.lifecycle.up", fake)
+    for name in SERVICE_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
     return fake
 
 
@@ -88,6 +91,17 @@ def test_up_output(run: Run, up: FakeUp) -> None:
         "Try:  zcluster kill leader && zcluster status",
         "Stop: zcluster down",
     ]
+
+
+def test_up_under_a_service_manager_suggests_no_fault(run: Run, up: FakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("INVOCATION_ID", "0123")
+    output = run("up").stdout
+    assert "kill" not in output and "zcluster status" in output
+
+
+def test_help_lists_work_before_faults(run: Run) -> None:
+    verbs = [line.split()[0] for line in run("--help").stdout.splitlines() if line.strip()]
+    assert max(map(verbs.index, ("jobs", "streams", "actors", "put"))) < verbs.index("kill")
 
 
 def test_up_output_names_cluster(run: Run, up: FakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
