@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import base64
 import math
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
 from datetime import UTC, date, datetime, time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -51,6 +52,15 @@ def plain(value: object) -> Any:
 def queues(client: Client, timeout: float) -> list[Map]:
     """Describe each queue of jobs; see `jobs.info.QueueInfo`."""
     return [plain(queue) for queue in client.jobs.queues(timeout=timeout)]
+
+
+def job_functions(queues: Iterable[Mapping[str, Any]]) -> list[Map]:
+    """Describe each job function, with its jobs in all of the `queues`, in the order of the names."""
+    counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for queue in queues:
+        for function, states in queue["functions"].items():
+            counts[function].update(states)
+    return [{"name": name, "counts": {state: counts[name][state] for state in JOB_STATES}} for name in sorted(counts)]
 
 
 def job_values(info: JobInfo) -> dict[str, str]:

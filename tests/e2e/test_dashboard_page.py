@@ -19,7 +19,7 @@ from zcluster.dashboard.view import Language
 pytestmark = [pytest.mark.slow, needs_browser]
 
 MARKUP = "<img src=x onerror=document.title='broken'>"
-CONTROLS = {"button", "checkbox", "slider", "listbox", "textbox", "application", "link"}
+CONTROLS = {"button", "checkbox", "slider", "listbox", "textbox", "searchbox", "combobox", "tab", "application", "link"}
 
 
 @pytest.fixture(scope="module")
@@ -92,7 +92,12 @@ def test_tasks_are_drawn_and_names_stay_text(page: Page, cluster: zcluster.Local
         named = client.options(name=MARKUP)
         assert named.submit(pow, 2, 5).result() == 32
         named.actor(dict)
+        page.click("Application")
         page.wait(lambda: MARKUP in page.text("#actor-table"), "the actor")
+        page.look(400, 900)
+        assert page.ask(CLIPPED) == []
+        page.look(1280, 900)
+        page.click("Cluster")
         with pytest.raises(ValueError, match="on purpose"):
             client.submit(fail).result()
         running = client.submit(time.sleep, 3600)
@@ -223,13 +228,17 @@ def yearly() -> None:
 
 @pytest.mark.parametrize("cluster", [(1, 1)], indirect=True)
 def test_jobs_and_streams(page: Page, cluster: zcluster.LocalCluster, tmp_path: Path) -> None:
-    assert page.ask("[$('jobs').hidden, $('streams').hidden]") == [True, True]
+    assert page.text("[role=tab][aria-selected=true]") == "Cluster"
     gate = tmp_path / "gate"
     with cluster.connect() as client, client.jobs.run(charge, yearly):
         failed = client.jobs.options(id=MARKUP).enqueue(charge, MARKUP, str(gate))
         delayed = client.jobs.options(delay=3600).enqueue(charge, "", str(gate))
         client.stream(MARKUP).append_all([b"a", b"b", b"c"])
         client.stream(MARKUP).group("billing").seek(1)
+        failed.wait()
+        page.wait(lambda: page.ask("state.job_queues?.[0]?.counts.failed"), "the failure")
+        page.driver.refresh()
+        page.wait(lambda: page.text("[role=tab][aria-selected=true]") == "Application", "the application's tab")
 
         page.wait(lambda: f"ValueError: {MARKUP}" in page.text("#job-list"), "the failed job")
         page.ask("document.querySelector('#job-list summary').click()")
@@ -240,7 +249,15 @@ def test_jobs_and_streams(page: Page, cluster: zcluster.LocalCluster, tmp_path: 
         assert page.ask("document.querySelectorAll('img').length") == 0
         page.look(400, 900)
         assert page.ask("document.documentElement.scrollWidth") <= 400
+        assert page.ask(CLIPPED) == []
         assert all(name for _, name in names(page))
+
+        page.ask("$('search-id').focus()")
+        page.press(delayed.id[:-1])
+        page.wait(lambda: delayed.id in page.text("#job-list") and MARKUP not in page.text("#job-list"), "one job")
+        page.ask("document.querySelector('#job-functions [data-state=failed]').click()")
+        page.wait(lambda: page.text("#job-title") == f"Failed jobs of {failed.info().function}", "a function's jobs")
+        assert MARKUP in page.text("#job-list") and delayed.id not in page.text("#job-list")
 
         gate.touch()
         page.click("Retry")

@@ -363,9 +363,10 @@ def labelled(line: str) -> Text:
     "--port", type=click.IntRange(0, 65535), default=0, metavar="N", help="Port to listen on (default: any free port)."
 )
 @click.option("--no-open", is_flag=True, help="Print the address without opening a browser.")
+@click.option("--read-only", is_flag=True, help="Refuse every change: no faults, and no retrying or cancelling jobs.")
 @pass_app
-def dashboard(app: App, port: int, no_open: bool) -> None:
-    """Show the cluster in a browser: its leader, partitions, events and tasks, with buttons that inject faults.
+def dashboard(app: App, port: int, no_open: bool, read_only: bool) -> None:
+    """Show jobs, streams and actors in a browser, and in a second tab the nodes, tasks and buttons that inject faults.
 
     Runs until Ctrl-C, even while the cluster is stopped. The page is served only to this machine, and only at the full
     printed address, which contains a token. From another machine, run ssh -L PORT:127.0.0.1:PORT and open the same
@@ -377,7 +378,7 @@ def dashboard(app: App, port: int, no_open: bool) -> None:
 
     cluster = app.cluster()
     language = Language(app.command, sentence)
-    with Dashboard(cluster, language, port) as server:
+    with Dashboard(cluster, language, port, read_only) as server:
         server.pulse.start()
         app.show(server.url)
         app.emit({"cluster": cluster.name, "url": server.url, "port": server.server_port})

@@ -1,4 +1,4 @@
-"""The dashboard: a web page that shows a running cluster's leader, network faults and events, and injects faults.
+"""The dashboard: a web page with an application's jobs, streams and actors, and with the cluster's nodes and faults.
 
     view      pure: turns a status and events into the data that the page draws
     replay    pure: the recent events, each with the cluster's state after it

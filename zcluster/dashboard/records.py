@@ -5,10 +5,11 @@ Each call opens a client of its own, so the cluster may stop and start between t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from zcluster import overview
 from zcluster.api import Client, connect
@@ -19,9 +20,11 @@ from zcluster.formatting import shorten
 
 if TYPE_CHECKING:
     from zcluster.jobs.client import Job
-    from zcluster.jobs.info import JobInfo
+    from zcluster.jobs.info import JobInfo, QueueInfo
+    from zcluster.jobs.records import State
 
 JOBS_LISTED: Final = 20
+PAGE: Final = 500
 CHARACTERS_MAX: Final = 1_000
 ANSWER_S: Final = 2.0
 
@@ -40,24 +43,80 @@ JOB_ACTIONS: Final[Mapping[str, JobAction]] = {
 }
 
 
-def list_jobs(directory: Path, queue: str, state: str) -> Map:
-    """List some jobs of a queue: the latest failed ones, or the oldest in another state. Raises: InvalidInput."""
-    if state not in overview.JOB_STATES:
+class Search(NamedTuple):
+    """The conditions for listed jobs. An empty one holds for all. `id` is an id or its beginning."""
+
+    id: str = ""
+    function: str = ""
+    state: str = ""
+    queue: str = ""
+
+    @classmethod
+    def of(cls, query: Mapping[str, str]) -> Search:
+        return cls(*(query[field] for field in cls._fields))
+
+
+def list_jobs(directory: Path, search: Search) -> Map:
+    """List up to JOBS_LISTED jobs that match. If there may be more, `order` says which these are.
+
+    Raises: InvalidInput.
+    """
+    if search.state and search.state not in overview.JOB_STATES:
         raise InvalidInput(f"state must be one of {', '.join(overview.JOB_STATES)}")
     with connect(directory) as client:
-        infos = _latest_failures(client, queue) if state == "failed" else []
-        infos = infos or client.jobs.describe(state, queue=queue, limit=JOBS_LISTED)
-    return {"jobs": [_summary(info) for info in infos]}
+        queues = [queue for queue in client.jobs.queues(timeout=ANSWER_S) if search.queue in ("", queue.name)]
+        if search.id:
+            order, found = "first", _with_id(client, [queue.name for queue in queues], search)
+        elif search.state == "failed" and not search.function:
+            order, found = "latest", _latest_failures(client, queues)
+        else:
+            order, found = "oldest", _scan(client, queues, search)
+    return {"jobs": [_summary(info) for info in found], "order": order if len(found) == JOBS_LISTED else ""}
 
 
-def _latest_failures(client: Client, queue: str) -> list[JobInfo]:
-    """Look the latest failures up by id, which is cheap however many jobs the queue has."""
-    ids = [job_id for q in client.jobs.queues(timeout=ANSWER_S) if q.name == queue for job_id in q.recent_failures]
+def _scan(client: Client, queues: list[QueueInfo], search: Search) -> list[JobInfo]:
+    """Read the queues whose counts promise a match."""
+    infos: list[JobInfo] = []
+    for queue in queues:
+        counts = queue.functions.get(search.function, {}) if search.function else queue.counts
+        if any(count for state, count in counts.items() if search.state in ("", state)):
+            state, function = cast("State", search.state) or None, search.function or None
+            infos += client.jobs.describe(state, queue=queue.name, function=function, limit=JOBS_LISTED)
+    return sorted(infos, key=lambda info: info.enqueued_at)[:JOBS_LISTED]
+
+
+def _with_id(client: Client, queues: list[str], search: Search) -> list[JobInfo]:
+    """Read only the keys that begin with the id."""
+    if not search.id.isprintable() or len(search.id) > CHARACTERS_MAX:
+        return []
+    matches = ((queue, job_id) for queue in queues for job_id in _matching_ids(client, queue, search))
+    return _look_up(client, islice(matches, JOBS_LISTED))
+
+
+def _matching_ids(client: Client, queue: str, search: Search) -> Iterator[str]:
+    from zcluster.jobs.records import JOB, QueueKeys
+
+    prefix, after = QueueKeys(queue).jobs, None
+    while page := client.kv.list(prefix + search.id, after=after, limit=PAGE):
+        for after, value in page.items():
+            record = JOB.try_read(value)
+            if record is not None and search.state in ("", record.state) and search.function in ("", record.function):
+                yield after[len(prefix) :]
+
+
+def _latest_failures(client: Client, queues: list[QueueInfo]) -> list[JobInfo]:
+    """Look the latest failures up by id, which is cheap however many jobs the queues have."""
+    infos = _look_up(client, ((queue.name, job_id) for queue in queues for job_id in queue.recent_failures))
+    failed = sorted((info for info in infos if info.state == "failed"), key=lambda info: -(info.ended_at or 0))
+    return failed[:JOBS_LISTED] or _scan(client, queues, Search(state="failed"))
+
+
+def _look_up(client: Client, jobs: Iterable[tuple[str, str]]) -> list[JobInfo]:
     infos = []
-    for job_id in ids:
+    for queue, job_id in jobs:
         with suppress(UnknownJob):  # it has been removed meanwhile
             infos.append(client.jobs.get(job_id, queue=queue).info())
-    return [info for info in infos if info.state == "failed"]
+    return infos
 
 
 def show_job(directory: Path, queue: str, job_id: str) -> Map:

@@ -5,8 +5,8 @@
     GET  /tasks?after=N    what workers run and have run; see `sampler`
     GET  /log              the end of each node's log
     GET  /replay           the last events, and how things were after each
-    GET  /jobs?queue=Q&state=S, /job?queue=Q&id=I, /streams      see `records`
-    POST /act              {"verb", "selector"}
+    GET  /jobs?id=I&function=F&state=S&queue=Q, /job?queue=Q&id=I, /streams      see `records`
+    POST /act              {"verb", "selector"}; the only request that changes anything
     GET  /metrics          for Prometheus, with a secret of its own; see `metrics.serve`
 
 Any web page may send requests to 127.0.0.1, and any name may be made to lead there. So besides the token, which other
@@ -52,7 +52,7 @@ EVENTS: Final = 100
 REPLAYED: Final = 300
 BODY_BYTES_MAX: Final = 4096
 IDLE_S: Final = 30.0
-SCRIPTS: Final = ("base", "ring", "tasks", "log", "replay", "controls", "jobs", "streams", "actors", "main")
+SCRIPTS: Final = ("base", "ring", "tasks", "log", "replay", "controls", "tabs", "jobs", "streams", "actors", "main")
 """The page's scripts, in the order in which they need each other."""
 _POLICY: Final = (
     "default-src 'none'; style-src 'nonce-{0}'; script-src 'nonce-{0}'; img-src data:; connect-src 'self'; "
@@ -77,12 +77,14 @@ class Dashboard(ThreadingHTTPServer):
 
     Args:
         port: 0: a free one.
+        read_only: refuse every action.
     Raises: InvalidInput (the port is taken, or not for us).
     """
 
     daemon_threads = True
 
-    def __init__(self, cluster: ClusterControls, language: Language, port: int = 0) -> None:
+    def __init__(self, cluster: ClusterControls, language: Language, port: int = 0, read_only: bool = False) -> None:
+        self.read_only = read_only
         self.cluster = cluster
         self.language = language
         self.token = secrets.token_urlsafe(24)
@@ -133,6 +135,7 @@ class Dashboard(ThreadingHTTPServer):
                 "pulse": self.pulse.samples(),
                 "writing": self.pulse.writing,
                 "working": self.work.active,
+                "read_only": self.read_only,
             }
 
     def _look(self) -> Map:
@@ -198,14 +201,14 @@ class ProcessorUse:
 
 
 Query = Mapping[str, str]
-_NO_QUERY: Final[Query] = {"token": "", "after": "0", "queue": "", "state": "", "id": ""}
+_NO_QUERY: Final[Query] = {"token": "", "after": "0", "queue": "", "state": "", "id": "", "function": ""}
 """The parameters of a URL, with their defaults."""
 ANSWERS: Final[Mapping[str, Callable[[Dashboard, Query], Map]]] = {
     "/state": lambda server, query: server.state(),
     "/tasks": lambda server, query: server.tasks.look(int(query["after"])),
     "/log": lambda server, query: server.logs.look(),
     "/replay": lambda server, query: server.replay(),
-    "/jobs": lambda server, query: records.list_jobs(server.cluster.directory, query["queue"], query["state"]),
+    "/jobs": lambda server, query: records.list_jobs(server.cluster.directory, records.Search.of(query)),
     "/job": lambda server, query: records.show_job(server.cluster.directory, query["queue"], query["id"]),
     "/streams": lambda server, query: records.list_streams(server.cluster.directory),
 }
@@ -237,6 +240,10 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         if not self._admit():
+            return
+        if self.server.read_only:
+            self.close_connection = True  # the body is not read
+            self._answer_json(HTTPStatus.FORBIDDEN, {"error": "this dashboard was started with --read-only"})
             return
         if urlsplit(self.path).path != "/act":
             self._refuse(HTTPStatus.NOT_FOUND, "no action at this path")

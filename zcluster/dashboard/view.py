@@ -10,6 +10,7 @@ from zcluster import engine_words as words
 from zcluster.escaping import escape
 from zcluster.events import Event, is_of_this_boot
 from zcluster.formatting import shorten
+from zcluster.overview import job_functions
 from zcluster.status import ClusterStatus, Fix, age_text, text
 
 Map = dict[str, Any]
@@ -98,6 +99,7 @@ def describe(status: Map, language: Language, cpu: Mapping[str, float | None] | 
         "tasks_per_s": status["tasks_per_s"],
         "actors": {"total": len(actors), "listed": [_describe_actor(actor) for actor in actors[:ACTORS_LISTED]]},
         "job_queues": status.get("job_queues"),
+        "job_functions": job_functions(status.get("job_queues") or ()),
         "job_runners": status.get("job_runners", []),
         "streams": max((node.get("streams", 0) for node in status["nodes"]), default=0),
         "problems": [text(problem) for problem in judged.problems],

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from zcluster import events
-from zcluster.dashboard.server import TOKEN_HEADER, Dashboard
-from zcluster.dashboard.view import Language
+from zcluster.dashboard.records import JOB_ACTIONS
+from zcluster.dashboard.server import TOKEN_HEADER, WORK, WRITE, Dashboard
+from zcluster.dashboard.view import ACTIONS, Language
 from zcluster.errors import InvalidInput, NotRunning
 
 Map = dict[str, Any]
@@ -130,6 +131,15 @@ def test_page_needs_the_whole_address(server: Dashboard) -> None:
     assert ask(server, "/", token="")[0] == 403
     assert ask(server, "/?token=wrong", token="")[0] == 403
     assert ask(server, "/elsewhere")[0] == 404
+
+
+def test_read_only_server_refuses_every_action(server: Dashboard, cluster: FakeCluster) -> None:
+    server.read_only = True
+    for verb in (*ACTIONS, *JOB_ACTIONS, WRITE, WORK):
+        status, answer = ask(server, "/act", {"verb": verb, "selector": "n1"})
+        assert status == 403 and "--read-only" in json.loads(answer)["error"]
+    state = json.loads(ask(server, "/state")[1])
+    assert (cluster.calls, state["read_only"], state["writing"], state["working"]) == ([], True, False, False)
 
 
 def test_state_and_actions_need_token_header(server: Dashboard, cluster: FakeCluster) -> None:

@@ -19,6 +19,6 @@ function actorRows(actor) {
   const title = make("th", {scope: "row"}, make("bdi", {}, actor.label), " ", make("small", {}, make("bdi", {}, actor.class)));
   const condition = make("td", actor.state === "running" ? {} : {class: "wrong"}, actor.state);
   const cells = [actor.worker || "–", String(actor.pid || "–"), actor.restarts, actor.age, actor.memory];
-  const row = make("tr", {}, title, condition, ...cells.map(text => make("td", {}, text)));
+  const row = stackedRow($("actor-table"), title, condition, ...cells.map(text => make("td", {}, text)));
   return actor.cause ? [row, make("tr", {class: "cause"}, make("td", {colspan: 7}, make("small", {}, actor.cause)))] : [row];
 }

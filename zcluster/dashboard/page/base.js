@@ -22,13 +22,19 @@ function ask(path, options = {}) {
   return fetch(path, {...options, headers: {"X-Zcluster-Token": TOKEN}});
 }
 
-/** Ask for something again and again; `interval()` ms lie between an answer and the next question. */
+/** A row of a table that becomes a grid on a narrow screen, where each cell shows the name of its column. */
+function stackedRow(table, ...cells) {
+  cells.slice(1).forEach((cell, i) => { cell.dataset.label = table.tHead.rows[0].cells[i + 1].textContent; });
+  return make("tr", {}, ...cells);
+}
+
+/** Poll the server, with `interval()` ms between an answer and the next request. A `path()` of null skips a turn. */
 async function repeat(path, interval, use, fail = () => {}) {
   for (;;) {
     try {
-      const answer = await ask(path());
-      if (!answer.ok) throw new Error(await answer.text());
-      use(await answer.json());
+      const answer = path() === null ? null : await ask(path());
+      if (answer && !answer.ok) throw new Error(await answer.text());
+      if (answer) use(await answer.json());
     } catch (error) {
       if (error.message !== "Failed to fetch") console.error(error);  // a bug of the page, or an answer that says why
       fail(error);

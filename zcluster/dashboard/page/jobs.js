@@ -1,13 +1,14 @@
-// Durable jobs: the counts of each queue, the next scheduled runs, and the jobs behind the count that is chosen.
+// Durable jobs: the counts of each queue and function, the next scheduled runs, and a search for jobs.
 
 const JOB_STATES = ["waiting", "running", "done", "failed", "cancelled"];
 const JOB_BUTTONS = {
   waiting: [["cancel_job", "Cancel"]], running: [["interrupt_job", "Interrupt"]], done: [],
   failed: [["retry_job", "Retry"], ["cancel_job", "Cancel"]], cancelled: [["retry_job", "Retry"]],
 };
-const LIST_MS = 1000, RELIST_MS = 5000;
-// chosen: {queue, state}. listed: the choice and the counts that the list was loaded for.
-const jobs = {chosen: null, listed: "", listedAt: 0, loading: false, nextLoad: 0, rows: new Map()};
+const LIST_MS = 1000, RELIST_MS = 5000, TYPING_MS = 250;
+const SEARCH_FIELDS = ["id", "function", "state", "queue"];
+// search: a text for each of SEARCH_FIELDS, empty for any. listed: the search and the counts that the list was loaded for.
+const jobs = {search: null, listed: "", listedAt: 0, loading: false, nextLoad: 0, rows: new Map(), typing: 0};
 
 const query = fields => new URLSearchParams(fields).toString();
 const dateAndTime = seconds => `${new Date(1000 * seconds).toLocaleDateString("sv")} ${clock(1000 * seconds, 0)}`;
@@ -27,44 +28,61 @@ function drawJobs() {
   $("jobs").classList.remove("stale");
   $("jobs").hidden = !queues.length && !runners.length;
   $("jobs-runners").textContent = runners.length ? runners.map(runner => `${runner.module || runner.name}: ${runner.state}`).join(" · ") : "No module is deployed";
-  if (!queues.some(queue => queue.name === jobs.chosen?.queue)) {
-    const failing = queues.find(queue => queue.counts.failed);
-    jobs.chosen = failing ? {queue: failing.name, state: "failed"} : null;
-  }
+  $("job-part").hidden = !queues.length;
+  if (!queues.length) return;
+  jobs.search ??= {id: "", function: "", state: queues.some(queue => queue.counts.failed) ? "failed" : "", queue: ""};
   drawQueues(queues);
+  drawJobFunctions(state.job_functions);
   drawSchedules(queues.flatMap(queue => queue.schedules));
-  loadJobs(queues.find(queue => queue.name === jobs.chosen?.queue));
+  drawChoices("function", state.job_functions.map(each => each.name));
+  drawChoices("state", JOB_STATES);
+  drawChoices("queue", queues.map(queue => queue.name));
+  loadJobs(queues);
 }
 
-/** The rows are rebuilt only when the queues change, so that a button keeps the focus while its count moves. */
 function drawQueues(queues) {
-  const body = $("queues").tBodies[0], names = JSON.stringify(queues.map(queue => queue.name));
-  if (body.dataset.names !== names) {
-    body.dataset.names = names;
-    body.replaceChildren(...queues.map(({name}) => make("tr", {}, make("th", {scope: "row"}, name),
-      ...JOB_STATES.map(each => make("td", {}, countButton(name, each))), make("td"))));
-  }
-  queues.forEach((queue, i) => {
-    body.rows[i].querySelectorAll("button").forEach((button, k) => {
-      const each = JOB_STATES[k], number = queue.counts[each];
-      button.textContent = count(number);
-      button.classList.toggle("wrong", each === "failed" && number > 0);
-      button.setAttribute("aria-label", `${count(number)} ${each} in ${queue.name}`);
-      button.setAttribute("aria-pressed", jobs.chosen?.queue === queue.name && jobs.chosen.state === each);
-    });
-    const runners = body.rows[i].lastChild;
-    runners.textContent = queue.runners.length || "none";
-    runners.className = !queue.runners.length && queue.counts.waiting ? "wrong" : "";
+  drawCounts($("queues"), "queue", queues, name => [name]).forEach(([runners], i) => {
+    runners.textContent = queues[i].runners.length || "none";
+    runners.className = !queues[i].runners.length && queues[i].counts.waiting ? "wrong" : "";
   });
 }
 
-function countButton(queue, chosenState) {
-  const button = make("button", {type: "button", class: "small", "data-state": chosenState});
+function drawJobFunctions(functions) {
+  $("job-functions").hidden = !functions.length;
+  drawCounts($("job-functions"), "function", functions, functionName);
+}
+
+/**
+ * Fill a table with a button for each count, which searches for those jobs. Returns: the other cells of each row.
+ * The rows are rebuilt only when the names change, so that a button keeps the focus while its count moves.
+ */
+function drawCounts(table, field, rows, title) {
+  const body = table.tBodies[0], names = JSON.stringify(rows.map(row => row.name)), others = 1 + JOB_STATES.length;
+  const searchOf = (name, jobState) => ({id: "", function: "", state: jobState, queue: "", [field]: name});
+  if (body.dataset.names !== names) {
+    body.dataset.names = names;
+    body.replaceChildren(...rows.map(({name}) => stackedRow(table, make("th", {scope: "row"}, ...title(name)),
+      ...JOB_STATES.map(each => make("td", {}, countButton(searchOf(name, each)))),
+      ...[...table.tHead.rows[0].cells].slice(others).map(() => make("td")))));
+  }
+  return rows.map((row, i) => {
+    JOB_STATES.forEach((each, k) => {
+      const button = body.rows[i].cells[k + 1].firstChild, number = row.counts[each];
+      button.textContent = count(number);
+      button.classList.toggle("wrong", each === "failed" && number > 0);
+      button.setAttribute("aria-label", `${count(number)} ${each} ${field === "queue" ? "in" : "of"} ${row.name}`);
+      button.setAttribute("aria-pressed", query(jobs.search) === query(searchOf(row.name, each)));
+    });
+    return [...body.rows[i].cells].slice(others);
+  });
+}
+
+function countButton(search) {
+  const button = make("button", {type: "button", class: "small", "data-state": search.state});
   button.addEventListener("click", () => {
-    jobs.chosen = {queue, state: chosenState};
-    jobs.nextLoad = 0;
-    reportJob("");
-    drawJobs();
+    $("search-id").value = "";
+    searchJobs(search);
+    $("job-part").scrollIntoView({block: "nearest"});
   });
   return button;
 }
@@ -78,20 +96,58 @@ function drawSchedules(schedules) {
   $("schedules").tBodies[0].replaceChildren(...rows);
 }
 
-// -- the list ---------------------------------------------------------------------------------------------------------
-/** A listing may scan a long queue, so the pause after it grows with the time that it took. */
-async function loadJobs(queue) {
-  $("job-part").hidden = !queue;
-  if (!queue || jobs.loading || performance.now() < jobs.nextLoad) return;
-  const chosen = jobs.chosen, key = JSON.stringify([chosen, queue.counts, queue.recent_failures]), began = performance.now();
+// -- the search -------------------------------------------------------------------------------------------------------
+/** The chosen value stays among the choices when its last job has gone. */
+function drawChoices(field, names) {
+  const select = $(`search-${field}`), chosen = jobs.search[field];
+  const values = [...new Set(["", ...names, chosen])], key = JSON.stringify([values, chosen]);
+  if (select.dataset.key === key) return;
+  select.dataset.key = key;
+  select.replaceChildren(...values.map(value => make("option", {value}, value || "any")));
+  select.value = chosen;
+}
+
+function searchJobs(changes) {
+  jobs.search = {...jobs.search, ...changes};
+  jobs.nextLoad = 0;
+  reportJob("");
+  drawJobs();
+}
+
+function startJobs() {
+  for (const field of SEARCH_FIELDS.slice(1)) {
+    $(`search-${field}`).addEventListener("change", event => searchJobs({[field]: event.target.value}));
+  }
+  $("search-id").addEventListener("input", () => {
+    clearTimeout(jobs.typing);
+    jobs.typing = setTimeout(() => {
+      const id = $("search-id").value.trim();
+      searchJobs(id && !jobs.search.id ? {id, function: "", state: "", queue: ""} : {id});  // no earlier choice hides the job
+    }, TYPING_MS);
+  });
+}
+
+/** The number of jobs that match, from the counts; null if the counts cannot tell. */
+function matchCount(queues, search) {
+  const chosen = queues.filter(queue => !search.queue || queue.name === search.queue);
+  if (search.id) return null;
+  const counts = chosen.map(queue => search.function ? queue.functions[search.function] || {} : queue.counts);
+  return counts.flatMap(each => (search.state ? [search.state] : JOB_STATES).map(name => each[name] || 0)).reduce((a, b) => a + b, 0);
+}
+
+/** A search may scan a long queue, so the pause after it grows with the time that it took. */
+async function loadJobs(queues) {
+  if (jobs.loading || performance.now() < jobs.nextLoad) return;
+  const search = jobs.search, total = matchCount(queues, search), began = performance.now();
+  const key = JSON.stringify([search, queues.map(queue => [queue.counts, queue.recent_failures])]);
   if (key === jobs.listed && began - jobs.listedAt < RELIST_MS) return;
   jobs.loading = true;
+  $("job-list").classList.toggle("stale", jobs.nextLoad === 0);
   try {
-    const total = queue.counts[chosen.state];
-    const answer = total ? await (await ask(`jobs?${query(chosen)}`)).json() : {jobs: []};
-    if (chosen !== jobs.chosen) return;
+    const answer = await (await ask(`jobs?${query(search)}`)).json();
+    if (search !== jobs.search) return;
     if (answer.problem) reportJob(answer.problem, true);
-    else drawJobList(chosen, answer.jobs, total);
+    else drawJobList(search, answer, total);
     Object.assign(jobs, {listed: key, listedAt: began, nextLoad: began + Math.max(LIST_MS, 10 * (performance.now() - began))});
   } catch (error) {
     reportJob("The dashboard does not answer.", true);
@@ -100,10 +156,23 @@ async function loadJobs(queue) {
   }
 }
 
+function searchTitle(search) {
+  const subject = search.state ? `${search.state[0].toUpperCase()}${search.state.slice(1)} jobs` : "Jobs";
+  const parts = [search.function && `of ${search.function}`, search.queue && `in ${search.queue}`, search.id && `whose id begins with ${search.id}`];
+  return [subject, ...parts.filter(Boolean)].join(" ");
+}
+
 /** Rows are kept and never moved, so that an open traceback, a selection and the focus stay. */
-function drawJobList(chosen, listed, total) {
-  const title = `${chosen.state[0].toUpperCase()}${chosen.state.slice(1)} jobs in ${chosen.queue}`;
-  $("job-title").textContent = !listed.length ? `${title}: none` : total > listed.length ? `${title}: ${listed.length} of ${count(total)}` : title;
+function drawJobList(search, {jobs: listed, order}, total) {
+  const all = total > listed.length ? ` of ${count(total)}` : "";
+  const extent = !listed.length ? ": none" : order && (all || total === null) ? `: the ${order} ${listed.length}${all}` : "";
+  $("job-title").textContent = searchTitle(search) + extent;
+  $("job-list").classList.remove("stale");
+  if ($("job-list").dataset.search !== query(search)) {  // another search has another order
+    $("job-list").dataset.search = query(search);
+    $("job-list").replaceChildren();
+    jobs.rows.clear();
+  }
   const keyed = new Map(listed.map(job => [JSON.stringify([job.queue, job.id, job.state, job.attempt, job.at]), job]));
   for (const [key, row] of jobs.rows) {
     if (keyed.has(key)) continue;
@@ -125,9 +194,9 @@ function drawJobList(chosen, listed, total) {
 function jobRow(job) {
   const body = make("div");
   const details = make("details", {}, make("summary", {}, make("b", {}, job.function), " ", make("span"), " ",
-    make("small", {}, `${job.label} · ${dateAndTime(job.at)}`)), body);
+    make("small", {}, `${job.state} · ${job.label} · ${dateAndTime(job.at)}`)), body);
   details.addEventListener("toggle", () => details.open && showJob(job, body));
-  const buttons = JOB_BUTTONS[job.state].map(([verb, label]) => {
+  const buttons = (state.read_only ? [] : JOB_BUTTONS[job.state]).map(([verb, label]) => {
     const button = make("button", {type: "button", class: "small", "aria-label": `${label} ${job.label}`}, label);
     button.addEventListener("click", async () => {
       await act(verb, `${label} ${job.label}`, `${job.queue}/${job.id}`, reportJob);

@@ -99,6 +99,7 @@ function logLayout(nodes, width) {
 }
 
 function drawLog() {
+  if (openTab !== "cluster") return;
   const sample = shownSample(), {unit, colours} = readTheme(), nodes = sample?.nodes || [];
   const {context, width} = openCanvas($("log"), 20 * unit + Math.max(1, nodes.length) * logShape(nodes).height);
   $("log-note").hidden = nodes.length > 0;
@@ -261,5 +262,5 @@ function startLog() {
     requestAnimationFrame(animate);
   };
   requestAnimationFrame(animate);
-  repeat(() => "log", () => LOG_MS, takeLog);
+  repeat(() => openTab === "cluster" ? "log" : null, () => LOG_MS, takeLog);
 }

@@ -20,7 +20,7 @@ function drawHead() {
   if (key === drawHead.last) return;  // who is about to click, or has the focus there, is not disturbed
   drawHead.last = key;
   $("fixes").replaceChildren(...fix.flatMap((each, i) => [i ? " or " : " Fix: ",
-    commandElement(each.text, each.verb && (() => act(each.verb, each.text, each.selector)))]));
+    commandElement(each.text, each.verb && !state.read_only && (() => act(each.verb, each.text, each.selector)))]));
 }
 
 function drawChart(id, samples, field, unit) {
@@ -61,20 +61,27 @@ function drawNodes() {
 
 function draw() {
   drawHead();
-  drawRing();
-  drawNumbers();
-  drawNodes();
-  drawEvents(state.events);
-  drawButtons();
-  drawJobs();
-  drawStreams();
-  drawActors();
+  if (openTab === "cluster") {
+    drawRing();
+    drawNumbers();
+    drawNodes();
+    drawEvents(state.events);
+    drawButtons();
+  } else {
+    $("no-application").hidden = !state.cluster || !state.job_queues || hasApplication();
+    drawJobs();
+    drawStreams();
+    drawActors();
+  }
 }
 
 function useState(found) {
   state = found;
   document.body.classList.remove("lost");
-  draw();
+  $("read-only").hidden = !state.read_only;
+  $("faults").hidden = state.read_only;
+  if (openTab === null) followAddress();
+  else draw();
   follow(state.events);
 }
 
@@ -88,6 +95,8 @@ function loseState(error) {
   drawHead.last = null;
 }
 
+startTabs();
+startJobs();
 startRing();
 startControls();
 startReplay();

@@ -131,6 +131,7 @@ function startRing() {
 }
 
 function drawRing() {
+  if (openTab !== "cluster") return;
   const seen = shown();
   if (!seen || !seen.cluster || !seen.nodes.length) {
     $("ring").replaceChildren();

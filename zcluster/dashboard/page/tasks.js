@@ -133,6 +133,7 @@ function runningBar(worker) {
 const barsOf = worker => [...tasks.bars.get(worker) || [], ...runningBar(worker)];
 
 function drawTimeline() {
+  if (openTab !== "cluster") return;
   const started = performance.now();
   const shape = timelineShape(), {rows, height, top, left, unit} = shape;
   const {context, width} = openCanvas($("timeline"), top + Math.max(1, rows.length) * height + 4);
@@ -364,5 +365,5 @@ function startTasks() {
     requestAnimationFrame(animate);
   };
   requestAnimationFrame(animate);
-  repeat(() => `tasks?after=${tasks.next}`, () => TASKS_MS, takeTasks);
+  repeat(() => openTab === "cluster" ? `tasks?after=${tasks.next}` : null, () => TASKS_MS, takeTasks);
 }
