@@ -34,6 +34,7 @@ from zcluster.entry import check_arguments
 from zcluster.errors import Error, InvalidInput
 from zcluster.escaping import escape_lines
 from zcluster.jobs.definition import load_module
+from zcluster.jobs.logs import use_default_handler
 from zcluster.jobs.runner import Code, JobRunner, require_workers
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
@@ -90,11 +91,7 @@ def import_jobs(source: str) -> tuple[ModuleType, list[str]]:
 
 def log_to_stderr() -> None:
     """Show log records with a time that `zcluster logs` can sort by, unless the module has set up logging itself."""
-    logging.basicConfig(
-        level=logging.INFO,
-        format="%(asctime)s.%(msecs)03d %(levelname)s %(name)s: %(message)s",
-        datefmt="%Y-%m-%dT%H:%M:%S",
-    )
+    use_default_handler()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
 

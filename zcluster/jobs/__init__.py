@@ -19,7 +19,8 @@ Read in this order:
     calls         the client's calls, written once for `client` (blocking) and `aio`
 
 The others serve these: `definition` (the decorator), `schedule` (cron), `values` and `exceptions` (their stored
-forms), `options` and `request` (a new job), `presence` (proof of death), `rate`, and `info` and `overview` (reports).
+forms), `options` and `request` (a new job), `presence` (proof of death), `rate`, `logs`, and `info` and `overview`
+(reports).
 """
 
 from __future__ import annotations

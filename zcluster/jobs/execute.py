@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from zcluster.errors import StorageError
-from zcluster.jobs import rate, records
+from zcluster.jobs import logs, rate, records
 from zcluster.jobs.definition import Function, hooked_jobs, required_spec
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.journal import Journal, Replaced, Suspend, patiently
@@ -161,7 +161,8 @@ class JobTask:
                 exit_fork(error)
             if journal.ending is not None:
                 return Suspended(None)
-            return describe(error, skipped_frames=1, final=error is journal.final_error)
+            outcome = describe(error, skipped_frames=1, final=error is journal.final_error)
+            return logs.report_exception(journal, error, outcome, self._spec.retries)
         if liveness.forks != forks:
             exit_fork()
         if result is None:
@@ -172,7 +173,7 @@ class JobTask:
             if len(data) > INLINE_BYTES_MAX:
                 journal.check_size(data, f"{what} has")
         except Exception as error:  # if it left the task, the job would count as not started, and run again
-            return describe(error, final=True)
+            return logs.report_exception(journal, error, describe(error, final=True), self._spec.retries)
         return Returned(data, journal.has_data)
 
 

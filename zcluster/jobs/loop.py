@@ -37,7 +37,7 @@ from zcluster.errors import (
     Unknown,
     WorkerDied,
 )
-from zcluster.jobs import records
+from zcluster.jobs import logs, records
 from zcluster.jobs.backlog import Entry
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.execute import decode_report
@@ -317,11 +317,14 @@ class QueueLoop:
         except Busy:  # too many keys under the prefixes of one transaction, or a full queue in the leader
             scheduler.refused(batch, time.time_ns())
             return
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, Unknown):  # a failure had better be logged twice than not at all
+                logs.report_writes(scheduler.keys, batch.writes, scheduler.runs)
             scheduler.rejected(batch)
             raise
         self.commits += batch.writes[0].key != scheduler.keys.summary
         if succeeded:
+            logs.report_writes(scheduler.keys, batch.writes, scheduler.runs)
             scheduler.committed(batch)
         else:
             scheduler.rejected(batch)
@@ -431,9 +434,6 @@ class QueueLoop:
             raise
         except BaseException as error:
             outcome = self._explain(entry, error)
-        if isinstance(outcome, Raised) or (isinstance(outcome, Lost) and outcome.charged):
-            text = outcome.reason if isinstance(outcome, Lost) else outcome.traceback.rstrip() or outcome.error
-            LOGGER.warning("job %r (%s), attempt %d: %s", entry.id, entry.record.function, entry.record.attempt, text)
         self._scheduler.finished(entry.id, outcome, duration)
 
     def _explain(self, entry: Entry, error: BaseException) -> Outcome:

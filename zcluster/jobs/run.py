@@ -72,7 +72,7 @@ class Run:
     """One run of a job, from `zcluster.current_job()`. The name of a step may be used once in a run.
 
     Attributes:
-        id, queue: those of the job.
+        id, queue, function: those of the job.
         attempt: 1 for the first attempt. Waking from a sleep or a wait is not a new attempt.
     """
 
@@ -81,6 +81,7 @@ class Run:
     def __init__(self, journal: Journal) -> None:
         self.id = journal.id
         self.queue = journal.keys.queue
+        self.function = journal.record.function
         self.attempt = journal.record.attempt
         self._journal = journal
         self._used: set[str] = set()

@@ -1,0 +1,130 @@
+"""What the log says about jobs: one record for each failed attempt, and the job's id on the records of its own code.
+
+An attempt that will be repeated is a WARNING, and a final failure an ERROR, both with an exception. The job's process
+logs what the function has raised, so that an error tracker gets the real frames and the job's context. The job runner
+logs the rest, such as a timeout or a lost process, when it stores the outcome.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from zcluster import errors
+from zcluster.jobs.journal import LOGGER, Journal
+from zcluster.jobs.records import JobRecord, QueueKeys
+from zcluster.jobs.run import current
+from zcluster.jobs.transitions import Lost, Outcome, Raised, Write, is_final
+from zcluster.tasks.interrupt import Interrupted
+from zcluster.tasks.shipping.payload import RemoteTraceback
+
+FORMAT: Final = "%(asctime)s.%(msecs)03d %(levelname)s %(name)s%(job_label)s: %(message)s"
+"""`zcluster logs` sorts by the time."""
+NO_JOB: Final = "-"
+
+
+class JobFilter(logging.Filter):
+    """Gives each record `job_id`, `job_function`, `job_queue` and `job_attempt`, which are "-" outside a job.
+
+    Add it to a handler whose format uses them. It drops no record, and keeps the values that `extra` has set.
+    """
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        run = current.get(None)
+        values = (NO_JOB,) * 4 if run is None else (run.id, run.function, run.queue, run.attempt)
+        for name, value in _fields(*values).items():
+            vars(record).setdefault(name, value)
+        return True
+
+
+def _fields(job_id: object, function: object, queue: object, attempt: object) -> dict[str, object]:
+    return {"job_id": job_id, "job_function": function, "job_queue": queue, "job_attempt": attempt}
+
+
+# -- the default handler ----------------------------------------------------------------------------------------------
+def use_default_handler() -> None:
+    """Print the records from INFO up for which the program has no handler, unless it has one on the root logger."""
+    if not logging.root.handlers:
+        handler = logging.StreamHandler()
+        handler.addFilter(_label_if_unhandled)
+        logging.basicConfig(level=logging.INFO, format=FORMAT, datefmt="%Y-%m-%dT%H:%M:%S", handlers=[handler])
+
+
+def _label_if_unhandled(record: logging.LogRecord) -> bool:
+    logger = logging.getLogger(record.name)
+    while logger.parent is not None:
+        if any(not isinstance(one, logging.NullHandler) and one.level <= record.levelno for one in logger.handlers):
+            return False
+        logger = logger.parent
+    run = current.get(None)
+    record.job_label = "" if run is None or record.name == LOGGER.name else f" [job {run.id}]"
+    return True
+
+
+# -- failed attempts --------------------------------------------------------------------------------------------------
+def report_exception(journal: Journal, error: BaseException, outcome: Outcome, retries: int) -> Outcome:
+    """Log the exception that has ended a run, in the job's process. Return the outcome, marked if it was logged."""
+    if not isinstance(outcome, Raised) or isinstance(error, Interrupted):
+        return outcome
+    is_last = is_final(journal.record, outcome, retries)
+    has_logged = _log(journal.keys.queue, journal.id, journal.record, is_last, outcome.error, error)
+    return replace(outcome, logged=has_logged)
+
+
+class HasOutcome(Protocol):
+    @property
+    def outcome(self) -> Outcome | None: ...
+
+
+def report_writes(keys: QueueKeys, writes: Iterable[Write], runs: Mapping[str, HasOutcome]) -> None:
+    """Log the failed attempts that these writes store, except those that the job's process has logged."""
+    for write in writes:
+        record = write.record
+        if record is None or record.state not in ("waiting", "failed"):
+            continue
+        job_id, is_last = write.key.removeprefix(keys.jobs), record.state == "failed"
+        run = runs.get(job_id)
+        outcome = None if run is None else run.outcome
+        if isinstance(outcome, Raised) and outcome.logged:
+            continue
+        if is_last or isinstance(outcome, Raised):
+            traceback = outcome.traceback if isinstance(outcome, Raised) else ""
+            error = stored_exception(record.error, record.error_type, traceback)
+            _log(keys.queue, job_id, record, is_last, record.error, error)
+        elif isinstance(outcome, Lost) and outcome.charged:
+            _log(keys.queue, job_id, record, is_last, outcome.reason, None)
+
+
+def stored_exception(text: str, error_type: str, traceback: str) -> Exception:
+    """Make an exception from the stored form of a failure. It has the failure's class if that is one of zcluster's."""
+    module, _, name = error_type.rpartition(".")
+    kind = getattr(errors, name, None) if module == errors.__name__ else None
+    error: Exception = RuntimeError(text)
+    if isinstance(kind, type) and issubclass(kind, errors.Error):
+        error = kind.__new__(kind)  # its constructor may need more than the text
+        error.args = (text.removeprefix(f"{name}: "),)
+    if traceback:
+        error.__cause__ = RemoteTraceback(traceback.rstrip())
+    return error
+
+
+def _log(queue: str, job_id: str, record: JobRecord, is_last: bool, text: str, error: BaseException | None) -> bool:
+    """Return False if one of the program's handlers or filters has raised an exception, which must harm no job."""
+    level, ending = (logging.ERROR, "has failed") if is_last else (logging.WARNING, "will run again")
+    try:
+        LOGGER.log(
+            level,
+            f"job %r (%s) {ending} after attempt %d: %s",
+            job_id,
+            record.function,
+            record.attempt,
+            text,
+            exc_info=None if error is None else (type(error), error, error.__traceback__),
+            extra=_fields(job_id, record.function, queue, record.attempt),
+        )
+    except Exception:
+        return False
+    return True
