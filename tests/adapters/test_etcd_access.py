@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +15,7 @@ from typing import Any
 import pytest
 
 import zcluster
+from tests.adapters.certificates import certify
 from tests.adapters.conftest import missing
 from tests.adapters.etcd_nodes import EtcdNodes
 from zcluster.coordination import Lock
@@ -101,15 +101,6 @@ def test_wrong_login_is_named(nodes: EtcdNodes, login: str, advice: str) -> None
     with pytest.raises(zcluster.InvalidInput, match=advice) as caught, log_in(nodes, login) as client:
         client.kv.get("ada/k")
     assert "secret" not in str(caught.value)
-
-
-def certify(stem: Path) -> tuple[str, str]:
-    """The files of a certificate that signs itself, and of its key."""
-    files = f"{stem}.pem", f"{stem}.key"
-    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", f"/CN={stem.name}"]
-    command += ["-addext", "subjectAltName=IP:127.0.0.1", "-out", files[0], "-keyout", files[1]]
-    subprocess.run(command, capture_output=True, check=True)
-    return files
 
 
 def test_both_sides_of_tls_are_checked(tmp_path: Path) -> None:

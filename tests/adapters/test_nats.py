@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 import zcluster
+from tests.adapters.certificates import certify
 from tests.adapters.conftest import missing
 from tests.adapters.nats_servers import NatsServers
 from tests.adapters.relay import Relay
 from tests.adapters.stream_promises import PATIENCE_S, fresh_stream, offsets
-from tests.adapters.test_etcd_access import certify
 from tests.polling import until
 from zcluster.adapters.nats.address import parse
 
