@@ -10,14 +10,16 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX
 from zcluster.config import Settings
 from zcluster.coordination.steps import CALL_S, POLL_S, Change, Sleep, Steps, current_revision, is_outage
-from zcluster.errors import Conflict, Error, InvalidInput, Timeout, Unknown, UnknownJob, WrongType
+from zcluster.errors import Conflict, Error, InvalidInput, Timeout, TooLarge, Unknown, UnknownJob, WrongType
 from zcluster.jobs import definition, options, records, transitions
 from zcluster.jobs.definition import Function, JobSpec
 from zcluster.jobs.info import JobInfo, failure, job_info
@@ -31,6 +33,8 @@ from zcluster.types import SECOND
 PAGE: Final = 2_000
 RESOLVE_S: Final = 5.0
 BATCH_BYTES: Final = 512 << 10
+HELD_BYTES_MAX: Final = 64 << 20
+"""`enqueue_many` holds about this much of encoded jobs, however large its input is."""
 
 
 class StoredJob(NamedTuple):
@@ -98,53 +102,102 @@ def resolve(step: Callable[[Any, float], Any], job: NewJob, doubt: Unknown) -> S
 def enqueue_many(
     function: Function | str, arguments: Iterable[Sequence[Any]], chosen: Options, settings: Settings, directory: str
 ) -> Steps[list[Handle]]:
-    """Check and encode all jobs, so that a bad one stops them all, and then store them."""
+    """Check and encode jobs before they are stored, so that a bad one stops them all.
+
+    Beyond HELD_BYTES_MAX, that takes a second pass over a sequence. Other input is then stored as it is read.
+    """
     if chosen.id:
         raise InvalidInput("one id cannot name many jobs; enqueue them one by one, or in a transaction")
     if isinstance(function, str):
         template = yield from named_template(function, chosen, settings.value_bytes_max)
     else:
         template = template_of(function, chosen, settings.value_bytes_max)
-    jobs = []
-    for args in arguments:
-        if not isinstance(args, tuple):
-            raise WrongType(f"enqueue_many takes a tuple of arguments for each job, as from zip(), not {args!r:.60}")
-        jobs.append(template.make(args, {}))
-    if chosen.transaction is None:
-        yield from _store_all(jobs, settings.transaction_ops_max if directory else records.ADAPTER_OPERATIONS_MAX)
+    operations_max = settings.transaction_ops_max if directory else records.ADAPTER_OPERATIONS_MAX
+    jobs = (_make(template, args) for args in arguments)
+    if chosen.transaction is not None:
+        ids = _put_all(chosen.transaction, jobs, settings.transaction_ops_max)
     else:
-        for job in jobs:
-            _put(chosen.transaction, job.write)
-    return [Handle(template.queue, job.id, directory, template.result_signature) for job in jobs]
+        part = _take(jobs, HELD_BYTES_MAX)
+        total = len(arguments) if isinstance(arguments, Sequence) else None
+        if isinstance(arguments, Sequence):
+            for args in islice(arguments, len(part), None):
+                _make(template, args)
+        ids = yield from _store_all(part, jobs, total, operations_max)
+    return [Handle(template.queue, job_id, directory, template.result_signature) for job_id in ids]
 
 
-def _store_all(jobs: list[NewJob], operations_max: int) -> Steps[None]:
-    """Store jobs in order, many in each transaction. An error says how many were stored before it."""
-    stored = 0
-    for batch in _batches(jobs, operations_max - 3):
-        try:
+def _make(template: Template, args: object) -> NewJob:
+    if not isinstance(args, tuple):
+        raise WrongType(f"enqueue_many takes a tuple of arguments for each job, as from zip(), not {args!r:.60}")
+    return template.make(args, {})
+
+
+def _size_bytes(job: NewJob) -> int:
+    write = job.write
+    return len(write.value or b"") + (len(write.others[0][1] or b"") if write.others else 0)
+
+
+def _take(jobs: Iterator[NewJob], size_bytes_max: int) -> list[NewJob]:
+    """Return the next jobs, up to the first one that exceeds this size in all."""
+    part, size_bytes = [], 0
+    for job in jobs:
+        part.append(job)
+        size_bytes += _size_bytes(job)
+        if size_bytes > size_bytes_max:
+            break
+    return part
+
+
+def _put_all(transaction: Any, jobs: Iterator[NewJob], operations_max: int) -> list[str]:
+    """Add jobs to a transaction, and return their ids. Raises: TooLarge, before more is read than could fit."""
+    part = _take(islice(jobs, operations_max + 1), PIPELINE_BYTES_MAX)
+    if sum(1 + len(job.write.others) for job in part) > operations_max or (
+        sum(map(_size_bytes, part)) > PIPELINE_BYTES_MAX
+    ):
+        raise TooLarge(
+            f"these jobs do not fit into one transaction, which has at most {operations_max:,} operations "
+            f"(transaction_ops_max) and {PIPELINE_BYTES_MAX:,} bytes; enqueue them without it, or in several"
+        )
+    for job in part:
+        _put(transaction, job.write)
+    return [job.id for job in part]
+
+
+def _store_all(part: list[NewJob], rest: Iterator[NewJob], total: int | None, operations_max: int) -> Steps[list[str]]:
+    """Store jobs in order, many in each transaction, and return their ids. An error says how many were stored."""
+    ids: list[str] = []
+    batch: list[NewJob] = []
+    if total is None and sum(map(_size_bytes, part)) <= HELD_BYTES_MAX:
+        total = len(part)
+    try:
+        for batch in _batches(chain(part, rest), operations_max - 3):
             try:
                 yield partial(_store_batch, batch)
             except Unknown as doubt:
                 yield from resolve(partial(_store_batch, batch), batch[0], doubt)
-        except Error as error:
-            perhaps = f", and the next {len(batch):,} may have been" if isinstance(error, Unknown) else ""
-            error.args = (f"the first {stored:,} of {len(jobs):,} jobs were enqueued{perhaps}: {error}",)
-            raise
-        stored += len(batch)
+            ids += [job.id for job in batch]
+    except Exception as error:
+        of_total = "" if total is None else f" of {total:,}"
+        perhaps = f", and the next {len(batch):,} may have been" if isinstance(error, Unknown) else ""
+        progress = f"the first {len(ids):,}{of_total} jobs were enqueued{perhaps}"
+        if isinstance(error, Error):
+            error.args = (f"{progress}: {error}",)
+        else:  # from the caller's iterator
+            error.add_note(progress)
+        raise
+    return ids
 
 
-def _batches(jobs: list[NewJob], operations_max: int) -> Iterator[list[NewJob]]:
+def _batches(jobs: Iterable[NewJob], operations_max: int) -> Iterator[list[NewJob]]:
     batch: list[NewJob] = []
     operations = size_bytes = 0
     for job in jobs:
-        write = job.write
-        job_bytes = len(write.value or b"") + (len(write.others[0][1] or b"") if write.others else 0)
+        job_bytes = _size_bytes(job)
         if batch and (operations >= operations_max or size_bytes + job_bytes > BATCH_BYTES):
             yield batch
             batch, operations, size_bytes = [], 0, 0
         batch.append(job)
-        operations += 1 + len(write.others)
+        operations += 1 + len(job.write.others)
         size_bytes += job_bytes
     if batch:
         yield batch

@@ -173,7 +173,8 @@ class Jobs(BaseJobs["Client"]):
     ) -> builtins.list[Job[T]]:
         """Enqueue a job for each tuple of arguments, in order and in few writes: `enqueue_many(send, zip(names))`.
 
-        All arguments are checked before anything is stored. A later error says how many jobs were enqueued.
+        All arguments are checked before anything is stored; of an iterator, the first 64 MiB are. A later error says
+        how many jobs were enqueued.
         """
         kv = self._client.kv
         handles = run(kv, calls.enqueue_many(function, arguments, self._options, kv.backend.settings, self._directory))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import multiprocessing
 import pickle
 import subprocess
@@ -72,6 +73,28 @@ def test_bad_input_is_refused_and_stores_nothing(client: zcluster.Client) -> Non
     with pytest.raises(zcluster.UnknownJob):
         jobs.get("absent")
     assert client.kv.count("zcluster/jobs/refused/") == 0
+
+
+def test_enqueue_many_holds_a_bounded_part_of_its_input(client: zcluster.Client, monkeypatch) -> None:
+    monkeypatch.setattr(calls, "HELD_BYTES_MAX", 100_000)
+    jobs, prefix, good = client.jobs.options(queue="bounded"), "zcluster/jobs/bounded/", [(bytes(100_000),)] * 20
+    with pytest.raises(zcluster.WrongType, match=r"^argument"):
+        jobs.enqueue_many(shop.echo, [*good, (object(),)])
+    assert client.kv.count(prefix) == 0
+    with pytest.raises(zcluster.WrongType, match=r"the first 15 jobs were enqueued"):
+        jobs.enqueue_many(shop.echo, iter([*good, (object(),)]))
+    assert client.kv.count(prefix) == 15
+    assert len(jobs.enqueue_many(shop.echo, iter(good))) == client.kv.count(prefix) - 15 == 20
+    client.kv.delete_prefix(prefix)
+    client.kv.delete_prefix("zcluster/job-data/bounded/")
+
+
+@pytest.mark.parametrize("size_bytes", [1, 1_000_000])
+def test_enqueue_many_stops_reading_at_the_limit_of_a_transaction(client: zcluster.Client, size_bytes: int) -> None:
+    transaction = client.kv.transaction()
+    with pytest.raises(zcluster.TooLarge, match="one transaction"):
+        client.jobs.options(transaction=transaction).enqueue_many(shop.echo, itertools.repeat((bytes(size_bytes),)))
+    assert len(transaction) == 0
 
 
 def test_a_failed_job_keeps_its_traceback_until_it_is_retried(client: zcluster.Client, tmp_path: Path) -> None:
