@@ -37,7 +37,7 @@ import stat
 import weakref
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any, Final
 
 import msgspec
@@ -64,9 +64,14 @@ URGENT: Final = ".urgent"
 ALIGNMENT: Final = 64
 """Arrays use the parts of a file in place, so the parts must be aligned."""
 MAPPINGS_MAX: Final = 16_384
-"""A process with this many mapped files reads further ones: the kernel allows 65,530 (vm.max_map_count)."""
+"""A process with this many mapped files reads further ones."""
+MAPPINGS_LEFT_FREE: Final = 4096
+"""So does one that is this close to the kernel's limit on all its mappings, at which `malloc` fails too."""
+COUNT_MAPPINGS_EVERY: Final = 512
+"""The process's mappings are counted once for this many files."""
 
 _mappings: Final[set[int]] = set()  # their addresses
+_files_viewed: Final = itertools.count()
 
 Part = bytes | bytearray | memoryview
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -205,13 +210,23 @@ def private_copy(file: int, size: int, on_unmap: Callable[[], object] | None = N
     Args:
         on_unmap: called when the view is dropped, if the file was mapped.
     """
-    if len(_mappings) < MAPPINGS_MAX:
+    if len(_mappings) < MAPPINGS_MAX and _has_free_mappings(next(_files_viewed) // COUNT_MAPPINGS_EVERY):
         with suppress(OSError):
             return _map_privately(file, size, on_unmap)
     content, done = memoryview(bytearray(size)), 0
     while done < size and (count := os.preadv(file, [content[done:]], done)):
         done += count
     return content
+
+
+@lru_cache(maxsize=1)
+def _has_free_mappings(period: int) -> bool:
+    """Return whether the kernel allows this process many more mappings. The answer is kept for one `period`."""
+    try:
+        with open("/proc/sys/vm/max_map_count", "rb") as limit, open("/proc/self/maps", "rb") as mappings:
+            return sum(1 for _ in mappings) + MAPPINGS_LEFT_FREE < int(limit.read())
+    except OSError:
+        return True
 
 
 def _map_privately(file: int, size: int, on_unmap: Callable[[], object] | None) -> memoryview:
@@ -352,7 +367,7 @@ class Lent(InFile):
         self._mapped: list[memoryview] = []
         self._release = files.release
         self._key = next(files.keys)
-        files.lent[self._key] = sum(map(len, parts))
+        self.size_bytes = files.lent[self._key] = sum(map(len, parts))
         weakref.finalize(self, files.lent.pop, self._key, None).atexit = False
 
     def write(self, directory: str, parts: Sequence[Part]) -> bytes:

@@ -99,3 +99,17 @@ def test_beyond_a_number_of_mappings_files_are_read(monkeypatch: pytest.MonkeyPa
     assert Path("/proc/self/maps").read_text().count(str(tmp_path / "result")) == 2
     kept.clear()
     assert not shared_files._mappings
+
+
+def test_near_the_kernels_limit_on_mappings_files_are_read(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The rest of the program may have taken nearly all mappings, and `malloc` needs some too."""
+    maps = Path("/proc/self/maps")
+    free = int(Path("/proc/sys/vm/max_map_count").read_text()) - maps.read_text().count("\n")
+    monkeypatch.setattr(shared_files, "MAPPINGS_LEFT_FREE", free - 50)
+    monkeypatch.setattr(shared_files, "COUNT_MAPPINGS_EVERY", 10)
+    (tmp_path / "result").write_bytes(b"data")
+    with open(tmp_path / "result", "rb") as file:
+        kept = [shared_files.private_copy(file.fileno(), 4) for _ in range(200)]
+    shared_files._has_free_mappings.cache_clear()
+    assert [bytes(one) for one in kept] == [b"data"] * 200
+    assert 0 < maps.read_text().count(str(tmp_path / "result")) < 100
