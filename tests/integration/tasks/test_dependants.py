@@ -16,7 +16,7 @@ import traceback
 import weakref
 from collections import namedtuple
 from collections.abc import Iterator
-from concurrent.futures import CancelledError, Future, wait
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -34,6 +34,7 @@ from tests.polling import until
 from zcluster.config import load_spec
 from zcluster.errors import Closed, TaskTimeout, Unpicklable, WorkerDied
 from zcluster.tasks import shared_files
+from zcluster.tasks.client import waiting
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.shipping import payload
@@ -395,6 +396,57 @@ def test_large_inputs_without_shared_memory(single: Processes, monkeypatch: pyte
         large = pool.submit(block)
         both = pool.submit(lambda *blocks: [change(one)[0] for one in blocks], large, block(), pool.submit(block))
         assert both.result(TIMEOUT_S) == [b"xxx"] * 3
+
+
+def add_length(total: int, chunk: bytes) -> int:
+    return total + len(chunk)
+
+
+@pytest.mark.parametrize("size", [LARGE, 20_000], ids=["in files", "in the payload"])
+def test_a_fold_is_held_back_while_its_arguments_wait(
+    pool: TaskPool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, size: int
+) -> None:
+    monkeypatch.setattr(waiting, "WAITING_BYTES_MAX", 3 * size)
+    calls, peaks = link_of(pool).waiting.calls, []
+
+    def fold(total: Any) -> Any:
+        for _ in range(20):
+            total = pool.submit(add_length, total, bytes(size))
+            peaks.append(len(calls))
+        return total
+
+    first = pool.submit(lambda: until((tmp_path / "go").exists) or 0)
+    with ThreadPoolExecutor(1) as thread:
+        folding = thread.submit(fold, first)
+        until(lambda: len(calls) >= 3)
+        independent = pool.submit(int)  # is not held back
+        (tmp_path / "go").touch()
+        assert folding.result(TIMEOUT_S).result(TIMEOUT_S) == 20 * size
+    assert (max(peaks), independent.result(TIMEOUT_S), link_of(pool).waiting.size_bytes) == (3, 0, 0)
+
+
+def test_a_fold_behind_the_programs_own_future_is_warned_and_not_blocked(
+    pool: TaskPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waiting, "WAITING_BYTES_MAX", 3 * LARGE)
+    total = first = Future()
+    with pytest.warns(RuntimeWarning, match="`submit` does not block"):
+        for _ in range(6):
+            total = pool.submit(add_length, total, bytes(LARGE))
+    first.set_result(0)
+    assert total.result(TIMEOUT_S) == 6 * LARGE
+
+
+def test_a_task_that_folds_is_held_back_without_a_deadlock_on_one_worker(single: Processes, pool: TaskPool) -> None:
+    def fold(spec: Any) -> int:
+        with pytest.MonkeyPatch.context() as patch, TaskPool(spec) as inner:
+            patch.setattr(waiting, "WAITING_BYTES_MAX", 2 * LARGE)
+            total = inner.submit(int)
+            for _ in range(8):
+                total = inner.submit(add_length, total, bytes(LARGE))
+            return total.result()
+
+    assert pool.submit(fold, single.spec).result(TIMEOUT_S) == 8 * LARGE
 
 
 @pytest.mark.deep

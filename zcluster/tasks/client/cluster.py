@@ -102,7 +102,7 @@ class ClusterTaskBackend:
         if kwargs:
             flags |= KEYWORDS
         if link.files.lent:
-            wait_for_memory(link)
+            wait_for_memory(link, link.is_loaded)
         prepared, buffers = self._program.prepare(function, options), None
         kept: object = function
         data = None if kwargs else dump_atoms(args) if args else NO_ARGUMENTS
@@ -116,6 +116,7 @@ class ClusterTaskBackend:
         if link.room <= 0:
             link.wait_for_room()
         if inputs:
+            wait_for_memory(link, link.waiting.must_hold_back)
             put_dependant(link, self._program, future, inputs)
         else:
             link.put(future)

@@ -109,10 +109,10 @@ class LoopInbox:
                 self._finished.clear()
 
     async def wait_for_memory(self, link: Link) -> None:
-        """Wait while too much data is in flight. Waiters resume one at a time, to keep the excess small."""
-        if link.is_loaded():
+        """Wait while unfinished calls hold too much data. Waiters resume one at a time, to keep the excess small."""
+        if link.is_loaded() or link.waiting.must_hold_back():
             async with self._submitting:
-                while link.is_loaded():
+                while link.is_loaded() or link.waiting.must_hold_back():
                     await asyncio.sleep(MEMORY_POLL_S)
 
     def _deliver(self) -> None:
@@ -163,7 +163,7 @@ class AsyncClusterTaskBackend(ClusterTaskBackend):
         inbox = self._current_inbox()
         if kwargs:
             flags |= KEYWORDS
-        if link.files.lent:
+        if link.files.lent or link.waiting.calls:
             await inbox.wait_for_memory(link)
         inputs: Futures = {}
         prepared = self._program.prepare(function, options)

@@ -240,12 +240,12 @@ class Link:
             elif len(self.outbox) >= self._flush_count or time.monotonic_ns() >= self._flush_at:
                 self._flush_gathered()
 
-    def hold(self, dependant: Dependant, call: Call) -> None:
+    def hold(self, dependant: Dependant, call: Call, has_foreign_input: bool) -> None:
         """Keep a call until `release`. Needs no lock, and never blocks."""
         with self.channel.lock:
             if self.closed or self.refused is not None:
                 raise self.refused or Closed("this pool is closed")
-            self.waiting.calls[call] = dependant
+            self.waiting.add(call, dependant, has_foreign_input)
             if self._check_cluster_at == NEVER:
                 self._check_cluster_at = time.monotonic_ns() + CHECK_CLUSTER_NS
                 self.channel.kick()

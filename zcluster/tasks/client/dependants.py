@@ -11,6 +11,7 @@ ended. So the death of a runner, a worker or the router costs no finished input,
 
 from __future__ import annotations
 
+import warnings
 from functools import partial
 from typing import Any, Final
 
@@ -26,6 +27,10 @@ from zcluster.tasks.shipping.pickling.futures import Futures, when_done
 from zcluster.tasks.shipping.program import Program
 from zcluster.transport import liveness
 
+UNBOUNDED: Final = (
+    "tasks that wait for their inputs hold more than 1 GiB of arguments. `submit` does not block, because one of the "
+    "inputs is not a task of this client; wait for that future before you submit more, or `scatter` shared data"
+)
 _CANCELLED: Final = Outcome(ENDED, b"", None)
 
 
@@ -44,7 +49,10 @@ def put_dependant(link: Link, program: Program, call: Call, inputs: Futures, gat
             others.append(future)
     dependant = Dependant(call, inputs, partial(_complete, link, program))
     on_done = partial(_on_input_done, link, program, dependant)
-    link.hold(dependant, call)
+    has_foreign_input = not all(future.done() for future in others)
+    if link.waiting.is_over_limit() and (has_foreign_input or not link.waiting.must_hold_back()):
+        warnings.warn(UNBOUNDED, RuntimeWarning, stacklevel=1)
+    link.hold(dependant, call, has_foreign_input)
     try:
         for future in others:
             when_done(future, on_done)

@@ -369,15 +369,15 @@ def _may_block_workers(link: Link) -> bool:
     return link.spec.directory == startup.directory or not link.spec.ephemeral
 
 
-def wait_for_memory(link: Link) -> None:
-    """Block while too much data is in flight. Raises: Closed; Timeout, after ROUTER_S without a router."""
-    while link.is_loaded():
+def wait_for_memory(link: Link, is_loaded: Callable[[], bool]) -> None:
+    """Block while unfinished calls hold too much data. Raises: Closed; Timeout, after ROUTER_S without a router."""
+    while is_loaded():
         if runner.inside:
             with link.channel.lock:
                 oldest = next(iter(link.calls.values()), None)
             if oldest is not None:
                 wait_for(link, oldest, None)
-        elif not link.channel.wait(lambda: not link.is_loaded(), ROUTER_S) and link.router_lost():
+        elif not link.channel.wait(lambda: not is_loaded(), ROUTER_S) and link.router_lost():
             raise link.no_router()
 
 

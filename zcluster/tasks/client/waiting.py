@@ -10,14 +10,19 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.protocol import RETURNED
-from zcluster.tasks.shared_files import InFile
+from zcluster.tasks.shared_files import LENT_BYTES_MAX, InFile, Lent
 from zcluster.tasks.shipping.calls import Outcome
 from zcluster.types import NEVER, Nanoseconds
+
+WAITING_BYTES_MAX: Final = LENT_BYTES_MAX
+"""With this many bytes in waiting calls, a program waits before it submits further dependants."""
+CALL_BYTES: Final = 1024
+"""The memory that a waiting call takes besides its arguments."""
 
 Failure = Outcome | BaseException
 Complete = Callable[[Call, list[Outcome]], None]
@@ -31,9 +36,10 @@ class Dependant:
         unfinished: the inputs that are not done, each with the index of its result.
         failure: how the first input that failed has ended.
         on_release: called when the call has been submitted.
+        size_bytes: the memory that the call takes while it waits.
     """
 
-    __slots__ = ("call", "complete", "failure", "on_release", "results", "unfinished")
+    __slots__ = ("call", "complete", "failure", "on_release", "results", "size_bytes", "unfinished")
 
     def __init__(self, call: Call, inputs: dict[Any, int], complete: Complete) -> None:
         self.call: Call | None = call
@@ -42,6 +48,9 @@ class Dependant:
         self.results: list[Any] = [None] * len(inputs)
         self.failure: Failure | None = None
         self.on_release: Callable[[Call], None] | None = None
+        buffers = call.buffers or ()
+        buffer_bytes = call.buffers.size_bytes if isinstance(call.buffers, Lent) else sum(map(len, buffers))
+        self.size_bytes = CALL_BYTES + len(call.payload) + buffer_bytes
 
 
 class WaitingCalls:
@@ -52,6 +61,7 @@ class WaitingCalls:
         due: those that can be submitted, or must fail. May include some that have been removed.
         copies: the large results that were pickled or adopted for dependants, as long as one of those holds them.
         release_at: when the connection must call `release_due`.
+        size_bytes: of all of them.
     """
 
     def __init__(self) -> None:
@@ -59,6 +69,25 @@ class WaitingCalls:
         self.due: deque[Dependant] = deque()
         self.copies: WeakValueDictionary[Any, InFile] = WeakValueDictionary()
         self.release_at: Nanoseconds = NEVER
+        self.size_bytes = 0
+        self._with_foreign_inputs: set[Dependant] = set()
+
+    def add(self, call: Call, dependant: Dependant, has_foreign_input: bool) -> None:
+        """Keep a call. A *foreign* input is an unfinished future that is not a task of this connection."""
+        self.calls[call] = dependant
+        self.size_bytes += dependant.size_bytes
+        if has_foreign_input:
+            self._with_foreign_inputs.add(dependant)
+
+    def is_over_limit(self) -> bool:
+        return self.size_bytes >= WAITING_BYTES_MAX
+
+    def must_hold_back(self) -> bool:
+        """Return whether further dependants should wait.
+
+        They never wait behind a foreign input, because the submitting thread may be the one that will complete it.
+        """
+        return self.is_over_limit() and not self._with_foreign_inputs
 
     def supply(self, dependant: Dependant, future: Any, outcome: Failure) -> bool:
         """Note how an input has ended. Return whether that has made the dependant due."""
@@ -87,6 +116,8 @@ class WaitingCalls:
         dependant = self.calls.pop(call, None)
         if dependant is None:
             return False
+        self.size_bytes -= dependant.size_bytes
+        self._with_foreign_inputs.discard(dependant)
         dependant.call = dependant.failure = dependant.on_release = None
         dependant.unfinished, dependant.results = {}, []
         return True
