@@ -19,7 +19,7 @@ Python jobs:
     client     `map_reduce`
     result     what it returns
     batches    splits of an arbitrary iterable, sized by measured time
-    lines      splits of text files
+    lines      splits of text files, whose bytes come from `input_files` and `compression`
     functions  the job that calls the mapper, the combiner and the reducer
     groups     the values of one key, in memory or on disk
     keys       one byte string for all keys that are equal

@@ -8,7 +8,6 @@ Lines and encodings do not live here: see `lines`.
 from __future__ import annotations
 
 import fnmatch
-import importlib
 import os
 import re
 import stat
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from zcluster.errors import InvalidInput
+from zcluster.mapreduce.compression import SUFFIXES, compression_of, decompress
 
 CHUNK_BYTES: Final = 256 << 10
 SAMPLE_BYTES: Final = 512
@@ -26,8 +26,9 @@ HIDDEN: Final = (".", "_")
 """Prefixes of the names that a directory does not contribute, such as `_SUCCESS` and `.DS_Store`."""
 
 _WILDCARD: Final = re.compile(r"[*?[]")
-_COMPRESSIONS: Final = re.compile(rb"(?P<gzip>\x1f\x8b)|(?P<bz2>BZh[1-9](?:1AY&SY|\x17rE8P\x90))|(?P<lzma>\xfd7zXZ\0)")
-"""The first bytes of each format, under the name of the module that reads it."""
+_NEGATED_SET: Final = re.compile(r"\[\^(\]?+[^\]]*\])|\[!?+\]?+[^\]]*\]")
+"""A set in brackets. The group matches after a ^, which negates the set in shells and Hadoop, but not in `fnmatch`."""
+_BINARY: Final = re.compile(rb"(?!\xff\xfe|\xfe\xff)[^\0-\x08]*[\0-\x08]")
 _OTHER_FORMATS: Final = {
     "zstd": rb"\x28\xb5\x2f\xfd",
     "lz4": rb"\x04\x22\x4d\x18",
@@ -98,8 +99,9 @@ def _expand(path: str, parts: tuple[str, ...], hidden: tuple[str, ...], parents:
     names = [part]
     if _WILDCARD.search(part):
         skipped = tuple(prefix for prefix in hidden if not part.startswith(prefix))
+        pattern = _NEGATED_SET.sub(lambda found: f"[!{found[1]}" if found[1] else found[0], part)
         with _reading(path):
-            names = [name for name in fnmatch.filter(os.listdir(path), part) if not name.startswith(skipped)]
+            names = [name for name in fnmatch.filter(os.listdir(path), pattern) if not name.startswith(skipped)]
     if part == "**":
         real_path = os.path.realpath(path)
         if real_path in parents:  # a link to a directory above
@@ -160,21 +162,13 @@ class InputFile(NamedTuple):
             self._check_unchanged(descriptor)
 
     def _decompress(self, descriptor: int) -> Iterator[bytes]:
-        try:
-            module = importlib.import_module(self.compression)
-        except ImportError:
-            raise InvalidInput(f"cannot read {self.path}: this Python has no {self.compression} module") from None
-        try:
-            with open(descriptor, "rb", closefd=False) as file, module.open(file) as stream:
-                chunk = stream.read(CHUNK_BYTES)
-                _refuse_other_formats(self.path, chunk)
-                while chunk:
-                    yield chunk
-                    chunk = stream.read(CHUNK_BYTES)
-        except EOFError:
-            raise InvalidInput(f"{self.path} is truncated: its compressed data end too early") from None
-        except (OSError, zlib.error, getattr(module, "LZMAError", OSError)) as error:
-            raise InvalidInput(f"{self.path} is damaged and cannot be decompressed: {error}") from None
+        with open(descriptor, "rb", closefd=False) as file:
+            for number, chunk in enumerate(decompress(file, self.path, self.compression, CHUNK_BYTES)):
+                if not number:
+                    _refuse_other_formats(self.path, chunk)
+                    if compression_of(chunk):
+                        raise InvalidInput(f"{self.path} is compressed twice; decompress it once")
+                yield chunk
 
     def _check_unchanged(self, descriptor: int) -> None:
         status = os.fstat(descriptor)
@@ -195,10 +189,11 @@ def snapshot(path: str) -> InputFile:
         if head and not status.st_size:
             raise InvalidInput(f"{path} does not report its size; copy it to a regular file first")
         _refuse_other_formats(path, head)
-        compression = _COMPRESSIONS.match(head)
-        module = compression.lastgroup if compression else None
+        compression = compression_of(head)
+        if not compression and path.endswith(SUFFIXES) and _BINARY.match(head):
+            raise InvalidInput(f"{path} is damaged: it begins neither as a compressed file nor as text")
         checksum = _checksum(descriptor, status.st_size)
-        return InputFile(path, status.st_size, status.st_mtime_ns, checksum, module or "", head[:4])
+        return InputFile(path, status.st_size, status.st_mtime_ns, checksum, compression, head[:4])
 
 
 def _checksum(descriptor: int, size: int) -> int:

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import codecs
 import os
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -37,6 +38,9 @@ _BYTE_ORDER_MARKS: Final = {
 }
 _WITHOUT_MARK: Final = {"utf-8-sig": "utf-8", "utf-16": "utf-16-le", "utf-32": "utf-32-le"}
 _STATEFUL_ENCODINGS: Final = ("iso2022", "utf-7", "hz")
+_HEAD_BYTES: Final = 4096
+"""This much of a file shows whether it is UTF-16 or UTF-32."""
+_CONTROL_CHARACTER: Final = re.compile(r"[\0\x02-\x08]")
 
 
 def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors: str = "strict") -> Lines:
@@ -52,18 +56,23 @@ def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors
         errors: as for `open`. With "strict", bytes that do not decode raise InvalidInput with the file and the line.
     Raises: InvalidInput (a path or pattern matches no file, or the encoding is unknown), WrongType.
     """
+    return choose_files("lines()", paths, encoding, errors)
+
+
+def choose_files(caller: str, paths: Sequence[PathName | Iterable[PathName]], encoding: str, errors: str) -> Lines:
+    """Check the arguments that `lines` and `rows` share, and find the files. Raises: InvalidInput, WrongType."""
     if any(hasattr(each, "readline") for each in paths):
-        raise WrongType("lines() takes the path of a file, not the open file")
+        raise WrongType(f"{caller} takes the path of a file, not the open file")
     patterns = [
         pattern
         for each in paths
         for pattern in (each if isinstance(each, Iterable) and not isinstance(each, str | bytes) else [each])
     ]
     if not patterns:
-        raise InvalidInput("lines() needs at least one path or pattern")
+        raise InvalidInput(f"{caller} needs at least one path or pattern")
     for pattern in patterns:
         if not isinstance(pattern, str | bytes | os.PathLike):
-            raise WrongType(f"lines() takes paths and patterns, not {type(pattern).__name__}")
+            raise WrongType(f"{caller} takes paths and patterns, not {type(pattern).__name__}")
     try:
         "".encode(encoding)
         codecs.lookup_error(errors)
@@ -71,27 +80,32 @@ def lines(*paths: PathName | Iterable[PathName], encoding: str = "utf-8", errors
         raise InvalidInput(str(error)) from None
     codec = codecs.lookup(encoding).name
     files = [file for pattern in patterns for file in find_files(local_path(os.fsdecode(pattern)))]
-    return Lines(files, _WITHOUT_MARK.get(codec, codec), errors)
+    return Lines(files, _WITHOUT_MARK.get(codec, codec), errors, caller)
 
 
 class Lines:
     """The lines of some files; see `lines`. Each iteration reads the files again.
 
+    Args:
+        caller: the function to which errors advise passing `encoding=`; None for the command line.
     Attributes:
         paths: the absolute paths of the files.
     """
 
-    def __init__(self, paths: Iterable[str], encoding: str = "utf-8", errors: str = "strict") -> None:
+    def __init__(
+        self, paths: Iterable[str], encoding: str = "utf-8", errors: str = "strict", caller: str | None = "lines()"
+    ) -> None:
         self.paths = tuple(paths)
         self._encoding = encoding
         self._errors = errors
+        self._caller = caller
 
     def __repr__(self) -> str:
         return f"<lines of {self.paths[0] if len(self.paths) == 1 else plural(len(self.paths), 'file')}>"
 
     def __iter__(self) -> Iterator[str]:
         files = map(snapshot, self.paths)
-        ranges = (FileRange(file, 0, file.size, self._encoding, self._errors) for file in files)
+        ranges = (FileRange(file, 0, file.size, self._encoding, self._errors, self._caller) for file in files)
         return chain.from_iterable(block.lines for each in ranges for block in each.blocks())
 
     @property
@@ -106,7 +120,7 @@ class Lines:
             count = 1 if file.compression or not _cuts_at_line_feeds(encoding) else max(1, -(-file.size // size))
             for number in range(count):
                 start, end = file.size * number // count, file.size * (number + 1) // count
-                yield FileRange(file, start, end, self._encoding, self._errors)
+                yield FileRange(file, start, end, self._encoding, self._errors, self._caller)
 
     def splits(self, size: int) -> list[Split]:
         """Divide the lines into splits of about `size` bytes: large files are cut, and small ones share a split."""
@@ -163,6 +177,7 @@ class FileRange(NamedTuple):
     end: int
     encoding: str
     errors: str
+    caller: str | None
 
     @property
     def size(self) -> int:
@@ -178,8 +193,6 @@ class FileRange(NamedTuple):
         try:
             encoding, errors, blocks = self._read()
             for data in blocks:
-                if not count and not self.start and encoding == "utf-8":
-                    self._refuse_unmarked_utf16(data)
                 try:
                     block_lines = data.decode(encoding, errors).split("\n")
                 except UnicodeDecodeError as error:
@@ -221,7 +234,11 @@ class FileRange(NamedTuple):
         end = self._next_line_start(self.end, self.file.size) if start < self.end else start
         chunks = self.file.chunks(start, end)
         head = next(chunks, b"")
-        encoding, mark_length = _choose_encoding(self.file.start if start else head, self.encoding)
+        is_whole = not start and end == self.file.size
+        file_head = head if is_whole else b"".join(self.file.chunks(0, min(self.file.size, _HEAD_BYTES)))
+        encoding, mark_length = _choose_encoding(file_head, self.encoding)
+        if encoding == "utf-8" and not mark_length:
+            self._refuse_wide_encoding(file_head[:_HEAD_BYTES])
         chunks = chain([head if start else head[mark_length:]], chunks)
         if _cuts_at_line_feeds(encoding):
             return encoding, self.errors, whole_lines(chunks)
@@ -238,20 +255,45 @@ class FileRange(NamedTuple):
             offset += len(chunk)
         return limit
 
-    def _refuse_unmarked_utf16(self, data: bytes) -> None:
-        """Such text is often valid UTF-8, with a NUL beside each letter."""
-        sample = data[:64].removesuffix(b"\n")
-        for encoding, high, low in (("utf-16-le", sample[1::2], sample[::2]), ("utf-16-be", sample[::2], sample[1::2])):
-            if len(high) > 1 and high.count(0) > len(high) * 0.8 and all(byte >= 9 for byte in low):
-                raise InvalidInput(f'{self.file.path} seems to be UTF-16; pass encoding="{encoding}" to lines()')
+    def _refuse_wide_encoding(self, head: bytes) -> None:
+        if encoding := _wide_encoding(head):
+            advice = f'pass encoding="{encoding}" to {self.caller}'
+            if self.caller is None:
+                advice = f"convert it with: iconv -f {encoding[:6].upper()}{encoding[7:].upper()} -t UTF-8"
+            raise InvalidInput(f"{self.file.path} seems to be {encoding[:6].upper()}; {advice}")
 
     def _undecodable(self, failure: _DecodingFailed, index: int) -> InvalidInput:
         error = failure.__cause__
         assert isinstance(error, UnicodeDecodeError)
+        advice = (
+            f'pass the file\'s encoding= or errors="replace" to {self.caller}' if self.caller else "repair the file"
+        )
         return InvalidInput(
             f"{self.locate(index)}: {error.object[error.start : error.end]!r} is not valid {error.encoding} "
-            f'({error.reason}); pass the file\'s encoding= or errors="replace" to lines()'
+            f"({error.reason}); {advice}"
         )
+
+
+def _wide_encoding(head: bytes) -> str | None:
+    """Recognize UTF-16 and UTF-32 without a byte-order mark. They are often valid UTF-8, with a NUL beside each letter.
+
+    Latin text shows by its letters, and text in other scripts by its line ends.
+    """
+    if b"\0" not in head:
+        return None
+    for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
+        try:
+            text = codecs.getincrementaldecoder(encoding)().decode(head)
+        except UnicodeDecodeError:
+            continue
+        if len(text) < 2 or _CONTROL_CHARACTER.search(text):
+            continue
+        if sum(character <= "\xff" for character in text) > 0.8 * len(text):
+            return encoding
+        is_utf8 = "\ufffd" not in head.decode("utf-8", "replace")[:-1]
+        if text.count("\n") > (0.8 if is_utf8 else 0.2) * head.count(b"\n"):
+            return encoding
+    return None
 
 
 def _choose_encoding(head: bytes, default: str) -> tuple[str, int]:

@@ -98,6 +98,23 @@ def test_bytes_reach_the_reducer_in_the_order_of_their_keys() -> None:
     assert parts() == expected
 
 
+def test_a_shipped_script_can_be_named_by_its_own_path(directory: Path) -> None:
+    Path("src").mkdir()
+    Path("src/map.sh").write_text("#!/bin/sh\ntr a-z A-Z\n")
+    Path("src/reduce.sh").write_text('#!/bin/sh\nsed "s/$/$1/"\n')
+    Path("in").write_text("a\tb\n")
+
+    job(f"-input in -file src/map.sh -mapper src/map.sh -files src/reduce.sh#r -reducer '{directory}/src/reduce.sh !'")
+
+    assert parts() == [b"A\tB!\n"]
+
+
+def test_utf16_without_a_byte_order_mark_is_refused() -> None:
+    Path("in").write_text("one\ntwo\n", "utf-16-le")
+    assert "iconv -f UTF-16LE" in " ".join(job("-input in -mapper cat", code=2).stderr.split())
+    assert not Path("out").exists()
+
+
 def test_a_secondary_sort_keeps_each_group_in_one_partition() -> None:
     Path("in").write_text("".join(f"g{group}.{number}.v\n" for number in (2, 10, 1) for group in range(6)))
 

@@ -9,6 +9,7 @@ import os
 import pickle
 import random
 import tarfile
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,10 @@ LINES = TEXT.split("\n")[:-1]
 def gzipped(data):
     """Compress without a time stamp, because the data is part of test ids, on which all of pytest's processes agree."""
     return gzip.compress(data, mtime=0)
+
+
+def xz(data):
+    return lzma.compress(data, preset=0)
 
 
 def write(path: Path, data: bytes = b"x\n") -> Path:
@@ -51,8 +56,10 @@ def read(splits) -> list[str]:
         gzipped(TEXT.encode()[:8]) + gzipped(b"") + gzipped(TEXT.encode()[8:]),
         bz2.compress(TEXT.encode()[:8]) + bz2.compress(TEXT.encode()[8:]),
         lzma.compress(TEXT.encode(), preset=0),
+        xz(TEXT.encode()[:8]) + bytes(8) + xz(b"") + xz(TEXT.encode()[8:]) + bytes(4),
+        b"".join(bz2.compress(bytes([byte])) for byte in TEXT.encode("utf-16")),
     ],
-    ids=range(12),
+    ids=range(14),
 )
 def test_every_form_of_a_file_gives_the_same_lines(tmp_path, data):
     lines = zcluster.lines(write(tmp_path / "file", data))
@@ -131,12 +138,36 @@ def tar_archive() -> bytes:
         ("a.snappy", b"....", "has the snappy format"),
         ("a.tgz", tar_archive(), "has the tar format"),
         ("a.txt", "one\ntwo\n".encode("utf-16-le"), 'seems to be UTF-16; pass encoding="utf-16-le"'),
+        ("a.txt", "上海\r\n東京\r\n".encode("utf-16-be"), 'seems to be UTF-16; pass encoding="utf-16-be"'),
+        ("a.txt", "один\nдва\n".encode("utf-16-le"), 'seems to be UTF-16; pass encoding="utf-16-le"'),
+        ("a.gz", gzipped("one\n".encode("utf-32-le")), 'seems to be UTF-32; pass encoding="utf-32-le"'),
+        ("a.gz", gzipped(gzipped(b"one\n")), "is compressed twice"),
+        ("a.xz", b"?" + xz(b"one\n")[1:], "is damaged"),
+        ("a.xz", xz(b"one\n") + bytes(3) + xz(b"two\n"), "is damaged"),
+        ("a.bz2", bz2.compress(b"one\n") + b"two\n", "is damaged"),
     ],
-    ids=range(7),
+    ids=range(14),
 )
 def test_a_file_that_would_be_misread_is_an_error(tmp_path, name, data, message):
     with pytest.raises(zcluster.InvalidInput, match=f"{name} {message}"):
         list(zcluster.lines(write(tmp_path / name, data)))
+
+
+@pytest.mark.parametrize("compress", [gzipped, bz2.compress, xz], ids=["gzip", "bzip2", "xz"])
+def test_no_damage_to_a_later_stream_loses_lines(tmp_path, monkeypatch, compress):
+    monkeypatch.setattr(input_files, "CHUNK_BYTES", 16)
+    first, second, third = (compress(word + b"\n") for word in (b"one", b"two", b"three"))
+    for position, byte in enumerate(second):
+        changed = second[:position] + bytes([byte ^ 4]) + second[position + 1 :]
+        with suppress(zcluster.InvalidInput):  # some bytes, such as gzip's time stamp, do not matter
+            assert list(zcluster.lines(write(tmp_path / "file", first + changed + third))) == ["one", "two", "three"]
+        with pytest.raises(zcluster.InvalidInput):
+            list(zcluster.lines(write(tmp_path / "file", first + second[: max(1, position)])))
+
+
+def test_text_with_nul_separators_is_not_taken_for_utf16(tmp_path):
+    expected = ["key\0value", "\0no key", "other\0", "ab\0cd"]
+    assert list(zcluster.lines(write(tmp_path / "file", "\n".join(expected).encode()))) == expected
 
 
 def test_paths_patterns_and_directories_are_resolved_at_the_call(tmp_path, monkeypatch):
@@ -153,6 +184,7 @@ def test_paths_patterns_and_directories_are_resolved_at_the_call(tmp_path, monke
         (zcluster.lines("c[1].log", Path("a b.log")), ["c[1].log", "a b.log"]),
         (zcluster.lines([root / "c?.log", "~/d"]), ["c1.log", "d/e.log", "d/f/g.txt"]),
         (zcluster.lines(Path("d").glob("*.log")), ["d/e.log"]),
+        (zcluster.lines("[^a]?.log", "[!cl]*.log"), ["c1.log", "a b.log"]),
         (zcluster.lines("d/**/*.txt"), ["d/f/g.txt"]),
     ]
     monkeypatch.chdir("/")

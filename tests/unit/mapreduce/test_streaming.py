@@ -1,5 +1,7 @@
 """The parts of Hadoop Streaming that need no process: options, properties, keys, commands and reports."""
 
+import lzma
+import tarfile
 from itertools import pairwise
 from pathlib import Path
 
@@ -12,8 +14,10 @@ from zcluster.errors import InvalidInput, JobFailed
 from zcluster.mapreduce.streaming import properties
 from zcluster.mapreduce.streaming.aggregate import aggregate
 from zcluster.mapreduce.streaming.keys import LineFormat, format_lines, parse_key_fields
+from zcluster.mapreduce.streaming.patterns import find_inputs
 from zcluster.mapreduce.streaming.properties import Properties, as_environment
 from zcluster.mapreduce.streaming.scripts import STDERR_BYTES_MAX, Messages, parse_command
+from zcluster.mapreduce.streaming.shipped import choose_shipped, stage
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "hadoop-streaming.md").read_text()
 
@@ -56,6 +60,7 @@ def test_hadoops_options_become_ours():
         ("-input hdfs:///logs", "not a local path"),
         ("-input *.{log,txt}", "no file matches"),
         ("-input input,missing", "there is no file"),
+        ("-input in[\\]p]ut", "a backslash is not supported"),
         ("-file missing.py", "no such readable file"),
         ("-files input#../up", "a plain file name"),
         ("-files input,.#input", "are both named input"),
@@ -68,6 +73,34 @@ def test_what_cannot_be_honoured_is_refused_before_any_work(tmp_path, monkeypatc
     result = CliRunner().invoke(root, command)
     assert result.exit_code == 2
     assert message in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("pattern", "names"),
+    [
+        ("day[^1]", "day2 day3 day^"),
+        ("day[!1^]", "day2 day3"),
+        ("day[1^]", "day1 day^"),
+        ("day[^2-3],a\\,b", "day1 day^ a,b"),
+        ("day{1,{2,3}}", "day1 day2 day3"),
+        ("day[1,2]", "day1 day2"),
+        ("x\\[1\\]*", "x[1]"),
+        ("\\{a\\}*", "{a}"),
+        ("a,b", "a,b"),
+    ],
+)
+def test_patterns_mean_what_they_mean_in_hadoop(tmp_path, monkeypatch, pattern, names):
+    monkeypatch.chdir(tmp_path)
+    for name in ("day1", "day2", "day3", "day^", "a,b", "x[1]", "x1", "{a}"):
+        Path(name).touch()
+    assert find_inputs(pattern) == [str(tmp_path / name) for name in names.split()]
+
+
+def test_an_archive_with_a_damaged_later_stream_is_refused(tmp_path):
+    first, second = (lzma.compress(data, preset=0) for data in (tarfile.TarInfo("a").tobuf(), bytes(1024)))
+    (tmp_path / "a.tar.xz").write_bytes(first + b"?" + second[1:])
+    with pytest.raises(InvalidInput, match="is damaged"):
+        stage(choose_shipped([], [str(tmp_path / "a.tar.xz")]), tmp_path / "files")
 
 
 def test_scripts_see_tuning_and_own_properties_under_both_names():

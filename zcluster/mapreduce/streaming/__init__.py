@@ -11,6 +11,7 @@ shuffle and the clean-up are those of `zcluster.mapreduce`; this package adds on
     run           checks a request, and runs it on a pool
     job           the map and reduce steps
     scripts       a command: its words, why it cannot start, its pipes, and its reports on standard error
+    patterns      the files that an input stands for
     shipped       the files and archives in the scripts' working directory
     properties    the job configuration (-D): what is supported, and how scripts see it
     keys          how a line divides into key and value; the key field options for partitioning and sorting

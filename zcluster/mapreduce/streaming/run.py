@@ -3,29 +3,27 @@
 from __future__ import annotations
 
 import os
-import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from zcluster.errors import InvalidInput
 from zcluster.mapreduce.driver import Run, split_size
-from zcluster.mapreduce.input_files import HIDDEN, find_files, local_path
+from zcluster.mapreduce.input_files import local_path
 from zcluster.mapreduce.lines import Lines
 from zcluster.mapreduce.streaming import properties as names
 from zcluster.mapreduce.streaming.job import Report, StreamingJob, Surroundings
+from zcluster.mapreduce.streaming.patterns import find_inputs
 from zcluster.mapreduce.streaming.properties import Properties, as_environment
-from zcluster.mapreduce.streaming.shipped import choose_shipped, stage
+from zcluster.mapreduce.streaming.shipped import choose_shipped, shipped_name, stage
 from zcluster.tasks.client.pool import TaskPool
 
 SPLIT_BYTES_MIN: Final = 16 << 20
 """Each split starts a process, and scripts written for Hadoop expect to see a small file whole."""
 VARIABLE_LENGTH_MAX: Final = 20_000
 """A longer list of inputs is cut in the environment, where the system limits each variable."""
-_BRACES: Final = re.compile(r"\{([^{}]*)\}")
 
 
 class Request(NamedTuple):
@@ -90,8 +88,7 @@ class Plan:
         self._job = StreamingJob(request.mapper, request.combiner, request.reducer, self._properties)
         self._shipped = choose_shipped(request.files, request.archives)
         self._output = local_path(request.output)
-        patterns = (pattern for argument in request.inputs for pattern in _patterns(argument))
-        self._lines = Lines(path for pattern in patterns for path in _find_inputs(pattern))
+        self._lines = Lines((path for argument in request.inputs for path in find_inputs(argument)), caller=None)
 
     def run(self, pool: TaskPool, on_stderr: Callable[[str, str], object], progress: bool = False) -> Summary:
         """Run the job.
@@ -146,30 +143,6 @@ class Plan:
         environment = {**self._request.environment, **as_environment(properties)}
         job.surroundings = Surroundings(directory, bool(self._shipped), environment, run_id)
         search_path = os.pathsep.join(str(directory / each) for each in os.get_exec_path(environment))
-        job.commands = {role: command.resolve(directory, search_path, hint) for role, command in job.commands.items()}
-
-
-def _patterns(argument: str) -> list[str]:
-    """Split an input at the commas outside braces, unless it is the name of a file."""
-    parts = [argument] if os.path.lexists(argument) else re.split(r",(?![^{]*\})", argument)
-    return [local_path(part) for part in parts]
-
-
-def _find_inputs(pattern: str) -> list[str]:
-    """Like `find_files`, with Hadoop's `{a,b}`. One alternative that matches is enough."""
-    alternatives = [pattern] if os.path.lexists(pattern) else list(_expand_braces(pattern))
-    paths = [path for each in alternatives for path in find_files(each, hidden=HIDDEN, required=False)]
-    if paths:
-        return list(dict.fromkeys(paths))
-    if len(alternatives) > 1:
-        raise InvalidInput(f"no file matches {pattern}")
-    return find_files(alternatives[0], hidden=HIDDEN)
-
-
-def _expand_braces(pattern: str) -> Iterator[str]:
-    braces = _BRACES.search(pattern)
-    if braces is None:
-        yield pattern
-        return
-    for alternative in braces[1].split(","):
-        yield from _expand_braces(pattern[: braces.start()] + alternative + pattern[braces.end() :])
+        for role, command in job.commands.items():
+            words = (shipped_name(command.words[0], self._shipped, directory), *command.words[1:])
+            job.commands[role] = command._replace(words=words).resolve(directory, search_path, hint)

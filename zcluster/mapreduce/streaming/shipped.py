@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from zcluster.errors import InvalidInput
+from zcluster.mapreduce.compression import compression_of, decompress
 from zcluster.mapreduce.files import reporting
-from zcluster.mapreduce.input_files import local_path
+from zcluster.mapreduce.input_files import CHUNK_BYTES, SAMPLE_BYTES, local_path
 
 COPY_BYTES_MAX: Final = 16 << 20
 """Larger files are linked. Scripts are copied, to make them executable and to let Python import their neighbours."""
@@ -45,6 +46,18 @@ def choose_shipped(files: Iterable[str], archives: Iterable[str]) -> dict[str, S
     return chosen
 
 
+def shipped_name(program: str, shipped: dict[str, Shipped], directory: Path) -> str:
+    """Return the name in the working directory of a program that is given by the path of a shipped file.
+
+    Any other program keeps its name. Source: Hadoop's StreamJob.unqualifyIfLocalPath.
+    """
+    if "/" not in program or (not os.path.isabs(program) and (directory / program).exists()):
+        return program
+    real_path = os.path.realpath(program)
+    names = (name for name, each in shipped.items() if os.path.realpath(each.source) == real_path)
+    return next(names, program)
+
+
 def stage(shipped: dict[str, Shipped], directory: Path) -> None:
     """Create a directory with these files and the unpacked archives. Raises: InvalidInput, StorageError."""
     with reporting("create", directory):
@@ -63,6 +76,10 @@ def stage(shipped: dict[str, Shipped], directory: Path) -> None:
 def _unpack(archive: Path, directory: Path) -> None:
     directory.mkdir()
     try:
+        with archive.open("rb") as file:  # `tarfile` stops before the checksum of a compressed archive
+            if compression := compression_of(os.pread(file.fileno(), SAMPLE_BYTES, 0)):
+                for _ in decompress(file, str(archive), compression, CHUNK_BYTES):
+                    pass
         if tarfile.is_tarfile(archive):
             with tarfile.open(archive) as tar:
                 tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
