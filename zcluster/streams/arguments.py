@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from types import EllipsisType
 from typing import Any, Final
@@ -10,10 +10,12 @@ from typing import Any, Final
 from zcluster.client.kv.pipeline import Operations
 from zcluster.client.requests import text
 from zcluster.errors import InvalidInput, TooLarge, WrongType
-from zcluster.streams.operations import NAME_BYTES_MAX, NUMBER_MAX
+from zcluster.streams.operations import NAME_BYTES_MAX, NUMBER_MAX, PAYLOAD_BYTES_MAX
 from zcluster.streams.records import NewRecords, RetentionChange
 
 SECONDS_MAX: Final = 1e12
+VALUE_HEADER_BYTES: Final = 2
+"""The least that encoding adds to a value."""
 
 Item = bytes | tuple[str | None, bytes]
 """A record to append: a value, or a key and a value."""
@@ -90,20 +92,45 @@ def checked_record(key: object, value: object, bytes_max: int) -> NewRecords:
 
 
 def checked_records(records: Iterable[Item], bytes_max: int) -> NewRecords:
-    """Check a batch. The usual ones, plain values or plain pairs, take no Python code for each record."""
+    """Check a batch, and stop reading it once it is certainly too large for one append.
+
+    The usual batches, lists of plain values or plain pairs, take no Python code for each record.
+    """
     if isinstance(records, str | bytes | bytearray | Mapping) or not isinstance(records, Iterable):
         raise WrongType(f"append_all takes a list of values or of (key, value) pairs, not {type(records).__name__}")
-    items: list[Any] = list(records)
+    if isinstance(records, list | tuple) and (plain := _plain_batch(records, bytes_max)) is not None:
+        return plain
+    keys: list[str | None] = []
+    values: list[bytes] = []
+    size_bytes = 0
+    for item in records:
+        if type(item) is bytes and len(item) <= bytes_max:
+            key, value = None, item
+        else:
+            key, value = item if isinstance(item, tuple) and len(item) == 2 else (None, item)
+            key, value = _checked_pair(key, value, bytes_max)
+        size_bytes += VALUE_HEADER_BYTES + len(value) + len(key or "")
+        if size_bytes > PAYLOAD_BYTES_MAX and values:
+            raise TooLarge(
+                f"one append holds at most {PAYLOAD_BYTES_MAX} bytes, and the first {len(values) + 1} of these records "
+                "exceed that; nothing was appended. Split them among several calls"
+            )
+        keys.append(key)
+        values.append(value)
+    return NewRecords(None if keys.count(None) == len(keys) else keys, values)
+
+
+def _plain_batch(items: Sequence[Any], bytes_max: int) -> NewRecords | None:
+    """Return a batch of plain values or plain pairs that is within the limits, or None for any other."""
+    room_bytes = PAYLOAD_BYTES_MAX - VALUE_HEADER_BYTES * len(items)
     types = set(map(type, items))
-    if types <= {bytes} and max(map(len, items), default=0) <= bytes_max:
-        return NewRecords(None, items)
-    if types == {tuple} and set(map(len, items)) == {2}:
+    if types <= {bytes} and max(map(len, items), default=0) <= bytes_max and sum(map(len, items)) <= room_bytes:
+        return NewRecords(None, list(items))
+    if types == {tuple} and room_bytes >= 0 and set(map(len, items)) == {2}:
         keys, values = map(list, zip(*items, strict=True))
-        if _are_plain(keys, values, bytes_max):
+        if _are_plain(keys, values, bytes_max) and sum(map(len, keys)) + sum(map(len, values)) <= room_bytes:
             return NewRecords(keys, values)
-    pairs = [item if isinstance(item, tuple) and len(item) == 2 else (None, item) for item in items]
-    plain = [_checked_pair(key, value, bytes_max) for key, value in pairs]
-    return NewRecords([key for key, _ in plain], [value for _, value in plain])
+    return None
 
 
 def _are_plain(keys: list[Any], values: list[Any], bytes_max: int) -> bool:

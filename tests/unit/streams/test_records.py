@@ -268,6 +268,18 @@ def test_batch_above_the_size_of_a_frame_is_refused_whole() -> None:
     assert stream.info().end == 0
 
 
+@pytest.mark.parametrize("record", [bytes(1_000_000), ("ada", bytes(1_000_000)), ("ä" * 500_000, b"")], ids="vku")
+def test_batch_that_is_far_too_large_is_neither_read_nor_encoded(record, monkeypatch) -> None:
+    stream = Leader().stream()
+    monkeypatch.setattr("zcluster.streams.cluster.encode_payload", None)
+    with pytest.raises(TooLarge, match="Split"):
+        stream.append_all([record] * 3000)
+    remaining = iter([record] * 3000)
+    with pytest.raises(TooLarge, match="Split"):
+        stream.append_all(remaining)
+    assert len(list(remaining)) > 2960
+
+
 @pytest.mark.parametrize(
     ("call", "error"),
     [
