@@ -33,6 +33,8 @@ CHANGEABLE: Final = frozenset(
         "preferred_leader",
         "watchers_max",
         "quota_bytes",
+        "streams_max",
+        "streams_bytes_max",
     }
 )
 """Settings that can change while a cluster is stopped. The others define the meaning of its data, or its voters."""
@@ -162,8 +164,21 @@ def _fill(path: Path, name: str, settings: Settings, *, ephemeral: bool) -> Clus
     if settings.transport == "tcp":
         _make_keys(path / "keys" / "cluster.key")
         spec = msgspec.structs.replace(spec, ports=allocate(spec))
+    if not ephemeral:
+        _sync_parents(path)
     save_spec(spec)
     return spec
+
+
+def _sync_parents(path: Path) -> None:
+    """Make a new directory's name durable, and those of its parents, which may be as new. Raises: OSError."""
+    path = path.resolve()
+    device = path.stat().st_dev
+    for parent in path.parents:
+        if parent.stat().st_dev != device:
+            return
+        if os.access(parent, os.R_OK | os.W_OK):  # this user has created nothing in the others, or cannot sync them
+            config.sync_directory(parent)
 
 
 def check_preferred(settings: Settings, nodes: tuple[NodeSpec, ...]) -> None:

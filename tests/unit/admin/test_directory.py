@@ -40,6 +40,14 @@ def test_creation_is_private_and_described(home: Path) -> None:
     assert [name for name, _ in directory.find()] == ["one", "two"]
 
 
+def test_every_new_directory_is_synced_into_its_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced: list[int] = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
+    path = tmp_path / "new" / "newer" / "shop"
+    directory.create("shop", make_settings(), directory=path)
+    assert {each.stat().st_ino for each in (path, *path.parents[:3])} <= set(synced)
+
+
 def test_create_overwrites_nothing(home: Path, tmp_path: Path) -> None:
     directory.create("one", make_settings())
     with pytest.raises(Conflict, match="already a cluster"):
