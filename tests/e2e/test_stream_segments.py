@@ -23,6 +23,7 @@ from tests.e2e.judging import both_engines, state
 from tests.e2e.test_disk_faults import FAULTY
 from tests.polling import until
 from zcluster.admin.cluster import Cluster
+from zcluster.metrics.collect import collect
 from zcluster.system import control
 
 pytestmark = [pytest.mark.slow, both_engines]
@@ -234,7 +235,11 @@ def test_streams_pass_through_a_pipe_and_a_forced_recovery(tmp_path: Path) -> No
         with zcluster.connect() as feed.client:
             with pytest.raises(zcluster.StorageError, match="trimming stream 'feed' before offset 4"):
                 feed.check()
+            samples = collect(Cluster(tmp_path / "home" / "default"))
+            assert [sample.value for sample in samples if sample.metric == "zcluster_stream_segments_lost"] == [1]
+            assert "LOST: " in z("status", code=4).stdout
             feed.first = feed.client.stream("feed").trim(4)
+            z("wait")
             assert feed.check() == feed.end
     finally:
         z("down", "--all", "--purge")

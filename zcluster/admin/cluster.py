@@ -413,15 +413,18 @@ class Cluster(Access):
             known = ", ".join((self.spec.leader_word, "healthy", *self.nodes))
             raise InvalidInput(f"cannot wait for {for_!r}; use one of {known}")
 
-    def wait_healthy(self, timeout: float = 30.0, progress: Progress | None = None) -> dict[str, Any]:
+    def wait_healthy(
+        self, timeout: float = 30.0, progress: Progress | None = None, *, check_data: bool = True
+    ) -> dict[str, Any]:
         """Wait until the cluster is healthy, and return its status.
 
         Args:
             progress: called once for each of the stages "nodes", "leader" and "workers", with a dict of the facts known
                 by then. Its `seconds` is the time since the previous stage.
+            check_data: if False, wait only for the processes, and accept a cluster whose data is lost or refused.
         Raises: Timeout; Degraded as soon as it is certain that the cluster will not recover by itself.
         """
-        return wait_healthy(self, timeout, progress)
+        return wait_healthy(self, timeout, progress, check_data=check_data)
 
 
 def _check_direction(direction: str) -> None:

@@ -82,7 +82,7 @@ def up(
         changed = _bring_back(cluster) if found else {}
     except NotRunning:  # another process has just stopped or removed it
         return up(name, settings_given, wait_s, progress)
-    status = cluster.wait_healthy(wait_s, progress)
+    status = cluster.wait_healthy(wait_s, progress, check_data=False)
     report = up_report(status, seconds=time.monotonic() - began, found=found, created=created)
     return cluster, {**report, "started": [], "resumed": [], **changed}
 

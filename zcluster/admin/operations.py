@@ -169,7 +169,13 @@ def wait_started(access: Access, timeout: float) -> None:
 
 
 def wait_healthy(
-    access: Access, timeout: float, progress: Progress | None, *, measured: bool = True, heard: bool = False
+    access: Access,
+    timeout: float,
+    progress: Progress | None,
+    *,
+    measured: bool = True,
+    heard: bool = False,
+    check_data: bool = False,
 ) -> dict[str, Any]:
     """See `Cluster.wait_healthy`, and `look` for `measured`. `heard`: what was announced is not looked at again."""
     spec = access.spec
@@ -185,7 +191,8 @@ def wait_healthy(
             if seems_ready and heard:
                 return {}
             status = look(access, measured=measured)
-            if status["state"] == report.HEALTHY:
+            only_data = status["state"] == report.DEGRADED and report.judge_processes(status) == report.HEALTHY
+            if status["state"] == report.HEALTHY or (only_data and not check_data):
                 _wait_version(access, min(give_up, now + VERSION_S))
                 steps.finish(status)
                 return status

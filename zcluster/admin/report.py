@@ -37,7 +37,9 @@ NO_QUORUM: Final = "no_quorum"
 STOPPED: Final = "stopped"
 QUOTA_NEAR_PERCENT: Final = 80
 QUOTA_REACHED_PERCENT: Final = 99
-"""Writes are refused before they pass the quota, so a full store is a little below it."""
+"""Writes are refused before they pass the quota, so a full store is a little below it. The same holds for streams."""
+DATA_PROBLEMS: Final = frozenset({"segments_lost", "segments_unwritten", "disk_low", "quota_reached", "streams_full"})
+"""The problems with which data is lost or refused. They make a cluster degraded although all of its processes run."""
 LOOK_BACK: Final = 1_000
 """Events that are read to see whether a difference was told already."""
 
@@ -321,6 +323,13 @@ def odd_ones(digests: Mapping[str, str]) -> list[str]:
 
 
 def judge(report: Map) -> str:
+    """Return the state of a running cluster: that of its processes, or degraded if data is lost or refused."""
+    state = judge_processes(report)
+    problems, _ = _data_problems(report)
+    return DEGRADED if state == HEALTHY and any(problem.code in DATA_PROBLEMS for problem in problems) else state
+
+
+def judge_processes(report: Map) -> str:
     """healthy: every node answers and is sound, no state differs, a leader, the router, all workers registered and none
     paused, and no fault in the network. A node that drains is none any more.
     no_quorum: not as many nodes answer that may vote and are in touch as it takes, see `judge_quorums`; one that
@@ -382,18 +391,31 @@ def explain(report: Map) -> tuple[list[Problem], list[Fix]]:
     fixes += [Fix("resume", (*paused, *workers))] if paused or workers else []
     fixes += [Fix("heal")] if broken else []
     fixes += [] if verified["equal"] else [Fix("verify", ("--help",))]
-    if (quota := _quota_problem(report)) is not None:
-        problems.append(quota)
-        larger = 2 * max(quota.facts["store_bytes"], quota.facts["quota_bytes"])
-        fixes.append(Fix("up", ("--quota-bytes", str(larger)), "delete_keys"))
-    for more_problems, more_fixes in (_segment_problems(report), _balance_problems(report), explain_jobs(report)):
+    for more_problems, more_fixes in (_data_problems(report), _balance_problems(report), explain_jobs(report)):
         problems += more_problems
         fixes += more_fixes
     return problems, fixes
 
 
+def _data_problems(report: Map) -> tuple[list[Problem], list[Fix]]:
+    """Return the problems of the store and the streams, and their fixes."""
+    problems: list[Problem] = []
+    fixes: list[Fix] = []
+    if facts := _nearly_full(report, "store_bytes", "quota_bytes"):
+        is_full = facts["percent"] >= QUOTA_REACHED_PERCENT
+        problems.append(Problem("quota_reached" if is_full else "quota_near", (), facts))
+        larger = 2 * max(facts["store_bytes"], facts["quota_bytes"])
+        fixes.append(Fix("up", ("--quota-bytes", str(larger)), "delete_keys"))
+    if facts := _nearly_full(report, "streams_bytes", "streams_bytes_max"):
+        is_full = facts["percent"] >= QUOTA_REACHED_PERCENT
+        problems.append(Problem("streams_full" if is_full else "streams_near_full", (), facts))
+        fixes.append(Fix("streams", (), "trim_streams"))
+    segment_problems, segment_fixes = _segment_problems(report)
+    return problems + segment_problems, fixes + segment_fixes
+
+
 def _segment_problems(report: Map) -> tuple[list[Problem], list[Fix]]:
-    """Return the warnings about stream segments, and their fixes. A node repairs a damaged one by itself."""
+    """Return the problems of stream segments, and their fixes. A node repairs a damaged one by itself."""
     files = {node["name"]: node["files"] for node in report["nodes"] if node.get("files")}
     problems = [
         Problem("segments_unwritten", (name,), {"reason": of["failure"]}) for name, of in files.items() if of["failure"]
@@ -419,18 +441,16 @@ def _balance_problems(report: Map) -> tuple[list[Problem], list[Fix]]:
     return [Problem(code, (), facts | {"reason": policy["error"]})], [Fix("restart", ("router",), "mend_policy")]
 
 
-def _quota_problem(report: Map) -> Problem | None:
-    """Warn of a store that approaches its quota, by the figures of the node that is furthest ahead."""
-    nodes = [node for node in report["nodes"] if node.get("quota_bytes")]
+def _nearly_full(report: Map, size_field: str, limit_field: str) -> Map | None:
+    """Return a size, its limit and the percentage if it is near the limit, from the node that is furthest ahead."""
+    nodes = [node for node in report["nodes"] if node.get(limit_field)]
     if not nodes:
         return None
     newest = max(nodes, key=lambda node: node["last_applied"])
-    size_bytes, quota_bytes = newest["store_bytes"], newest["quota_bytes"]
-    percent = 100 * size_bytes // quota_bytes
+    percent = 100 * newest[size_field] // newest[limit_field]
     if percent < QUOTA_NEAR_PERCENT:
         return None
-    facts = {"store_bytes": size_bytes, "quota_bytes": quota_bytes, "percent": percent}
-    return Problem("quota_reached" if percent >= QUOTA_REACHED_PERCENT else "quota_near", (), facts)
+    return {size_field: newest[size_field], limit_field: newest[limit_field], "percent": percent}
 
 
 def _node_problem(node: Map, report: Map) -> Problem | None:

@@ -43,7 +43,7 @@ PIPE_COLUMNS: Final = 1000
 def status(ctx: click.Context, app: App, watch: bool) -> None:
     """Show the state of a cluster and of every node.
 
-    Exits 0 when healthy, 3 when stopped, 4 when degraded, 5 without a quorum.
+    Exits 0 when healthy, 3 when stopped, 4 when degraded (also when data is lost or refused), 5 without a quorum.
     """
     if watch and app.json:
         raise click.UsageError("--json prints one object, so it cannot be used with --watch")
@@ -146,6 +146,8 @@ _PROBLEMS: Final = {
     "states_differ": "DIVERGED",
     "quota_near": "Quota",
     "quota_reached": "Quota",
+    "streams_near_full": "Streams",
+    "streams_full": "Streams",
     "segments_lost": "LOST",
     "segments_damaged": "Repair",
     "segments_unwritten": "Disk",

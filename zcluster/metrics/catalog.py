@@ -68,6 +68,9 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_job_runners": Metric(GAUGE, "Live job runners that serve the queue", ("queue",)),
     "zcluster_job_deployment_up": Metric(GAUGE, "Whether the job runner of a deployed module runs", ("module",)),
     # -- streams
+    "zcluster_streams_bytes": Metric(GAUGE, "Size of all streams, as counted against their limit", ("node",)),
+    "zcluster_streams_limit_bytes": Metric(GAUGE, "Size of all streams beyond which appends are refused", ("node",)),
+    "zcluster_stream_segments_lost": Metric(GAUGE, "Stream segments of which no node has an intact copy", ("node",)),
     "zcluster_stream_first_offset": Metric(GAUGE, "Offset of the oldest record", ("stream",)),
     "zcluster_stream_next_offset": Metric(GAUGE, "Offset that the next record will get", ("stream",)),
     "zcluster_stream_bytes": Metric(GAUGE, "Size of the stream's records", ("stream",)),

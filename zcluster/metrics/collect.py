@@ -113,6 +113,11 @@ def _of_node(name: str, answer: Map) -> Iterator[Sample]:
         yield Sample("zcluster_store_bytes", (name,), answer["store_bytes"])
     if answer.get("quota_bytes"):
         yield Sample("zcluster_store_quota_bytes", (name,), answer["quota_bytes"])
+    if "streams_bytes" in answer:
+        yield Sample("zcluster_streams_bytes", (name,), answer["streams_bytes"])
+        yield Sample("zcluster_stream_segments_lost", (name,), answer.get("files", {}).get("lost", 0))
+    if "streams_bytes_max" in answer:
+        yield Sample("zcluster_streams_limit_bytes", (name,), answer["streams_bytes_max"])
     yield from _by_label("zcluster_messages_lost", name, answer["counters"])
     metrics = answer.get("metrics")
     if metrics is None:

@@ -74,4 +74,9 @@ class Upkeep(LeaderDuty[Streams]):
         return ()
 
     def status(self) -> dict[str, Any]:
-        return {"streams": len(self.service.streams), "streams_bytes": self.service.stored_bytes}
+        service = self.service
+        return {
+            "streams": len(service.streams),
+            "streams_bytes": service.stored_bytes,
+            "streams_bytes_max": self._limits.bytes_max,
+        }

@@ -80,7 +80,9 @@ class During:
         problems = self._injector.end()
         if error is not None and not isinstance(error, Exception):
             return  # Ctrl-C: the whole cluster goes
-        problems += attempt(lambda: self._cluster.wait_healthy(HEALTHY_S), "the cluster did not become healthy again")
+        problems += attempt(
+            lambda: self._cluster.wait_healthy(HEALTHY_S, check_data=False), "the cluster did not become healthy again"
+        )
         if error is not None:
             for problem in problems:
                 error.add_note(f"zcluster: {problem}")

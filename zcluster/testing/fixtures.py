@@ -103,7 +103,7 @@ def restored(cluster: ClusterUnderTest) -> bool:
             cluster.resume("all")
             cluster.heal()  # first: a node that is still starting cannot be reached, and starts without faults
             cluster.start("all")
-            cluster.wait_healthy(CLEAN_S)
+            cluster.wait_healthy(CLEAN_S, check_data=False)
         with ClusterUnderTest.connect(cluster) as client:
             while delete_all(client.kv, "", timeout=CLEAN_S):
                 pass

@@ -59,7 +59,7 @@ def answers(*repairing: str, leader: int = 1) -> dict[str, dict[str, Any]]:
     return found | {"router": {"workers": []}}
 
 
-def test_trouble_with_stream_segments_is_a_warning(spec: ClusterSpec) -> None:
+def test_trouble_with_stream_segments_is_named(spec: ClusterSpec) -> None:
     sound = {"damaged": 0, "lost": 0, "failure": None, "disk_is_low": False}
     said = answers()
     said["n1"]["files"] = sound
@@ -73,7 +73,34 @@ def test_trouble_with_stream_segments_is_a_warning(spec: ClusterSpec) -> None:
         ("segments_lost", []),
         ("segments_damaged", ["n3"]),
     ]
-    assert ([fix["verb"] for fix in status["fix_details"]], status["state"]) == (["streams", "verify"], "healthy")
+    assert ([fix["verb"] for fix in status["fix_details"]], status["state"]) == (["streams", "verify"], "degraded")
+
+
+SOUND_FILES = {"damaged": 0, "lost": 0, "failure": None, "disk_is_low": False}
+
+
+@pytest.mark.parametrize(
+    ("fields", "problems", "state"),
+    [
+        ({"streams_bytes": 799, "streams_bytes_max": 1000}, [], "healthy"),
+        ({"streams_bytes": 800, "streams_bytes_max": 1000}, ["streams_near_full"], "healthy"),
+        ({"streams_bytes": 990, "streams_bytes_max": 1000}, ["streams_full"], "degraded"),
+        ({"streams_bytes": 990}, [], "healthy"),  # an older node
+        ({"store_bytes": 800, "quota_bytes": 1000}, ["quota_near"], "healthy"),
+        ({"store_bytes": 990, "quota_bytes": 1000}, ["quota_reached"], "degraded"),
+        ({"files": SOUND_FILES | {"damaged": 1}}, ["segments_damaged"], "healthy"),
+        ({"files": SOUND_FILES | {"damaged": 1, "lost": 1}}, ["segments_lost"], "degraded"),
+        ({"files": SOUND_FILES | {"disk_is_low": True}}, ["disk_low"], "degraded"),
+        ({"files": SOUND_FILES | {"failure": "I/O error"}}, ["segments_unwritten"], "degraded"),
+    ],
+)
+def test_data_that_is_lost_or_refused_is_not_healthy(
+    spec: ClusterSpec, fields: dict[str, Any], problems: list[str], state: str
+) -> None:
+    said = answers()
+    said["n1"] |= fields
+    status = report.describe(spec, supervisor(), said)
+    assert (codes(status), status["state"], report.judge_processes(status)) == (problems, state, "healthy")
 
 
 def with_digests(**digests: dict[str, str]) -> dict[str, dict[str, Any]]:
