@@ -55,12 +55,29 @@ def queues(client: Client, timeout: float) -> list[Map]:
 
 
 def job_functions(queues: Iterable[Mapping[str, Any]]) -> list[Map]:
-    """Describe each job function, with its jobs in all of the `queues`, in the order of the names."""
+    """Describe each job function that has had jobs, over all of the `queues`, in the order of the names."""
     counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    figures: defaultdict[str, list[Map]] = defaultdict(list)
     for queue in queues:
         for function, states in queue["functions"].items():
             counts[function].update(states)
-    return [{"name": name, "counts": {state: counts[name][state] for state in JOB_STATES}} for name in sorted(counts)]
+        for function, of_queue in queue.get("figures", {}).items():
+            figures[function].append(of_queue)
+    return [
+        {
+            "function": name,
+            "counts": {state: counts[name][state] for state in JOB_STATES},
+            "mean_run_seconds": _mean(figures[name], "run"),
+            "mean_wait_seconds": _mean(figures[name], "wait"),
+            "oldest_due_at": min(filter(None, (one["oldest_due_at"] for one in figures[name])), default=None),
+        }
+        for name in sorted({*counts, *(name for name in figures if _mean(figures[name], "run") is not None)})
+    ]
+
+
+def _mean(figures: list[Map], kind: str) -> float | None:
+    count = sum(sum(one[f"{kind}_counts"]) for one in figures)
+    return round(sum(one[f"{kind}_seconds"] for one in figures) / count, 6) if count else None
 
 
 def job_values(info: JobInfo) -> dict[str, str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from zcluster.escaping import escape
 from zcluster.status import Fix, Problem
 
 Map = Mapping[str, Any]
@@ -15,14 +16,14 @@ Map = Mapping[str, Any]
 CRASHES_MIN: Final = 3
 """A job runner that has died this often in a row soon after its start is reported."""
 FUNCTIONS_MAX: Final = 5
-"""The number of missing functions that are named for each queue."""
+"""The number of functions or schedules that are named for each queue."""
 
 
 def explain_jobs(report: Map) -> tuple[list[Problem], list[Fix]]:
     """Return the problems of a status's `job_runners` and `job_queues`, and their fixes without duplicates."""
     problems: list[Problem] = []
     fixes: list[Fix] = []
-    for problem, remedies in (*_of_runners(report), *_of_queues(report)):
+    for problem, remedies in (*_of_runners(report), *_of_queues(report), *_of_controls(report)):
         problems.append(problem)
         for fix in remedies:
             if fix not in fixes:
@@ -60,6 +61,33 @@ def _of_queues(report: Map) -> Iterator[tuple[Problem, list[Fix]]]:
             problem = Problem("jobs_without_runner", facts={"queue": queue["name"], "waiting": waiting + interrupted})
             remedies = [fix for of_function in fixes.values() for fix in of_function]
             yield problem, remedies if fixes or pending else [_deploy("MODULE")]
+
+
+def _of_controls(report: Map) -> Iterator[tuple[Problem, list[Fix]]]:
+    """Explain what holds up the jobs of a queue that has its job runners."""
+    for queue in report["job_queues"] or ():
+        name, schedules, is_paused = queue["name"], queue.get("schedules", ()), queue.get("paused")
+        for function, why in list(queue.get("unstartable", {}).items())[:FUNCTIONS_MAX]:
+            facts = {"queue": name, "function": function, "waiting": queue["functions"][function]["waiting"]}
+            reason = escape(why.removeprefix("it could not be started: "))
+            yield Problem("jobs_cannot_start", facts=facts | {"reason": reason}), [Fix("logs", ("jobs",))]
+        if is_paused:
+            facts = {"queue": name, "waiting": queue["counts"]["waiting"]}
+            yield Problem("job_queue_paused", facts=facts), [Fix("jobs", ("resume", *_operand(name)))]
+        for held in [one for one in schedules if one["held_by"] and not is_paused][:FUNCTIONS_MAX]:
+            facts = {"queue": name, "schedule": held["name"] or held["function"], "job": held["held_by"]}
+            yield Problem("job_schedule_held", facts=facts), [Fix("jobs", ("show", *_operand(held["held_by"])))]
+        if queue.get("gives_way"):
+            yield Problem("job_history_gives_way", facts={"queue": name}), [Fix("jobs", ("purge", "done"))]
+        ignored = "the pause" if is_paused else "its stored schedules" if any(one["name"] for one in schedules) else ""
+        outdated = [one for one in queue["runners"] if one.get("outdated") and one["state"] == "active"]
+        if ignored and outdated:
+            fixes = [_deploy(_module_of(f"{module}:")) for one in outdated for module in one["modules"]]
+            yield Problem("job_runner_outdated", facts={"queue": name, "ignored": ignored}), fixes
+
+
+def _operand(text: str) -> tuple[str, ...]:
+    return ("--", text) if text.startswith("-") else (text,)
 
 
 def _module_of(function: str) -> str:

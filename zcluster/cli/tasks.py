@@ -243,17 +243,24 @@ def tasks(ctx: click.Context, app: App, count: int) -> None:
     """Show the running and queued tasks, and how many have finished.
 
     The counts start when the router starts. In a `map` of short calls, one task contains many calls.
+    A job takes a task for each attempt, unless its job runner has processes of its own for it. A last table counts the
+    stored jobs.
     """
     if ctx.invoked_subcommand is not None:
         return
+    from zcluster import overview
     from zcluster.admin import inspect as replicas
+    from zcluster.cli.top import job_table
 
     cluster = app.running_cluster("the router")
     found = replicas.tasks(cluster, count)
+    job_functions = overview.job_functions(cluster.status().get("job_queues") or ())
     workers = [worker | {"task": found["tasks"].get(worker["name"])} for worker in found["workers"]]
     shown = {"cluster": cluster.name, **{k: v for k, v in found.items() if k not in ("tasks", "name")}}
-    app.emit(shown | {"workers": workers})
+    app.emit(shown | {"workers": workers, "job_functions": job_functions})
     app.show("\n".join(_describe_tasks(shown | {"workers": workers})))
+    if job_functions:
+        app.show("\n".join(["", *job_table(job_functions)]))
 
 
 @tasks.command("cancel")

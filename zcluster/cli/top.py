@@ -21,6 +21,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from zcluster import engine_words as words
+from zcluster import overview
 from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
 from zcluster.cli.status import colored, draw_live, labelled, make_console, plain
@@ -43,17 +44,17 @@ ROWS: Final = 10
 SHORT_S: Final = 60.0
 RUNNING: Final = ("WORKER", "RUNS", "FOR", "TRY", "CLIENT")
 FUNCTIONS: Final = ("FUNCTION", "WORKERS", "RUNS/S", "MEAN", "TOTAL")
+JOB_COUNTS: Final = ("waiting", "running", "done", "failed")
 UNKNOWN: Final = "(unknown)"
 
 
 @verb("top")
 @pass_app
 def top(app: App) -> None:
-    """Show live activity: writes, tasks, the busiest functions, CPU, lag, leaders and events. Press `q` to quit.
+    """Show live activity: writes, jobs, tasks, the busiest functions, CPU, lag, leaders and events. Press `q` to quit.
 
     This is `status --watch` plus the current activity, and it fills the terminal. If the output is not a terminal, or
-    with
-    --json, the command measures for one second, prints one frame and exits.
+    with --json, the command measures for one second, prints one frame and exits.
     """
     cluster = app.running_cluster()
     meter = Meter(cluster)
@@ -108,6 +109,7 @@ class Meter:
             "writes_per_s": self._rate("writes", revision) if revision is not None else None,
             "running": work.get("tasks", {}),
             "functions": [self._describe_function(function) for function in work.get("functions", ())],
+            "job_functions": overview.job_functions(found.get("job_queues") or ()),
             "leaders": len(self._leaders),
             "last_leader": self._leaders[-1] if self._leaders else None,
             "events": list(self._events),
@@ -182,7 +184,7 @@ def summary(found: Map) -> list[str]:
 
 
 def tables(found: Map) -> list[list[str]]:
-    """Return the tables of running tasks (longest first) and of the busiest functions. Empty tables are omitted."""
+    """Return the tables of job functions, running tasks (longest first) and the busiest functions, if not empty."""
     running = [
         [
             name,
@@ -203,7 +205,23 @@ def tables(found: Map) -> list[list[str]]:
         ]
         for each in sorted(found["functions"], key=lambda each: (-(each["workers"] or 0), -each["seconds"]))
     ]
-    return [plain_table(head, rows) for head, rows in ((RUNNING, running), (FUNCTIONS, functions)) if rows]
+    of_tasks = [plain_table(head, rows) for head, rows in ((RUNNING, running), (FUNCTIONS, functions)) if rows]
+    return [job_table(found["job_functions"]), *of_tasks] if found.get("job_functions") else of_tasks
+
+
+def job_table(functions: Sequence[Map]) -> list[str]:
+    """Return the table of `overview.job_functions`, those with the most unfinished and failed jobs first."""
+    now = time.time()
+    rows = [
+        [
+            each["function"],
+            *(f"{each['counts'][state]:,}" for state in JOB_COUNTS),
+            *("-" if each[mean] is None else _span(each[mean]) for mean in ("mean_run_seconds", "mean_wait_seconds")),
+            "-" if each["oldest_due_at"] is None else _span(max(0.0, now - each["oldest_due_at"])),
+        ]
+        for each in sorted(functions, key=lambda each: [-each["counts"][s] for s in ("running", "waiting", "failed")])
+    ]
+    return plain_table(("JOB FUNCTION", *map(str.upper, JOB_COUNTS), "MEAN RUN", "MEAN WAIT", "OLDEST"), rows)
 
 
 def told(found: Map) -> list[str]:

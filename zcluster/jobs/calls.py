@@ -273,11 +273,16 @@ def _oldest(jobs: list[StoredJob], limit: int | None) -> list[StoredJob]:
 
 def describe(jobs: list[StoredJob], directory: str) -> Steps[list[JobInfo]]:
     """Describe jobs as far as their records go."""
-    runners = {}
+    runners, paused = {}, set()
     for queue in {job.queue for job in jobs if job.record.state == "waiting"}:
         runners[queue] = yield from live_runners(QueueKeys(queue), directory)
+        if (yield from read(QueueKeys(queue).paused)) is not None:
+            paused.add(queue)
     return [
-        replace(job_info(queue, job_id, record), waiting_for=waiting_for(queue, record, runners.get(queue, {})))
+        replace(
+            job_info(queue, job_id, record),
+            waiting_for=waiting_for(queue, record, runners.get(queue, {}), queue in paused),
+        )
         for queue, job_id, _, record in jobs
     ]
 

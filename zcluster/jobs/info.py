@@ -57,7 +57,10 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A job runner. Others run all the functions of a standby. A draining one only finishes its jobs."""
+    """A job runner. Others run all the functions of a standby. A draining one only finishes its jobs.
+
+    An `outdated` one is of a release that ignores pauses and stored schedules.
+    """
 
     id: str
     pid: int
@@ -66,15 +69,43 @@ class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):
     functions: list[str]
     started_at: float
     state: Literal["active", "standby", "draining"]
+    outdated: bool = False
 
 
 class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A function's schedule. `next_at` lies in the past while a job is overdue."""
+    """A function's schedule. `next_at` lies in the past while a job is overdue.
+
+    Attributes:
+        name: that of a schedule that was made at run time.
+        held_by: the id of its previous job, if a run is overdue because that job has not ended.
+    """
 
     function: str
     schedule: str
     timezone: str
     next_at: float | None
+    name: str | None = None
+    held_by: str | None = None
+
+
+class FunctionInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """What the jobs of one function have done in a queue, including those that are no longer kept.
+
+    Attributes:
+        ended: state -> the jobs that have ended so.
+        retried: the attempts after which a job had to wait for another.
+        run_counts, run_seconds: the runs by duration, in the buckets of `histogram.TASKS_MS`; their total duration.
+        wait_counts, wait_seconds: the same for the time from when a job was due until its first start.
+        oldest_due_at: as in QueueInfo.
+    """
+
+    ended: dict[str, int]
+    retried: int
+    run_counts: list[int]
+    run_seconds: float
+    wait_counts: list[int]
+    wait_seconds: float
+    oldest_due_at: float | None
 
 
 class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,13 +115,17 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
         counts: the number of jobs in each of the five states.
         functions: the same for each function, without states that have no job.
         delayed: the waiting jobs that have a delay, a back-off or a sleep, or wait for a signal or a child.
-        oldest_due_at: since when the jobs that are next have been ready to start.
+        oldest_due_at: since when the oldest job that is due has waited. In a large queue, only the jobs that are next
+            count.
         undeployed: function -> its waiting jobs, if no job runner has that function.
         problems: a sentence for each reason why jobs cannot run.
         recent_failures: the ids of up to 20 failed jobs, newest first.
         totals: state -> the jobs that have ended so since the oldest job runner started.
         exact: False for a large queue. Its counts are then the job runner's, at most a second old, or an estimate if
             it has none.
+        figures: by function.
+        unstartable: function -> why its waiting jobs cannot be started.
+        gives_way: within the last hour, ended jobs were deleted early because the store was nearly full.
     """
 
     name: str
@@ -105,6 +140,10 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     recent_failures: list[str]
     totals: dict[str, int]
     exact: bool
+    figures: dict[str, FunctionInfo] = {}
+    unstartable: dict[str, str] = {}
+    paused: bool = False
+    gives_way: bool = False
 
 
 def seconds(time: int) -> float | None:

@@ -10,18 +10,36 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Final, Literal
 
+from msgspec.structs import replace
+
 from zcluster.coordination.steps import Steps
 from zcluster.formatting import plural
+from zcluster.histogram import TASKS_MS
 from zcluster.jobs import records
 from zcluster.jobs.backlog import Backlog
-from zcluster.jobs.info import QueueInfo, RunnerInfo, ScheduleInfo, seconds
+from zcluster.jobs.info import FunctionInfo, QueueInfo, RunnerInfo, ScheduleInfo, seconds
 from zcluster.jobs.presence import Presence, runner_mark
-from zcluster.jobs.records import ENDED, FORMAT, ROOT, STATES, JobRecord, QueueKeys, RunnerRecord, SummaryRecord
-from zcluster.jobs.schedule import NEVER
+from zcluster.jobs.records import (
+    ENDED,
+    FORMAT,
+    ROOT,
+    STATES,
+    FunctionFigures,
+    JobRecord,
+    QueueKeys,
+    RunnerRecord,
+    SummaryRecord,
+)
+from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.types import SECOND
 
 EXACT_MAX: Final = 2_000
 DEPLOY: Final = "zcluster jobs deploy MODULE"
+OVERDUE: Final = 2 * SECOND
+"""A schedule counts as held up once a run is this late."""
+GAVE_WAY_RECENTLY: Final = 3_600 * SECOND
+_NO_COUNTS: Final = [0] * (len(TASKS_MS) + 1)
+_NO_FIGURES: Final = FunctionFigures({}, 0, _NO_COUNTS, 0, _NO_COUNTS, 0)
 
 Runners = Mapping[str, RunnerRecord]
 
@@ -64,7 +82,7 @@ def _deployed(runners: Runners) -> set[str]:
     return {function for record in runners.values() if not record.draining for function in record.functions}
 
 
-def waiting_for(queue: str, record: JobRecord, runners: Runners) -> str:
+def waiting_for(queue: str, record: JobRecord, runners: Runners, is_paused: bool = False) -> str:
     """Return a sentence that says why a job waits."""
     if record.state != "waiting":
         return ""
@@ -82,6 +100,8 @@ def waiting_for(queue: str, record: JobRecord, runners: Runners) -> str:
         return f"it waits for {awaited} {wait.step!r}{until}"
     if is_delayed:
         return f"it waits for a retry{until}" if record.failures else f"it is delayed{until}"
+    if is_paused:
+        return f"queue {queue!r} is paused; resume it: zcluster jobs resume {queue}"
     if record.error and not record.error_type:
         return record.error
     earlier = f"earlier jobs with the key {record.key!r}, " if record.key else ""
@@ -92,7 +112,7 @@ def queues(directory: str) -> Steps[list[QueueInfo]]:
     infos = []
     for name in (yield from queue_names()):
         info = yield from _queue_info(QueueKeys(name), directory)
-        if info.runners or any(info.counts.values()) or info.schedules:
+        if info.runners or any(info.counts.values()) or info.schedules or info.paused:
             infos.append(info)
     return infos
 
@@ -112,6 +132,10 @@ def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
     counts["waiting"] += uncounted
     waiting = {function: counts.get("waiting", 0) for function, counts in summary.functions.items()}
     undeployed = {function: count for function, count in waiting.items() if count and function not in deployed}
+    unstartable = {name: why for name, why in stored.unstartable.items() if waiting.get(name) and name in deployed}
+    is_paused = (yield from read(keys.paused)) is not None
+    problems = _problems(keys.queue, counts["waiting"] + (0 if runners else counts["running"]), undeployed, deployed)
+    problems += [f"the jobs of {function} wait, because {why}" for function, why in unstartable.items()]
     return QueueInfo(
         name=keys.queue,
         counts=dict(counts.items()),
@@ -121,11 +145,39 @@ def _queue_info(keys: QueueKeys, directory: str) -> Steps[QueueInfo]:
         runners=_runner_infos(runners),
         schedules=(yield from _schedules(keys, deployed)),
         undeployed=undeployed,
-        problems=_problems(keys.queue, counts["waiting"] + (0 if runners else counts["running"]), undeployed, deployed),
+        problems=problems + [f"queue {keys.queue!r} is paused"] * is_paused,
         recent_failures=summary.recent_failures,
         totals={state: stored.totals.get(state, 0) for state in STATES if state in ENDED},
         exact=is_exact,
+        figures=_figures(keys.queue, stored, summary, runners),
+        unstartable=unstartable,
+        paused=is_paused,
+        gives_way=(yield from _gives_way(keys)),
     )
+
+
+def _figures(queue: str, stored: SummaryRecord, current: SummaryRecord, runners: Runners) -> dict[str, FunctionInfo]:
+    """Deployed functions have figures before their first job, so that a metric's first increase is seen."""
+    at_home = {name for runner in runners.values() for name, (home, _) in runner.functions.items() if home == queue}
+    infos = {}
+    for function in sorted({*at_home, *stored.figures, *current.functions}):
+        figures = stored.figures.get(function, _NO_FIGURES)
+        infos[function] = FunctionInfo(
+            ended={state: figures.ended.get(state, 0) for state in STATES if state in ENDED},
+            retried=figures.retried,
+            run_counts=list(figures.run_counts),
+            run_seconds=figures.run_sum / SECOND,
+            wait_counts=list(figures.wait_counts),
+            wait_seconds=figures.wait_sum / SECOND,
+            oldest_due_at=seconds(current.figures.get(function, _NO_FIGURES).oldest_due),
+        )
+    return infos
+
+
+def _gives_way(keys: QueueKeys) -> Steps[bool]:
+    value = yield from read(keys.gave_way)
+    record = None if value is None else records.GAVE_WAY.try_read(value)
+    return record is not None and time.time_ns() - record.at < GAVE_WAY_RECENTLY
 
 
 def _count_records(keys: QueueKeys) -> Steps[SummaryRecord | None]:
@@ -142,7 +194,20 @@ def _count_records(keys: QueueKeys) -> Steps[SummaryRecord | None]:
             ref, _, name = key[len(keys.signals) :].partition("/")
             backlog.set_signal(ref, name, exists=True)
     backlog.advance(time.time_ns())
-    return backlog.summary()
+    oldest: dict[str, int] = {}
+    for entry in backlog.jobs.values():
+        record = entry.record
+        if record.state == "waiting" and not entry.delayed:
+            oldest[record.function] = min(oldest.get(record.function, NEVER), _due_since(record))
+    figures = {function: replace(_NO_FIGURES, oldest_due=since) for function, since in oldest.items()}
+    return replace(backlog.summary(), oldest_due=min(oldest.values(), default=0), figures=figures)
+
+
+def _due_since(record: JobRecord) -> int:
+    """Return when a job that is not delayed became due. The time of a signal is not stored, so it counts as now."""
+    now = time.time_ns()
+    is_signalled = record.wait is not None and record.wait.pending and not 0 < record.due <= now
+    return now if is_signalled else max(record.queued, record.due, record.started + record.duration)
 
 
 def _runner_infos(runners: Runners) -> list[RunnerInfo]:
@@ -160,22 +225,41 @@ def _runner_infos(runners: Runners) -> list[RunnerInfo]:
                 functions=sorted(record.functions),
                 started_at=record.started / SECOND,
                 state=state,
+                outdated=record.level < records.LEVEL,
             )
         )
     return infos
 
 
 def _schedules(keys: QueueKeys, deployed: set[str]) -> Steps[list[ScheduleInfo]]:
-    """Return the schedules of the deployed functions. A stored one has no effect while no job runner has it."""
-    infos = []
+    """Return the schedules of the deployed functions, and all that were made at run time."""
+    found: list[tuple[ScheduleInfo, str]] = []  # each with the id of its latest job
     for key, value in (yield from listing(keys.schedules)).items() if deployed else ():
         function, record = key[len(keys.schedules) :], records.SCHEDULE.try_read(value)
         if record is not None and function in deployed:
-            next_at = None if record.next == NEVER else seconds(record.next)
-            infos.append(
-                ScheduleInfo(function=function, schedule=record.text, timezone=record.timezone, next_at=next_at)
-            )
+            found.append((_schedule_info(function, record.text, record.timezone, record.next), record.job))
+    for key, value in (yield from listing(keys.stored_schedules)).items():
+        if (stored := records.STORED_SCHEDULE.try_read(value)) is not None:
+            text = Schedule(stored.cron, stored.timezone, stored.every).text
+            info = _schedule_info(stored.function, text, stored.timezone, stored.next)
+            found.append((replace(info, name=key[len(keys.stored_schedules) :]), stored.job))
+    infos, overdue_before = [], (time.time_ns() - OVERDUE) / SECOND
+    for info, job_id in found:
+        is_overdue = info.function in deployed and info.next_at is not None and info.next_at < overdue_before
+        is_held = is_overdue and job_id and (yield from _is_unfinished(keys, job_id))
+        infos.append(replace(info, held_by=job_id) if is_held else info)
     return infos
+
+
+def _schedule_info(function: str, text: str, timezone: str, next_time: int) -> ScheduleInfo:
+    next_at = None if next_time == NEVER else seconds(next_time)
+    return ScheduleInfo(function=function, schedule=text, timezone=timezone, next_at=next_at)
+
+
+def _is_unfinished(keys: QueueKeys, job_id: str) -> Steps[bool]:
+    value = yield from read(keys.jobs + job_id)
+    record = None if value is None else records.JOB.try_read(value)
+    return record is not None and (not record.ended or bool(record.runner))
 
 
 def _problems(queue: str, unserved: int, undeployed: Mapping[str, int], deployed: set[str]) -> list[str]:

@@ -65,6 +65,24 @@ METRICS: Final[dict[str, Metric]] = {
     "zcluster_jobs_undeployed": Metric(GAUGE, "Waiting jobs whose function no job runner has", ("queue",)),
     "zcluster_jobs_oldest_due_seconds": Metric(GAUGE, "Time for which the oldest due job has waited", ("queue",)),
     "zcluster_jobs_ended": Metric(COUNTER, "Jobs that have ended, by outcome", ("queue", "state")),
+    "zcluster_job_function_jobs": Metric(
+        GAUGE, "Jobs of each function in the store, by state", ("queue", "function", "state")
+    ),
+    "zcluster_job_function_ended": Metric(
+        COUNTER, "Jobs of each function that have ended, by outcome", ("queue", "function", "state")
+    ),
+    "zcluster_job_function_retries": Metric(
+        COUNTER, "Attempts after which a job had to wait for another", ("queue", "function")
+    ),
+    "zcluster_job_function_oldest_due_seconds": Metric(
+        GAUGE, "Time for which the function's oldest due job has waited", ("queue", "function")
+    ),
+    "zcluster_job_run_seconds": Metric(HISTOGRAM, "Duration of job runs", ("queue", "function")),
+    "zcluster_job_wait_seconds": Metric(
+        HISTOGRAM, "Time from when a job was due until its first start", ("queue", "function")
+    ),
+    "zcluster_job_queue_paused": Metric(GAUGE, "Whether the queue is paused", ("queue",)),
+    "zcluster_job_schedules_held": Metric(GAUGE, "Schedules that an unfinished job holds up", ("queue",)),
     "zcluster_job_runners": Metric(GAUGE, "Live job runners that serve the queue", ("queue",)),
     "zcluster_job_deployment_up": Metric(GAUGE, "Whether the job runner of a deployed module runs", ("module",)),
     # -- streams

@@ -21,6 +21,7 @@ from zcluster.api import Client
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Error, NotRunning
 from zcluster.escaping import escape
+from zcluster.histogram import TASKS_MS
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
@@ -173,15 +174,36 @@ def _of_jobs(status: Map) -> Iterator[Sample]:
             up = runner["state"] == "running" and not runner["paused"]
             yield Sample("zcluster_job_deployment_up", (escape(runner["module"]),), int(up))
     for queue in status["job_queues"] or ():
-        name, due_at = escape(queue["name"]), queue["oldest_due_at"]
+        name = escape(queue["name"])
         yield from _by_label("zcluster_jobs", name, queue["counts"])
         yield from _by_label("zcluster_jobs_ended", name, queue["totals"])
         yield Sample("zcluster_jobs_delayed", (name,), queue["delayed"])
         # A large queue without a job runner is not counted by function.
         undeployed = sum(queue["undeployed"].values()) if queue["runners"] else queue["counts"]["waiting"]
         yield Sample("zcluster_jobs_undeployed", (name,), undeployed)
-        yield Sample("zcluster_jobs_oldest_due_seconds", (name,), max(0.0, time.time() - due_at) if due_at else 0.0)
+        yield Sample("zcluster_jobs_oldest_due_seconds", (name,), _age(queue["oldest_due_at"]))
         yield Sample("zcluster_job_runners", (name,), len(queue["runners"]))
+        yield Sample("zcluster_job_queue_paused", (name,), int(queue["paused"]))
+        yield Sample("zcluster_job_schedules_held", (name,), sum(bool(one["held_by"]) for one in queue["schedules"]))
+        for function, figures in queue["figures"].items():
+            yield from _of_job_function((name, escape(function)), queue["functions"].get(function, {}), figures)
+
+
+def _of_job_function(labels: tuple[str, str], counts: Map, figures: Map) -> Iterator[Sample]:
+    for state in overview.JOB_STATES:
+        yield Sample("zcluster_job_function_jobs", (*labels, state), counts.get(state, 0))
+    for state, count in figures["ended"].items():
+        yield Sample("zcluster_job_function_ended", (*labels, state), count)
+    yield Sample("zcluster_job_function_retries", labels, figures["retried"])
+    yield Sample("zcluster_job_function_oldest_due_seconds", labels, _age(figures["oldest_due_at"]))
+    for kind in ("run", "wait"):
+        sum_ns = round(figures[f"{kind}_seconds"] * 1e9)
+        histogram = {"bounds_ms": TASKS_MS, "counts": figures[f"{kind}_counts"], "sum_ns": sum_ns}
+        yield Sample(f"zcluster_job_{kind}_seconds", labels, histogram)
+
+
+def _age(since: float | None) -> float:
+    return max(0.0, time.time() - since) if since else 0.0
 
 
 def _of_streams(spec: ClusterSpec) -> Iterator[Sample]:

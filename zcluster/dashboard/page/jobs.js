@@ -34,7 +34,7 @@ function drawJobs() {
   drawQueues(queues);
   drawJobFunctions(state.job_functions);
   drawSchedules(queues.flatMap(queue => queue.schedules));
-  drawChoices("function", state.job_functions.map(each => each.name));
+  drawChoices("function", state.job_functions.map(each => each.function));
   drawChoices("state", JOB_STATES);
   drawChoices("queue", queues.map(queue => queue.name));
   loadJobs(queues);
@@ -43,13 +43,20 @@ function drawJobs() {
 function drawQueues(queues) {
   drawCounts($("queues"), "queue", queues, name => [name]).forEach(([runners], i) => {
     runners.textContent = queues[i].runners.length || "none";
-    runners.className = !queues[i].runners.length && queues[i].counts.waiting ? "wrong" : "";
+    if (queues[i].paused) runners.append(" · paused");
+    runners.className = queues[i].paused || !queues[i].runners.length && queues[i].counts.waiting ? "wrong" : "";
   });
 }
 
 function drawJobFunctions(functions) {
   $("job-functions").hidden = !functions.length;
-  drawCounts($("job-functions"), "function", functions, functionName);
+  const rows = functions.map(each => ({name: each.function, counts: each.counts}));
+  drawCounts($("job-functions"), "function", rows, functionName).forEach((cells, i) => {
+    const {mean_run_seconds: run, mean_wait_seconds: wait, oldest_due_at: since} = functions[i];
+    [run, wait, since && Math.max(0, Date.now() / 1000 - since)].forEach((seconds, k) => {
+      cells[k].textContent = seconds === null ? "–" : duration(1000 * seconds);
+    });
+  });
 }
 
 /**
@@ -90,9 +97,9 @@ function countButton(search) {
 function drawSchedules(schedules) {
   $("schedules").hidden = !schedules.length;
   const rows = [...schedules].sort((a, b) => (a.next_at ?? Infinity) - (b.next_at ?? Infinity)).map(each => make("tr", {},
-    make("th", {scope: "row"}, ...functionName(each.function)),
+    make("th", {scope: "row"}, ...functionName(each.function), each.name ? make("small", {}, ` as ${each.name}`) : ""),
     make("td", {}, make("code", {}, each.schedule), make("small", {}, each.timezone ? ` ${each.timezone}` : "")),
-    make("td", {}, ...each.next_at === null ? ["–"] : [timeUntil(each.next_at), make("small", {}, ` ${dateAndTime(each.next_at)}`)])));
+    each.held_by ? make("td", {class: "wrong"}, "held up") : make("td", {}, ...each.next_at === null ? ["–"] : [timeUntil(each.next_at), make("small", {}, ` ${dateAndTime(each.next_at)}`)])));
   $("schedules").tBodies[0].replaceChildren(...rows);
 }
 
