@@ -1,7 +1,8 @@
 """A backend for `django.tasks` (Django 6) that stores and runs tasks as durable jobs. See docs/web.md.
 
     backend   `JobsBackend`, in the web process: enqueueing, and looking up results
-    serving   `serve_tasks`, in the job runner: finding a project's tasks, and running one
+    serving   `serve_tasks`, in the job runner: finding a project's tasks
+    attempts  running one, with its signals
     results   how a task is named as a job, and how a job is shown as a `TaskResult`
 
 Django is imported only when one of the two names below is used.

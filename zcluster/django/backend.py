@@ -13,11 +13,10 @@ from django.tasks import Task, TaskResult
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued
-from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from zcluster.api import DIRECTORY_VARIABLE, NAME_VARIABLE, Client, connect
-from zcluster.django.results import PATH, as_json, job_name, metadata_of, new_result, result_of, update
+from zcluster.django.results import PATH, as_json, job_name, metadata_of, new_result, result_of, time_of, update
 from zcluster.errors import InvalidInput, NotRunning, UnknownJob, WrongCluster, WrongType
 from zcluster.jobs.client import Jobs
 from zcluster.jobs.info import JobInfo
@@ -49,15 +48,16 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
         """Store the task, whether or not a database transaction is open. The task is durable when this returns."""
         self.validate_task(task)
         result = new_result(task, uuid.uuid4().hex, as_json(args), as_json(kwargs))
+        metadata = metadata_of(task)
         with self._jobs() as jobs:
             jobs.options(
                 id=result.id,
                 queue=task.queue_name,
                 priority=int(task.priority),
                 at=task.run_after and task.run_after.timestamp(),
-                metadata=metadata_of(task),
+                metadata=metadata,
             ).enqueue(job_name(task), *result.args, **result.kwargs)
-        update(result, enqueued_at=timezone.now())
+        update(result, enqueued_at=time_of(metadata["enqueued_at"]))
         task_enqueued.send(type(self), task_result=result)
         return result
 

@@ -1,11 +1,13 @@
 """Conversions between Django's tasks and results, and zcluster's jobs.
 
-A job's metadata holds what its record lacks: the backend's alias, the task's import path, and the options of `using`.
+A job's metadata holds what its record lacks: the backend's alias, the task's import path, the options of `using`, and
+the time that `enqueue` has reported.
 """
 
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -39,6 +41,7 @@ def job_name(task: Task) -> str:
 def metadata_of(task: Task) -> dict[str, Any]:
     return {
         PATH: task.module_path,
+        "enqueued_at": time.time(),
         "backend": task.backend,
         "priority": int(task.priority),
         "takes_context": task.takes_context,
@@ -52,6 +55,11 @@ def as_enqueued(task: Task, queue: str, metadata: Mapping[str, Any]) -> Task:
         return task
     options = {name: metadata[name] for name in ("backend", "priority", "takes_context")}
     return replace(task, queue_name=queue, run_after=time_of(metadata["run_after"]), **options)
+
+
+def enqueued_at(metadata: Mapping[str, Any], created_at: float) -> datetime | None:
+    """Prefer the time in the metadata, which `enqueue` knows without reading the job back."""
+    return time_of(metadata.get("enqueued_at", created_at) if PATH in metadata else created_at)
 
 
 def time_of(seconds: float | None) -> datetime | None:
@@ -96,7 +104,7 @@ def result_of(task: Task, info: JobInfo) -> TaskResult:
         info.args,
         info.kwargs,
         status=_STATUSES[info.state],
-        enqueued_at=time_of(info.enqueued_at),
+        enqueued_at=enqueued_at(info.metadata, info.enqueued_at),
         started_at=time_of(info.first_started_at),
         last_attempted_at=time_of(info.started_at),
         finished_at=time_of(info.ended_at),

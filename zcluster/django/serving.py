@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import pkgutil
 import sys
-import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -15,17 +13,13 @@ import django
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections, reset_queries
-from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
-from django.tasks.base import TaskError
-from django.tasks.signals import task_finished, task_started
-from django.utils import timezone
+from django.tasks import Task, task_backends
 from django.utils.module_loading import module_has_submodule
 
+from zcluster.django.attempts import run_async_task, run_task
 from zcluster.django.backend import JobsBackend
-from zcluster.django.results import as_enqueued, as_json, class_path, job_name, new_result, time_of, update, worker_ids
+from zcluster.django.results import job_name
 from zcluster.jobs.definition import JOBS_HOOK, QUEUES_ATTRIBUTE, Function, JobSpec, mark_job, spec_of
-from zcluster.jobs.run import current_job
 
 
 def serve_tasks(module: str) -> None:
@@ -72,56 +66,13 @@ def job_functions() -> list[Function]:
 @cache
 def _job_function(task: Task) -> Function:
     """Wrap a task. If its function is also marked with `zcluster.job`, the options given there apply."""
-
-    def run_task(*args: Any, **kwargs: Any) -> Any:
-        return _run(task, args, kwargs)
-
     spec = spec_of(task.func) or JobSpec(job_name(task))
-    return mark_job(run_task, spec._replace(queue=task.queue_name, priority=int(task.priority)))
 
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return run_task(task, spec, args, kwargs)
 
-def _run(task: Task, args: object, kwargs: object) -> Any:
-    run, now = current_job(), timezone.now()
-    result = new_result(
-        as_enqueued(task, run.queue, run.metadata),
-        run.id,
-        args,
-        kwargs,
-        status=TaskResultStatus.RUNNING,
-        enqueued_at=time_of(run.enqueued_at),
-        started_at=now,
-        last_attempted_at=now,
-        worker_ids=worker_ids(run.attempt),
-    )
-    with _like_a_request():
-        return _call_with_signals(result)
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return await run_async_task(task, spec, args, kwargs)
 
-
-def _call_with_signals(result: TaskResult) -> Any:
-    """Call a task. The error of a signal's receiver is logged, and does not change the task's outcome."""
-    task = result.task
-    sender = type(task.get_backend())
-    context = [TaskContext(task_result=result)] if task.takes_context else []
-    task_started.send_robust(sender, task_result=result)
-    try:
-        value = as_json(task.call(*context, *result.args, **result.kwargs))
-    except (Exception, SystemExit) as error:  # a workflow that begins to wait raises another kind
-        text = "".join(traceback.format_exception(error))
-        result.errors.append(TaskError(exception_class_path=class_path(type(error)), traceback=text))
-        update(result, status=TaskResultStatus.FAILED, finished_at=timezone.now())
-        task_finished.send_robust(sender, task_result=result)  # inside the handler: Django logs `sys.exc_info()`
-        raise
-    update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
-    task_finished.send_robust(sender, task_result=result)
-    return value
-
-
-@contextmanager
-def _like_a_request() -> Iterator[None]:
-    """Drop broken and expired database connections before and after a task, as Django does for a request."""
-    reset_queries()
-    close_old_connections()
-    try:
-        yield
-    finally:
-        close_old_connections()
+    function = call_async if inspect.iscoroutinefunction(task.func) else call
+    return mark_job(function, spec._replace(queue=task.queue_name, priority=int(task.priority)))

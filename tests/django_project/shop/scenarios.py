@@ -63,6 +63,7 @@ class WithoutRunner(SimpleTestCase):
         assert enqueued == [result.id]
         stored = work.echo.get_result(result.id)
         assert (stored.task, stored.args, stored.kwargs) == (result.task, [[1, 2]], {"a": "text", "b": "READY"})
+        assert stored.enqueued_at == result.enqueued_at
         assert (stored.status, stored.attempts, stored.started_at) == (TaskResultStatus.READY, 0, None)
         with self.assertRaises(TaskResultMismatch):
             work.fail.get_result(result.id)
@@ -142,6 +143,16 @@ class Deployed(TransactionTestCase):
         assert result.return_value == [result.id, "RUNNING", "mail", 3, [3]]
         assert result.attempts == 3
         assert result.started_at < result.last_attempted_at
+        assert signals_of(result)[1::2] == ["READY JobsBackend", "READY JobsBackend", "SUCCESSFUL JobsBackend"]
+
+    def test_last_signal_has_the_stored_status(self):
+        for result in (work.power.enqueue(2, 100), work.await_a_cancelled_task.enqueue()):
+            assert finished(result).status == TaskResultStatus.FAILED
+            assert signals_of(result) == ["RUNNING JobsBackend", "FAILED JobsBackend"]
+
+    def test_language_and_time_zone_do_not_reach_the_next_task(self):
+        for _ in range(2):
+            assert finished(work.switch_locale.enqueue()).return_value == ["en-us", "Europe/Berlin"]
 
     def test_killed_task_runs_again(self):
         result = finished(work.die_once.enqueue())

@@ -1,10 +1,13 @@
+import asyncio
 import os
 import signal
+import time
 
 from django.db import connection
 from django.dispatch import receiver
 from django.tasks import task
 from django.tasks.signals import task_finished, task_started
+from django.utils import timezone, translation
 
 import zcluster
 from shop.models import Event
@@ -64,9 +67,35 @@ def lose_connection():
     return os.getpid()
 
 
+@task
+def power(base, exponent):
+    return base**exponent
+
+
+@task
+async def await_a_cancelled_task():
+    other = asyncio.ensure_future(asyncio.sleep(60))
+    other.cancel()
+    await other
+
+
+@task
+@zcluster.job(timeout=0.2)
+def hang():
+    time.sleep(60)
+
+
+@task
+def switch_locale():
+    before = [translation.get_language(), timezone.get_current_timezone_name()]
+    translation.activate("de")
+    timezone.activate("Asia/Tokyo")
+    return before
+
+
 @receiver([task_started, task_finished])
 def note_signal(sender, task_result, **kwargs):
-    if task_result.task.name in ("echo", "fail", "enqueue_another"):
+    if task_result.task.name not in ("note", "lose_connection"):
         Event.objects.create(text=f"{task_result.id} {task_result.status} {sender.__name__}")
     if task_result.args == ["upset the receiver"]:
         raise RuntimeError("a broken receiver")
