@@ -27,7 +27,7 @@ from zcluster.admin.directory import prepare_start
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Error, NoQuorum, NotRunning, Timeout
 from zcluster.status import ChangeStep, ClusterStatus, text
-from zcluster.system import fence, run_files
+from zcluster.system import deployments, fence, run_files
 from zcluster.system import process as system
 from zcluster.system.ask import Connections, ask, ask_status
 from zcluster.system.control import START_TIMEOUT_S, collect_supervisors, spawn_supervisor, typed_error
@@ -221,6 +221,8 @@ class Control:
             progress: called with a description of the current step.
         Raises: NotRunning, Timeout, and the supervisor's errors.
         """
+        if verb in ("stop", "restart", "down"):
+            timeout += self._extra_grace_s()
         give_up = time.monotonic() + timeout
         body = wire.encode([verb, arguments])
 
@@ -249,6 +251,9 @@ class Control:
                 raise typed_error(*result)
             if time.monotonic() >= give_up:
                 raise Timeout(f"the supervisor of {spec.name!r} did not answer {verb!r} within {timeout:g} s")
+
+    def _extra_grace_s(self) -> float:
+        return deployments.extra_grace_s(deployments.read_valid(self.directory))
 
     def _is_cut_off(self, spec: ClusterSpec) -> bool:
         """Whether the socket of a supervisor that has one (its run file says so) was removed, by a cleaned /tmp say."""
@@ -295,7 +300,7 @@ class Control:
 
     def down(self, timeout: float) -> bool:
         """Stop everything and wait until the supervisor has ended too. Returns: whether anything ran."""
-        give_up = time.monotonic() + timeout + ANSWER_MARGIN_S
+        give_up = time.monotonic() + timeout + self._extra_grace_s() + ANSWER_MARGIN_S
         try:
             supervisor = self.ensure()
         except NotRunning:

@@ -6,7 +6,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,7 +33,16 @@ _SESSION_VARIABLE: Final = re.compile(
 """Variables that differ between any two shells, or that a deploy handles itself."""
 
 
-def deploy(cluster: Cluster, source: str, *, env_file: Path | None = None, timeout: float = 60.0) -> dict[str, Any]:
+def deploy(
+    cluster: Cluster,
+    source: str,
+    *,
+    env_file: Path | None = None,
+    timeout: float = 60.0,
+    workers: Mapping[str, int] | None = None,
+    max_jobs: int = 0,
+    grace: float = deployments.GRACE_S,
+) -> dict[str, Any]:
     """Have the supervisor keep a job runner alive for a module, in place of the one that the module has.
 
     The module is imported from the current directory and PYTHONPATH, with this Python.
@@ -41,10 +50,14 @@ def deploy(cluster: Cluster, source: str, *, env_file: Path | None = None, timeo
     Args:
         source: a module's name, or the path of a .py file.
         env_file: variables to add to the supervisor's environment; read at each start of the job runner.
-        timeout: seconds for the import.
+        timeout: seconds for the import and the hooks of `on_start`.
+        workers: queue -> the number of processes that serve only this queue.
+        max_jobs: replace a process after this many runs; 0 means never.
+        grace: the seconds that running jobs get when the job runner or their worker is stopped.
     Returns: the new job runner as in a status, with `functions`, `retiring` (the pids of the job runners that it
-        replaces) and `serving` (whether it has taken over; without a majority that happens later).
-    Raises: InvalidInput (the import failed), Timeout, Conflict, NotSupported, NotRunning. Nothing has changed then.
+        replaces), `threads` (those that the import has started) and `serving` (whether it has taken over; without a
+        majority that happens later).
+    Raises: InvalidInput (no job could start), Timeout, Conflict, NotSupported, NotRunning. Nothing has changed then.
     """
     if env_file is not None:
         read_env_file(env_file)
@@ -56,6 +69,9 @@ def deploy(cluster: Cluster, source: str, *, env_file: Path | None = None, timeo
         paths=tuple(os.path.abspath(entry) for entry in paths if entry),
         python=sys.executable,
         env_file=None if env_file is None else os.path.abspath(env_file),
+        workers=dict(workers or {}),
+        max_jobs=max_jobs,
+        grace_s=grace,
     )
     try:
         request = msgspec.json.decode(msgspec.json.encode(deployment))
@@ -70,6 +86,16 @@ def deployment_of(cluster: Cluster, source: str) -> Deployment | None:
     """Return the current deployment of a module, which is given as for `deploy`. Raises: InvalidInput."""
     module, _ = locate_module(source)
     return next((each for each in deployments.read_valid(cluster.directory) if each.module == module), None)
+
+
+def kept_env_file(previous: Deployment) -> Path | None:
+    """Return the environment file of a module's last deploy, or its counterpart in this release's directory."""
+    if previous.env_file is None:
+        return None
+    file = Path(previous.env_file)
+    if file.is_relative_to(previous.directory) and (own := file.relative_to(previous.directory).absolute()).exists():
+        return own
+    return file
 
 
 def unshared_variables(cluster: Cluster) -> list[str]:
@@ -122,7 +148,7 @@ def _require_current_release(cluster: Cluster) -> None:
             f"an older zcluster, which cannot run jobs, is still running on {', '.join(sorted(old))}; "
             f"upgrade the nodes without downtime: {config.command(cluster.directory)} restart"
         )
-    cluster.control.take_over_from_older_release()
+    cluster.control.take_over_from_older_release("extra_grace_s")
 
 
 def _wait_for_handover(cluster: Cluster, new_pid: int | None, old_pids: Collection[int]) -> bool:

@@ -5,22 +5,30 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Sequence
-from contextlib import redirect_stdout
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import closing, redirect_stdout
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from zcluster.cli.app import App, pass_app
 from zcluster.cli.arguments import DURATION
 from zcluster.cli.main import verb
-from zcluster.escaping import escape
+from zcluster.escaping import escape, escape_lines
 from zcluster.formatting import plural, shorten
 
+if TYPE_CHECKING:
+    from zcluster.admin.job_runner import Signals
+    from zcluster.admin.reload import Reloader
+    from zcluster.jobs.runner import JobRunner
+
 NOTE_CHARACTERS_MAX: Final = 100
+RESERVED_MAX: Final = 256
+GRACE_S_MAX: Final = 86_400
 DEPLOY_FIELDS: Final = (
-    *("module", "functions", "retiring", "serving"),
+    *("module", "functions", "retiring", "serving", "threads", "workers", "max_jobs", "grace_s"),
     *("name", "pid", "state", "directory", "env_file", "deployed_ms"),
 )
 
@@ -30,6 +38,36 @@ env_file_option = click.option(
     metavar="FILE",
     help="Add the NAME=value lines of FILE to the jobs' environment.",
 )
+
+
+def _parse_workers(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, int]:
+    workers = {}
+    for text in given:
+        queue, _, count = text.rpartition("=")
+        if not (queue and count.isascii() and count.isdigit() and len(count) < 4 and int(count) <= RESERVED_MAX):
+            raise click.BadParameter(f"{text!r} is not QUEUE=N with N from 0 to {RESERVED_MAX}, such as mail=2")
+        workers[queue] = int(count)
+    return workers
+
+
+workers_option = click.option(
+    "--workers",
+    multiple=True,
+    callback=_parse_workers,
+    metavar="QUEUE=N",
+    help="Give QUEUE N processes of its own, instead of the cluster's workers. Repeatable; 0 ends that.",
+)
+max_jobs_option = click.option(
+    "--max-jobs", type=click.IntRange(0, 2**31), metavar="N", help="Replace a process after N jobs (default 0: never)."
+)
+
+
+def _warn_of_threads(app: App, threads: Sequence[str]) -> None:
+    if threads:
+        names = escape(shorten(", ".join(threads), NOTE_CHARACTERS_MAX))
+        app.say(
+            f"Jobs lack the threads that the import has started; if they need them, use on_start: {names}"
+        )
 
 
 def _functions_text(functions: Sequence[str]) -> str:
@@ -42,40 +80,80 @@ def _functions_text(functions: Sequence[str]) -> str:
 @click.argument("module")
 @env_file_option
 @click.option("--no-env-file", is_flag=True, help="Drop the environment file of the module's previous deploy.")
-@click.option("--timeout", type=DURATION, default=60.0, metavar="TIME", help="Time limit of the import (default 60s).")
+@click.option("--timeout", type=DURATION, default=60.0, metavar="TIME", help="Time limit of the start (default 60s).")
+@workers_option
+@max_jobs_option
+@click.option("--grace", type=DURATION, metavar="TIME", help="Time for running jobs at down and restart (default 2s).")
 @pass_app
-def deploy(app: App, module: str, env_file: Path | None, no_env_file: bool, timeout: float) -> None:
+def deploy(
+    app: App,
+    module: str,
+    env_file: Path | None,
+    no_env_file: bool,
+    timeout: float,
+    workers: dict[str, int],
+    max_jobs: int | None,
+    grace: float | None,
+) -> None:
     """Keep a job runner for MODULE alive, also after `down` and `up`. Deploy again to switch to new code.
 
-    MODULE is a name such as shop.jobs, or a .py file. It is imported from the current directory. If the import fails,
-    the old job runner stays. Otherwise running jobs finish on the old code, and all others run on the new code.
+    MODULE is a name such as shop.jobs, or a .py file. It is imported from the current directory. If its jobs cannot
+    start, the old job runner stays. Otherwise running jobs finish on the old code, and all others run on the new.
 
     Jobs get the environment of `zcluster up`, not that of this command. --env-file adds to it; the file is read at each
-    start of the job runner, and later deploys of MODULE keep it.
+    start of the job runner. Later deploys of MODULE keep --env-file, --workers, --max-jobs and --grace.
     """
     from zcluster.admin.deploy import deploy as deploy_module
-    from zcluster.admin.deploy import deployment_of, unshared_variables
+    from zcluster.admin.deploy import deployment_of, kept_env_file, unshared_variables
+    from zcluster.system.deployments import Deployment
 
     if env_file is not None and no_env_file:
         raise click.UsageError("--env-file and --no-env-file contradict each other")
+    if grace is not None and not 0 <= grace <= GRACE_S_MAX:
+        raise click.UsageError("--grace must be a day at most")
     cluster = app.running_cluster()
     app.require_workers(cluster, "jobs")
     previous = deployment_of(cluster, module)
-    if env_file is None and not no_env_file and previous is not None and previous.env_file is not None:
-        env_file = Path(previous.env_file)
+    kept = previous or Deployment(module=module, directory="")
+    if env_file is None and not no_env_file:
+        env_file = kept_env_file(kept)
     if env_file is None and (unshared := unshared_variables(cluster)):
         names = escape(shorten(", ".join(unshared), NOTE_CHARACTERS_MAX))
         app.say(f"Jobs do not get these variables of your shell; if they need them, use --env-file: {names}")
     app.notice(f"   importing {module} …")
-    runner = deploy_module(cluster, module, env_file=env_file, timeout=timeout)
+    runner = deploy_module(
+        cluster,
+        module,
+        env_file=env_file,
+        timeout=timeout,
+        workers={queue: count for queue, count in (kept.workers | workers).items() if count},
+        max_jobs=kept.max_jobs if max_jobs is None else max_jobs,
+        grace=kept.grace_s if grace is None else grace,
+    )
     app.emit({"cluster": cluster.name} | {field: runner[field] for field in DEPLOY_FIELDS})
     app.say(escape(f"Deployed {runner['module']}: {_functions_text(runner['functions'])}"))
     if previous is not None and previous.directory != runner["directory"]:
         app.say(escape(f"It replaces the deploy from {previous.directory}"))
     if env_file is not None:
         app.say(escape(f"Environment file: {runner['env_file']}"))
+        file = Path(runner["env_file"])
+        if previous and file.is_relative_to(previous.directory) and not file.is_relative_to(runner["directory"]):
+            app.say("That file is in the previous deploy's directory; before you delete it, deploy with --env-file")
+    if settings := _settings_text(runner):
+        app.say(escape(f"Settings: {settings}"))
+    _warn_of_threads(app, runner["threads"])
     if not runner["serving"]:
         app.say(f"Its job runner has not taken over yet; see: {app.command} status")
+
+
+def _settings_text(runner: Mapping[str, Any]) -> str:
+    """Return the options of a deployment that differ from their defaults."""
+    from zcluster.system.deployments import GRACE_S
+
+    options = [f"--workers {queue}={count}" for queue, count in runner["workers"].items()]
+    options += [f"--max-jobs {runner['max_jobs']}"] if runner["max_jobs"] else []
+    options += [f"--grace {runner['grace_s']:g}s"] if runner["grace_s"] != GRACE_S else []
+    return " ".join(options)
 
 
 @verb("undeploy")
@@ -98,41 +176,77 @@ def undeploy(app: App, modules: tuple[str, ...]) -> None:
 @verb("run")
 @click.argument("module")
 @env_file_option
+@workers_option
+@max_jobs_option
+@click.option("--reload", is_flag=True, help="Start again whenever a source file changes. For development.")
 @pass_app
-def run(app: App, module: str, env_file: Path | None) -> None:
+def run(
+    app: App, module: str, env_file: Path | None, workers: dict[str, int], max_jobs: int | None, reload: bool
+) -> None:
     """Run the jobs of MODULE in the foreground, with this command's environment, and show their output.
 
     Ctrl-C or SIGTERM lets the running jobs finish. A second one interrupts them, and they run again later. With --json,
-    one object is printed once the job runner has started, and the jobs' output goes to standard error.
+    one object is printed whenever the job runner starts, and the jobs' output goes to standard error.
     """
     from zcluster.admin import job_runner
+    from zcluster.admin.reload import Reloader
     from zcluster.cli.tasks import choose_cluster
-    from zcluster.errors import InvalidInput
+    from zcluster.errors import Error, InvalidInput
+    from zcluster.jobs.runner import JobRunner
 
     cluster = app.running_cluster()
     app.require_workers(cluster, "jobs")
     app.clear_transient()
-    if env_file is not None:
-        job_runner.use_env_file(env_file)
-    choose_cluster(os.environ, app, cluster)
+    reloader = Reloader([] if env_file is None else [os.path.abspath(env_file)]) if reload else None
     output = sys.stdout
     with redirect_stdout(sys.stderr if app.json else output):
         try:
+            if env_file is not None:
+                job_runner.use_env_file(env_file)
+            choose_cluster(os.environ, app, cluster)
             imported, functions = job_runner.import_jobs(module)
-        except InvalidInput as error:
-            raise InvalidInput(f"{error}\n{job_runner.import_traceback(error)}".rstrip()) from error
-        if not app.quiet:
-            job_runner.log_to_stderr()
+            if not app.quiet:
+                job_runner.log_to_stderr()
+            _warn_of_threads(app, job_runner.threads_left_behind())
+            reserved = {queue: count for queue, count in workers.items() if count}
+            fork = job_runner.fork_program(cluster.spec, imported, reserved, max_jobs or 0)
+        except Error as error:
+            text = f"{error}\n{job_runner.import_traceback(error)}".rstrip()
+            if reloader is None:
+                raise InvalidInput(text) if isinstance(error, InvalidInput) else error from error.__cause__
+            app.say(f"{escape_lines(text)}\nWaiting for a source file to change")
+            reloader.add_error(error)
+            reloader.restart(reloader.wait())
         ignored = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN  # by nohup
         signals = job_runner.Signals([signal.SIGINT, signal.SIGTERM, *([] if ignored else [signal.SIGHUP])])
-        with cluster.connect() as client, client.jobs.run(imported) as runner:
+        with closing(fork), cluster.connect() as client, JobRunner(client, [imported], (), False, fork) as runner:
+            runner.wait_ready()
             with redirect_stdout(output):
                 app.emit({"cluster": cluster.name, "module": imported.__name__, "functions": functions})
             app.say(escape(f"Running {_functions_text(functions)}. Press Ctrl-C to stop"))
-            for earlier, _ in enumerate(signals.until_end(runner)):
-                if earlier:
-                    runner.stop(wait=False)
-                    continue
-                runner.drain()
-                if runner.running:
-                    app.say(f"Waiting for {plural(runner.running, 'running job')}; press Ctrl-C again to interrupt")
+            changed = _follow(app, runner, signals, reloader)
+    if reloader is not None and changed:
+        reloader.restart(changed)
+
+
+def _follow(app: App, runner: JobRunner, signals: Signals, reloader: Reloader | None) -> list[str]:
+    """Wait until a signal or a change has ended the job runner. Return the changed files, unless there was a signal."""
+    changed: list[str] = []
+
+    def stop_at_a_change(reloader: Reloader) -> None:
+        changed.extend(reloader.wait())
+        app.say(escape(f"{changed[0]} has changed; starting again"))
+        runner.stop(wait=False)
+
+    if reloader is not None:
+        threading.Thread(target=stop_at_a_change, args=(reloader,), name="zcluster-reload", daemon=True).start()
+    is_signalled = False
+    for _ in signals.until_end(runner):
+        if is_signalled:
+            runner.stop(wait=False)
+            continue
+        is_signalled = True
+        runner.drain()
+        if runner.running:
+            app.say(f"Waiting for {plural(runner.running, 'running job')}; press Ctrl-C again to interrupt")
+    return [] if is_signalled else changed

@@ -14,9 +14,12 @@ Read in this order:
     backlog       the jobs of a queue in memory: which could start, and which are due for deletion. Pure
     scheduler     the decisions of a job runner: what to write, start and stop. Pure
     loop, runner  the I/O around one scheduler; `JobRunner`, with one loop for each queue
+    launch        where a run goes: to a worker as a task, or to one of the job runner's own `processes` (`host`)
     execute, run  the task that runs a job; `Run`, with the steps of a workflow
     journal       a run's reads and fenced writes
     calls         the client's calls, written once for `client` (blocking) and `aio`
+
+In a job's process: `hooks` (`on_start` and `around`), `event_loop` and `stacks` (where a job hung).
 
 The others serve these: `definition` (the decorator), `schedule` (cron), `values` and `exceptions` (their stored
 forms), `options` and `request` (a new job), `presence` (proof of death), `rate`, `logs`, and `info` and `overview`
@@ -28,16 +31,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from zcluster.jobs.hooks import around, on_start
     from zcluster.jobs.retries import Abort, Retry
 
 __all__ = [
     "Abort",
     "Retry",
+    "around",
+    "on_start",
 ]
 
 _MODULES = {
     "Abort": "retries",
     "Retry": "retries",
+    "around": "hooks",
+    "on_start": "hooks",
 }
 """The module of each public name. They are imported on first use, so that `records` alone stays cheap to import."""
 

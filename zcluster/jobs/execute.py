@@ -1,13 +1,15 @@
 """The task that runs a job: from a claim to an outcome, in a task runner.
 
 Only this process decodes the arguments, so the job runner never depends on their types. The outcome of the function is
-always the task's *result*. An exception of the task therefore means that the job did not start, or that its process
-was ended.
+always the task's *report*: its result, or the content of `AttemptFailed`. Any other exception of the task therefore
+means that the job did not start, or that its process was ended.
 """
 
 from __future__ import annotations
 
 import importlib
+import inspect
+import mmap
 import os
 import pickle
 import time
@@ -19,16 +21,21 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from zcluster.errors import StorageError
-from zcluster.jobs import logs, rate, records
+from zcluster.jobs import event_loop, hooks, logs, rate, records, stacks
 from zcluster.jobs.definition import Function, hooked_jobs, required_spec
 from zcluster.jobs.exceptions import describe
+from zcluster.jobs.hooks import Hooks
 from zcluster.jobs.journal import Journal, Replaced, Suspend, patiently
 from zcluster.jobs.presence import Presence, run_mark, runner_mark
 from zcluster.jobs.records import INLINE_BYTES_MAX, QueueKeys
+from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.run import Run, current
-from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Returned, Suspended
+from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Returned, Suspended
 from zcluster.jobs.values import NONE, signature_of
+from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
+from zcluster.tasks.shipping.program import NAME_ATTRIBUTE
+from zcluster.tasks.worker import runner
 from zcluster.transport import liveness
 from zcluster.types import SECOND
 
@@ -38,53 +45,112 @@ if TYPE_CHECKING:
 FRESH_CLAIM: Final = SECOND
 """A run whose claim is older than this checks the store before it starts."""
 MARK_POLL_S: Final = 0.005
+UNSTARTABLE_PAUSE: Final = 5 * SECOND
 
-decode_report: Final = msgspec.msgpack.Decoder(tuple[Outcome, int | None]).decode
-"""Decodes the result of a task: the outcome, and the nanoseconds that the function took."""
+Report = tuple[Outcome, int | None]
+"""The outcome of a run, and the nanoseconds that the function took."""
+decode_report: Final = msgspec.msgpack.Decoder(Report).decode
+
+inherited: Final[dict[str, Function]] = {}
+"""The job functions of a program whose processes are forks of it, by name."""
 
 
 class Target(NamedTuple):
     """Everything that the runs of one function in one queue have in common.
 
     Attributes:
-        function: the job function, or the module and name under which a hook provides it.
+        function: the job function; or the module and name under which a hook provides it; or its name in `inherited`.
         store: a pickled client.
         directory: the cluster's, for marks of `presence`; empty if there are none.
+        memory_bytes_max: of a worker's process; 0 means no limit.
+        hooks: those of `on_start` and of `around`; None if the process has inherited them.
     """
 
-    function: Function | tuple[str, str]
+    function: Function | tuple[str, str] | str
     queue: str
     runner: str
     store: bytes
     directory: str
+    memory_bytes_max: int
+    hooks: tuple[Hooks, Hooks] | None
 
 
-def make_task(target: Target) -> Callable[[str, bytes], bytes]:
-    """Return the function to submit, which takes a job's id and its claimed record.
+class AttemptFailed(Exception):
+    """Carries the report of a function that has raised, so that the router counts the task as failed."""
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+    __repr__ = __str__
+
+    @property
+    def report(self) -> bytes:
+        return bytes(self.args[1])
+
+
+def make_task(name: str, fields: tuple[Any, ...]) -> Callable[[str, bytes], bytes]:
+    """Return `execute` with its fields, for a program that sends its functions.
 
     Each job function gets one of its own, because the router learns by function how long tasks take.
     """
-    fields = tuple(target)  # a closure of plain tuples is pickled only once
 
-    def run_job(job_id: str, claim: bytes) -> bytes:
+    def run_job(job_id: str, claim: bytes) -> bytes:  # a closure of plain tuples is pickled only once
         return execute(fields, job_id, claim)
 
+    setattr(run_job, NAME_ATTRIBUTE, name)
     return run_job
 
 
 def execute(fields: tuple[Any, ...], job_id: str, claim: bytes) -> bytes:
-    """Run a job, and return its outcome for `decode_report`. `fields` are those of a Target."""
-    return records.encode(_job_task(fields).run(job_id, claim))
+    """Run a job as a task, and return its encoded Report. `fields` are those of a Target. Raises: AttemptFailed."""
+    task = job_task(fields)
+    report = task.run(job_id, claim)
+    if task.memory_bytes_max:
+        _replace_if_leaked(task.memory_bytes_max)
+    if type(report[0]) is Raised and runner.inside:
+        raise AttemptFailed(report[0].error, records.encode(report))
+    return records.encode(report)
+
+
+def unstartable(error: BaseException) -> NotStarted:
+    """Return the outcome of a run that could not begin."""
+    return NotStarted(time.time_ns() + UNSTARTABLE_PAUSE, f"it could not be started: {describe(error).error}")
+
+
+def has_leaked(first_bytes: int, bytes_now: int, bytes_max: int) -> bool:
+    """Return whether a process has used up half of the room that it had at first, and so should be replaced."""
+    return bytes_now > (first_bytes + bytes_max) // 2
+
+
+_first_bytes: Final[list[int]] = []
+
+
+def _replace_if_leaked(bytes_max: int) -> None:
+    with open("/proc/self/statm", "rb", buffering=0) as file:
+        resident = int(file.read().split()[1]) * mmap.PAGESIZE
+    if not _first_bytes:  # what the first job has loaded, the next process would load again
+        _first_bytes.append(resident)
+    if has_leaked(_first_bytes[0], resident, bytes_max):
+        runner.exit_after_task()
 
 
 class JobTask:
-    """Runs the jobs of one Target in this process. Raises: whatever keeps it from finding the function."""
+    """Runs the jobs of one Target in this process, which it sets up first.
+
+    Attributes:
+        is_async: the function is an `async def`.
+    Raises: whatever keeps it from finding the function, and the exception of a hook of `on_start`.
+    """
 
     def __init__(self, target: Target) -> None:
         function = target.function
-        if isinstance(function, tuple):
+        if isinstance(function, str):
+            function = inherited[function]
+        elif isinstance(function, tuple):
             module, name = function
             function = hooked_jobs(importlib.import_module(module))[name]
+        self.is_async = inspect.iscoroutinefunction(function)
+        self.memory_bytes_max = target.memory_bytes_max
         self._function = function
         self._spec = required_spec(function)
         self._signature = signature_of(function)
@@ -93,40 +159,98 @@ class JobTask:
         self._runner_mark = runner_mark(target.runner)
         self._connect = partial(_connect, target.store)
         self._presence = _presence(target.directory) if target.directory else None
+        start_hooks, self._around = target.hooks or hooks.defined()
+        hooks.start_process(start_hooks)
+        if self._spec.timeout:
+            interrupt.note_stack_at_signal()
 
-    def run(self, job_id: str, claim: bytes) -> tuple[Outcome, int | None]:
+    def run(self, job_id: str, claim: bytes) -> Report:
+        """Run a job in this thread. Raises: errors of the store that keep it from starting."""
+        mark = self._set_mark(job_id)
+        try:
+            journal = Journal(self._keys, job_id, claim, self._connect)
+            arguments = self._begin(journal)
+            if not isinstance(arguments, bytes):
+                return arguments, None
+            run, forks, began = Run(journal), liveness.forks, time.monotonic_ns()
+            token = current.set(run)
+            try:
+                if self.is_async:
+                    result = event_loop.run(hooks.await_within(self._around, run, partial(self._invoke, arguments)))
+                elif self._around:
+                    result = hooks.call_within(self._around, run, partial(self._call, arguments))
+                else:
+                    result = self._call(arguments)
+            except BaseException as error:
+                return self._raised(journal, error, forks), time.monotonic_ns() - began
+            else:
+                return self._returned(journal, result, forks), time.monotonic_ns() - began
+            finally:
+                current.reset(token)
+        finally:
+            self._clear_mark(mark)
+
+    def run_guarded(self, job_id: str, claim: bytes) -> Report:
+        """Like `run`, but an error becomes the outcome."""
+        try:
+            return self.run(job_id, claim)
+        except Exception as error:
+            return unstartable(error), None
+
+    async def run_async(self, job_id: str, claim: bytes) -> Report:
+        """Like `run_guarded`, for an `async def` that shares the running loop with others. Cancel it to stop it."""
+        import asyncio
+
+        mark = self._set_mark(job_id)
+        try:
+            try:
+                journal = Journal(self._keys, job_id, claim, self._connect)
+                begin = partial(self._begin, journal)
+                arguments = await asyncio.to_thread(begin) if self._begins_with_the_store(journal) else begin()
+            except Exception as error:
+                return unstartable(error), None
+            if not isinstance(arguments, bytes):
+                return arguments, None
+            run, forks, began, task = Run(journal), liveness.forks, time.monotonic_ns(), asyncio.current_task()
+            current.set(run)
+            try:
+                result = await hooks.await_within(self._around, run, partial(self._invoke, arguments))
+            except BaseException as error:
+                if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+                    raise
+                return self._raised(journal, error, forks), time.monotonic_ns() - began
+            return self._returned(journal, result, forks), time.monotonic_ns() - began
+        finally:
+            self._clear_mark(mark)
+
+    def _set_mark(self, job_id: str) -> int:
         presence = self._presence
         if presence is None:
-            return self._run(job_id, claim)
+            return 0
         mark = run_mark(self._runner, self._keys.jobs + job_id)
         presence.set(mark)
-        try:
-            while presence.is_set(mark):  # the process of an earlier attempt is still being killed
-                presence.clear(mark)
-                time.sleep(MARK_POLL_S * (1 + os.getpid() % 7))
-                presence.set(mark)
-            return self._run(job_id, claim) if presence.is_set(self._runner_mark) else (NotStarted(), None)
-        finally:
+        while presence.is_set(mark):  # the process of an earlier attempt is still being killed
             presence.clear(mark)
+            time.sleep(MARK_POLL_S * (1 + os.getpid() % 7))
+            presence.set(mark)
+        return mark
 
-    def _run(self, job_id: str, claim: bytes) -> tuple[Outcome, int | None]:
-        journal = Journal(self._keys, job_id, claim, self._connect)
+    def _clear_mark(self, mark: int) -> None:
+        if self._presence is not None:
+            self._presence.clear(mark)
+
+    def _begins_with_the_store(self, journal: Journal) -> bool:
+        record, spec = journal.record, self._spec
+        is_old = time.time_ns() - record.started > FRESH_CLAIM
+        return is_old or not record.arguments or spec.rate is not None or not spec.rerun or self._presence is None
+
+    def _begin(self, journal: Journal) -> bytes | Outcome:
+        if self._presence is not None and not self._presence.is_set(self._runner_mark):
+            return NotStarted()
         try:
-            arguments = self._prepare(journal)
+            return self._prepare(journal)
         except (Replaced, Suspend):
-            return NotStarted(), None
-        if not isinstance(arguments, bytes):
-            return arguments, None
-        began, token = time.monotonic_ns(), current.set(Run(journal))
-        try:
-            outcome = self._call(journal, arguments)
-        finally:
-            current.reset(token)
-        if isinstance(journal.ending, Suspend):
-            outcome = Suspended(journal.ending.wait)
-        elif journal.ending is not None:
-            outcome = Lost("it was replaced", charged=False)
-        return outcome, time.monotonic_ns() - began
+            return NotStarted()
 
     def _prepare(self, journal: Journal) -> bytes | Outcome:
         """Return the job's arguments if the function may be called now, or else the outcome of the run."""
@@ -147,24 +271,30 @@ class JobTask:
             return Lost("an earlier run was interrupted", charged=True)
         return arguments
 
-    def _call(self, journal: Journal, arguments: bytes) -> Outcome:
-        forks = liveness.forks
-        try:
-            args, kwargs = self._signature.decode_arguments(arguments)
-            result = self._function(*args, **kwargs)
-            if type(result) is CoroutineType:
-                import asyncio
+    def _invoke(self, arguments: bytes) -> Any:
+        args, kwargs = self._signature.decode_arguments(arguments)
+        return self._function(*args, **kwargs)
 
-                result = asyncio.run(result)
-        except BaseException as error:  # after a timeout or a cancellation, the task runner discards this outcome
-            if liveness.forks != forks:
-                exit_fork(error)
-            if journal.ending is not None:
-                return Suspended(None)
-            outcome = describe(error, skipped_frames=1, final=error is journal.final_error)
-            return logs.report_exception(journal, error, outcome, self._spec.retries)
+    def _call(self, arguments: bytes) -> Any:
+        result = self._invoke(arguments)
+        return event_loop.run(result) if type(result) is CoroutineType else result  # from a decorator's plain wrapper
+
+    def _raised(self, journal: Journal, error: BaseException, forks: int) -> Outcome:
+        if liveness.forks != forks:
+            exit_fork(error)
+        if interrupt.requested:  # the run has no outcome: the job runner knows why it was stopped
+            raise interrupt.Interrupted
+        if journal.ending is not None:
+            return _ended(journal.ending)
+        skipped = stacks.count_callers(error)
+        outcome = outcome_of(error, self._spec, skipped_frames=skipped, final=error is journal.final_error)
+        return logs.report_exception(journal, error, outcome, self._spec.retries)
+
+    def _returned(self, journal: Journal, result: object, forks: int) -> Outcome:
         if liveness.forks != forks:
             exit_fork()
+        if journal.ending is not None:
+            return _ended(journal.ending)
         if result is None:
             return Returned(NONE, journal.has_data)
         try:
@@ -177,9 +307,15 @@ class JobTask:
         return Returned(data, journal.has_data)
 
 
+def _ended(ending: Suspend | Replaced) -> Outcome:
+    return Suspended(ending.wait) if isinstance(ending, Suspend) else Lost("it was replaced", charged=False)
+
+
 @lru_cache(maxsize=1024)
-def _job_task(fields: tuple[Any, ...]) -> JobTask:
-    return JobTask(Target(*fields))
+def job_task(fields: tuple[Any, ...]) -> JobTask:
+    """Return the JobTask of a Target's fields. Setting it up does not count against the timeout of a task."""
+    with runner.preparing():
+        return JobTask(Target(*fields))
 
 
 @cache

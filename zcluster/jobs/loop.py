@@ -18,7 +18,9 @@ from concurrent.futures import CancelledError
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
 
 from zcluster.client.kv.watch import Change, Reader
 from zcluster.errors import (
@@ -37,25 +39,27 @@ from zcluster.errors import (
     Unknown,
     WorkerDied,
 )
-from zcluster.jobs import logs, records
+from zcluster.jobs import logs, records, stacks
 from zcluster.jobs.backlog import Entry
 from zcluster.jobs.exceptions import describe
-from zcluster.jobs.execute import decode_report
+from zcluster.jobs.execute import AttemptFailed, decode_report, unstartable
 from zcluster.jobs.journal import LOGGER
+from zcluster.jobs.launch import Launcher
 from zcluster.jobs.presence import Presence, run_mark, runner_mark
+from zcluster.jobs.processes import Displaced
 from zcluster.jobs.records import Parent, QueueKeys
+from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.scheduler import Batch, Scheduler
 from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Write, add_write
 from zcluster.tasks.client.futures import stop_tasks
-from zcluster.tasks.protocol import REPORT_DEATH, STOPPED_ON_PURPOSE
+from zcluster.tasks.protocol import AFTER_EARLIER_TASKS, STOPPED_ON_PURPOSE
 from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV
     from zcluster.client.kv.lease import Lease
     from zcluster.tasks.client.backend import TaskFuture
-    from zcluster.tasks.client.pool import TaskPool
 
 LEASE_S = 10.0
 """A job runner that gives no sign of life for this long is replaced, even without proof of its death."""
@@ -69,17 +73,9 @@ TASK_POLL_FOR_S: Final = 0.2
 """More tasks than CALLBACKS_MAX in one turn are polled, at this interval and for this long."""
 RETRY_S: Final = 0.1
 LIST_TIMEOUT_S: Final = 120.0
-UNSTARTABLE_PAUSE: Final = 5 * SECOND
 WARNING_INTERVAL_S: Final = 30.0
 OUTAGES: Final = (Timeout, NoQuorum, Unknown, Busy, LeaseExpired, NotRunning)
 WATCH_ERRORS: Final = (Compacted, *OUTAGES)
-
-
-class Launcher(NamedTuple):
-    """The means to run the jobs of one function: a pool with its options, and the function to submit."""
-
-    pool: TaskPool
-    task: Callable[[str, bytes], bytes]
 
 
 class InboxWatch(Reader):
@@ -134,6 +130,7 @@ class QueueLoop:
         self._inbox: queue.SimpleQueue[tuple[Callable[..., None], tuple[Any, ...]]] = queue.SimpleQueue()
         self._futures: dict[str, TaskFuture[bytes]] = {}
         self._polled: list[Entry] = []  # the jobs among those whose futures have no callback
+        self._alone: set[str] = set()  # jobs whose next run gets a new process, to find out whether they are to blame
         self._lease: Lease | None = None
         self._watch: InboxWatch | None = None
         self._after_sync: list[Callable[[], None]] = []
@@ -395,11 +392,13 @@ class QueueLoop:
                 threading.Thread(target=_cancel, args=(futures, running), name="zcluster-cancel", daemon=True).start()
 
     def _start(self, function: str, entries: list[Entry]) -> None:
-        pool, task = self._launchers[function]
+        launcher = self._launchers[function]
         try:
-            futures = pool.submit_calls(task, [(entry.id, entry.value) for entry in entries], REPORT_DEATH)
-            for entry, future in zip(entries, futures, strict=True):
-                self._futures[entry.id] = future
+            for is_alone, group in groupby(entries, lambda entry: entry.id in self._alone):
+                claims = [(entry.id, entry.value) for entry in group]
+                futures = launcher.submit_alone(claims) if is_alone else launcher.submit(claims)
+                for (job_id, _), future in zip(claims, futures, strict=True):
+                    self._futures[job_id] = future
         except Closed:
             raise
         except Exception as error:
@@ -430,17 +429,31 @@ class QueueLoop:
         future, duration = self._futures.pop(entry.id), None
         try:
             outcome, duration = decode_report(future.result())
+        except AttemptFailed as failure:
+            outcome, duration = decode_report(failure.report)
         except Closed:
             raise
         except BaseException as error:
             outcome = self._explain(entry, error)
+        if self._alone and not isinstance(outcome, Lost | NotStarted):
+            self._alone.discard(entry.id)
         self._scheduler.finished(entry.id, outcome, duration)
 
     def _explain(self, entry: Entry, error: BaseException) -> Outcome:
         """Return the outcome of a run whose task has no result."""
-        run = self._scheduler.runs[entry.id]
-        if isinstance(error, TaskTimeout | OverMemory):
-            return describe(error)
+        run, launcher = self._scheduler.runs[entry.id], self._launchers[entry.record.function]
+        launcher.check()
+        if isinstance(error, TaskTimeout):
+            text, _, stack = str(error).partition("\n")
+            outcome = outcome_of(TaskTimeout(text), launcher.spec)
+            assert isinstance(outcome, Raised)
+            return replace(outcome, traceback=stacks.as_traceback(stack, outcome.error))
+        if isinstance(error, OverMemory) and not str(error).endswith(AFTER_EARLIER_TASKS):
+            return outcome_of(error, launcher.spec)
+        if isinstance(error, OverMemory | Displaced):
+            if not isinstance(error, Displaced) or error.is_suspect:
+                self._alone.add(entry.id)
+            return Lost(str(error), charged=False)
         if isinstance(error, WorkerDied):
             return Lost(str(error), charged=not str(error).endswith(STOPPED_ON_PURPOSE))
         if not isinstance(error, CancelledError):
@@ -452,9 +465,9 @@ class QueueLoop:
         return Raised("CancelledError: its task was cancelled", "concurrent.futures.CancelledError", final=True)
 
     def _unstartable(self, entry: Entry, error: BaseException) -> NotStarted:
-        reason = f"it could not be started: {describe(error).error}"
-        self._warn(f"puts the jobs of {entry.record.function} back, because {reason}")
-        return NotStarted(time.time_ns() + UNSTARTABLE_PAUSE, reason)
+        outcome = unstartable(error)
+        self._warn(f"puts the jobs of {entry.record.function} back, because {outcome.reason}")
+        return outcome
 
 
 def _cancel(futures: list[TaskFuture[bytes]], running: bool) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pickle
 import queue
 import socket
 import threading
@@ -14,17 +13,15 @@ from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self
 
 from zcluster.config import ClusterSpec, Settings, command, load_spec
-from zcluster.errors import Closed, Conflict, Error, InvalidInput, NotSupported, WrongType
-from zcluster.jobs import definition, options, rate
-from zcluster.jobs.definition import Function, JobSpec, required_spec
-from zcluster.jobs.execute import Target, make_task
+from zcluster.errors import Closed, Conflict, Error, InvalidInput, WrongType
+from zcluster.jobs import definition, options
+from zcluster.jobs.definition import Function, required_spec
 from zcluster.jobs.journal import LOGGER
-from zcluster.jobs.loop import Launcher, QueueLoop
+from zcluster.jobs.launch import Fork, Launchers
+from zcluster.jobs.loop import QueueLoop
 from zcluster.jobs.presence import Presence, runner_mark
 from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, RunnerRecord
 from zcluster.jobs.scheduler import Deployed, Scheduler
-from zcluster.jobs.transitions import Policy
-from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -98,7 +95,14 @@ class JobRunner:
         ready: set once it has registered in all of them.
     """
 
-    def __init__(self, client: Client, sources: Iterable[Source], queues: Iterable[str], skip_delays: bool) -> None:
+    def __init__(
+        self,
+        client: Client,
+        sources: Iterable[Source],
+        queues: Iterable[str],
+        skip_delays: bool,
+        fork: Fork | None = None,
+    ) -> None:
         if isinstance(queues, str):
             raise WrongType(f"queues must be a list of names, such as [{queues!r}]")
         code = Code(sources)
@@ -115,6 +119,9 @@ class JobRunner:
         self._ended = threading.Event()
         self._error: BaseException | None = None
         self._presence = None if self._spec is None else Presence.open(self._spec.directory)
+        directory = self._spec.directory if self._spec is not None and self._presence is not None else ""
+        provided = {name: (module, name) for name, module in code.hooks.items()}
+        self._launchers = Launchers(client, self.id, {**code.functions, **provided}, directory, fork)
         self._loops = [self._new_loop(name, code, skip_delays) for name in self.queues]
         if self._presence is not None:
             self._presence.set(runner_mark(self.id))
@@ -137,23 +144,16 @@ class JobRunner:
             name,
             self.id,
             identity,
-            {spec.name: _deployed(spec, name) for spec in specs.values()},
+            {spec.name: Deployed.of(spec, name) for spec in specs.values()},
             workers=1,
             operations_max=ADAPTER_OPERATIONS_MAX if self._spec is None else self._spec.settings.transaction_ops_max,
             attempts_max=(Settings() if self._spec is None else self._spec.settings).attempts_max,
             skip_delays=skip_delays,
         )
-        store = pickle.dumps(getattr(client, "_store", None) or client)
-        directory = self._spec.directory if self._spec is not None and self._presence is not None else ""
-        launchers = {}
-        for spec in specs.values():
-            function = (code.hooks[spec.name], spec.name) if spec.name in code.hooks else code.functions[spec.name]
-            try:
-                pool = client.pool.options(name=spec.name, timeout=spec.timeout / SECOND, retries=0)
-            except NotSupported as error:
-                raise NotSupported(f"{spec.name} cannot run here: {error}") from None
-            launchers[spec.name] = Launcher(pool, make_task(Target(function, name, self.id, store, directory)))
-        return QueueLoop(client.kv, scheduler, launchers, self._presence, self._count_workers)
+        reserved = self._launchers.reserved(name)
+        count_workers = (lambda: reserved) if reserved else self._count_workers
+        launchers = self._launchers.for_queue(name, specs, count_workers)
+        return QueueLoop(client.kv, scheduler, launchers, self._presence, count_workers)
 
     def _count_workers(self) -> int:
         """Return the number of workers, which `scale` may have changed, or else the last one known."""
@@ -187,6 +187,7 @@ class JobRunner:
                     threading.Thread(target=loop.interrupt, name="zcluster-cancel", daemon=True).start()
         for loop in self._loops:
             loop.abandon()
+        self._launchers.close()
         if self._presence is not None:
             self._presence.clear(runner_mark(self.id))
         _started.discard(self)
@@ -284,12 +285,6 @@ def require_workers(spec: ClusterSpec) -> None:
     if not load_spec(spec.path).settings.workers:
         add = f"add some: {command(spec.path)} scale --workers 1"
         raise Conflict(f"cluster {spec.name!r} has no workers, so it cannot run jobs; {add}")
-
-
-def _deployed(spec: JobSpec, queue_name: str) -> Deployed:
-    interval = 0 if spec.rate is None else rate.start_interval(spec.rate)
-    policy = Policy(spec.keep, spec.retries, spec.backoff, spec.rerun, spec.concurrency, interval)
-    return Deployed(policy, spec.schedule if spec.queue == queue_name else None, spec.priority)
 
 
 def stop_runners(client: Client) -> None:

@@ -41,7 +41,7 @@ from zcluster.system.deployments import JOBS, Deployment, Report
 from zcluster.system.process import Process
 from zcluster.system.run_files import has_room
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE
-from zcluster.types import MS
+from zcluster.types import MS, SECOND
 
 ROUTER: Final = "router"
 STARTED_FIRST: Final = ("replica", ROUTER, "worker", JOBS)
@@ -218,6 +218,11 @@ class Fleet:
 
     def job_runners(self) -> list[Child]:
         return [c for c in self.children.values() if c.kind == JOBS]
+
+    @property
+    def extra_grace_s(self) -> float:
+        """The time that `deploy --grace` adds to the stop of a job runner or a worker."""
+        return deployments.extra_grace_s(self.deployments)
 
     def workers(self) -> list[Child]:
         return [c for c in self.children.values() if c.kind == "worker"]
@@ -460,7 +465,9 @@ class Fleet:
         """SIGTERM, and SIGKILL at `kill_at`, if ever. A paused process is continued: it could not stop otherwise."""
         if child.process is not None:
             child.asked_to_die = True
-            child.kill_at = kill_at
+            # In `stop_all`, the job runners have given their jobs the grace period before any worker is stopped.
+            has_jobs = child.kind == JOBS or (child.kind == "worker" and not self.closing)
+            child.kill_at = kill_at + int(self.extra_grace_s * SECOND) if kill_at is not None and has_jobs else kill_at
             child.process.signal(number)
             child.process.signal(signal.SIGCONT)
 
@@ -483,7 +490,7 @@ class Fleet:
         now, timeout_ns = time.monotonic_ns(), int(timeout_s * 1000) * MS
         for child in self.job_runners():
             self.ask_to_stop(child, now + timeout_ns // 2)
-        self._stop_others_by = now + timeout_ns
+        self._stop_others_by = now + timeout_ns + int(self.extra_grace_s * SECOND)
         self._stop_others()
 
     def _stop_others(self) -> None:
@@ -541,6 +548,9 @@ class Fleet:
             "module": deployment and deployment.module,
             "directory": deployment and deployment.directory,
             "env_file": deployment and deployment.env_file,
+            "workers": deployment and deployment.workers,
+            "max_jobs": deployment and deployment.max_jobs,
+            "grace_s": deployment and deployment.grace_s,
             "deployed_ms": deployment and deployment.deployed_ms,
         }
 

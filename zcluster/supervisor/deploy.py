@@ -1,4 +1,4 @@
-"""Deploying job modules: a new job runner replaces the old one only after it has imported its module.
+"""Deploying job modules: a new job runner replaces the old one only after it has shown that it can start jobs.
 
     deploy    start a candidate -> it reports its jobs   -> `deployments.json` is replaced -> the old runner retires
                                 -> it reports an error, exits or takes too long: it is killed, and nothing has changed
@@ -117,7 +117,9 @@ class Deployer:
         if not self._requests.progress(candidate.client, []):
             raise Conflict("the command was interrupted")
         if report is None and time.monotonic_ns() - child.started > candidate.timeout_s * SECOND:
-            raise Timeout(f"importing {module} took more than {candidate.timeout_s:g} s. {see}")
+            raise Timeout(
+                f"importing {module} and its on_start took more than {candidate.timeout_s:g} s. {see}"
+            )
         return report
 
     def _commit(self, candidate: Candidate, report: Report) -> dict[str, Any]:
@@ -126,7 +128,8 @@ class Deployer:
         replaced = [deployment for deployment in self._fleet.deployments if deployment.module == new.module]
         retiring = self._replace(replaced, [new])
         self._note("deployed", candidate.child, module=new.module)
-        return self._fleet.describe_job_runner(candidate.child) | {"functions": report.functions, "retiring": retiring}
+        described = self._fleet.describe_job_runner(candidate.child)
+        return described | {"functions": report.functions, "threads": report.threads, "retiring": retiring}
 
     def _replace(self, old: list[Deployment], new: Iterable[Deployment]) -> list[int]:
         """Save the changed deployments and apply them. Returns: the pids of the job runners that retire."""

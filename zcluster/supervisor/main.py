@@ -374,6 +374,7 @@ class RequestHandlers:
             "version": __version__,
             "processes": [fleet.describe(child) for child in fleet.children.values() if child.kind != JOBS],
             "job_runners": [fleet.describe_job_runner(child) for child in fleet.job_runners()],
+            "extra_grace_s": fleet.extra_grace_s,
             "deployments_ignored": fleet.deployments_ignored,
             "change": self.reconciler.describe(),
             "workers_per_node": fleet.spec.settings.workers,
@@ -471,7 +472,7 @@ class RequestHandlers:
         nodes = [c.name for c in children if c.kind == "replica" and c.name not in self.fleet.desired.down]
         if nodes:
             self.fleet.want_down(nodes, "stopped")
-        self.requests.wait_until(client, timeout_s + 5, "stop", _gone(stopped))
+        self.requests.wait_until(client, timeout_s + self.fleet.extra_grace_s + 5, "stop", _gone(stopped))
 
     def start(self, client: bytes, targets: list[str], timeout_s: float = 10) -> None:
         """Start processes. One that is stopping starts after its exit; a paused node with a live replica stays
@@ -516,6 +517,7 @@ class RequestHandlers:
         self.reconciler.wake_if_unsettled()
         gone, running = _gone(old), self._running(children)
         why = _why_missing(children)
+        timeout_s += self.fleet.extra_grace_s
         self.requests.wait_until(client, timeout_s + 5, "restart", lambda: gone() and running(), why)
 
     def scale(
@@ -541,6 +543,7 @@ class RequestHandlers:
     def down(self, client: bytes, timeout_s: float = 10) -> None:
         self.note("down", None)
         self.fleet.stop_all(timeout_s)
+        timeout_s += self.fleet.extra_grace_s
         self.requests.wait_until(client, timeout_s + 10, "down", lambda: not self.fleet.living())
 
     def _running(self, children: list[Child]) -> Callable[[], bool]:

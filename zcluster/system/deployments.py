@@ -1,7 +1,7 @@
 """Deployments: the job modules for which the supervisor keeps a job runner alive, and the files that describe them.
 
     <cluster>/deployments.json      the deployments; replaced atomically, and kept by `down`
-    <cluster>/run/jobs.N.report     written by job runner N once it has imported its module, or has failed to
+    <cluster>/run/jobs.N.report     written by job runner N once it is able to start jobs, or has failed to
 
 Deployments are not in the store, so a cluster that is restored from a backup has none. The file names the inode of its
 directory, so a copy of the directory has none either: a copy must not send the original's mail a second time.
@@ -26,6 +26,8 @@ JOBS: Final = "jobs"
 FILE: Final = "deployments.json"
 RETIRE: Final = signal.SIGUSR1
 """Tells a job runner to take no more jobs, and to exit when its running jobs have ended."""
+GRACE_S: Final = 2.0
+"""The default time that running jobs get after SIGTERM; a stopping worker gives any task as much."""
 
 
 class Deployment(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +38,9 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     paths: tuple[str, ...] = ()  # further entries of the import path
     python: str = ""  # empty: the supervisor's
     env_file: str | None = None  # read at each start
+    workers: dict[str, int] = {}  # queue -> the processes that are reserved for it
+    max_jobs: int = 0  # a process is replaced after this many runs; 0: never
+    grace_s: float = GRACE_S
     # The supervisor fills in the rest.
     number: int = 0
     deployed_ms: int = 0  # wall clock; 0: a candidate, which is not deployed yet
@@ -47,9 +52,10 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """The outcome of a job runner's import: the names of its jobs, or an error."""
+    """The outcome of a job runner's start: the names of its jobs, or an error."""
 
     functions: tuple[str, ...] = ()
+    threads: tuple[str, ...] = ()  # the names of those that the import has started, which a fork lacks
     error: str = ""
     traceback: str = ""
 
@@ -87,6 +93,11 @@ def save(directory: Path, deployments: Iterable[Deployment]) -> None:
     """Replace a cluster's deployments durably. Raises: OSError."""
     content = msgspec.json.encode(_File(directory.stat().st_ino, tuple(deployments)))
     config.write_durably(directory / FILE, msgspec.json.format(content, indent=2))
+
+
+def extra_grace_s(deployments: Iterable[Deployment]) -> float:
+    """Return how much longer than usual it may take to stop a job runner or a worker."""
+    return max([0.0, *(deployment.grace_s - GRACE_S for deployment in deployments)])
 
 
 def select(deployments: Sequence[Deployment], modules: Collection[str]) -> list[Deployment]:

@@ -102,6 +102,9 @@ AHEAD: Final = 512  # queue the task before the others of its priority, because 
 STOPPED_ON_PURPOSE: Final = "was stopped on purpose"
 """The end of the text of such a loss, if the task is not to blame."""
 
+AFTER_EARLIER_TASKS: Final = "Earlier tasks had run in its process"
+"""The end of the text of OVER_MEMORY, if the task may not be to blame."""
+
 # -- result statuses. The payload is UTF-8 text unless stated otherwise ------------------------------------------------
 RETURNED: Final = 0  # payload: the pickled value
 RAISED: Final = 1  # payload: the pickled exception
@@ -130,6 +133,10 @@ RETIRED: Final = 4  # from a worker: its runners of the program have exited
 SHARED: Final = "shared"
 """Definition name of a program that several processes have in common, as all `zcluster submit` commands do. Workers
 keep its runners for a while after its last client has gone."""
+FORKED: Final = "forked "
+"""Begins the definition name of a program whose runners workers ask its fork server for. The address follows."""
+GRACE: Final = "grace"
+"""In `Options.extra`: the nanoseconds that a stopping worker gives the running task, if that is more than usual."""
 NAME_MAX: Final = 200
 """Maximum length of a display name, in characters."""
 BACKOFF_NS_MAX: Final = 3_600_000 * MS
@@ -278,6 +285,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True):
     python: str
     pid: int
     ticks: int  # start time of the process, which guards against a reused pid
+    forked: bool = False  # its runners are forks of it, so they have its Python whichever the cluster has
 
 
 class Report(msgspec.Struct, array_like=True, frozen=True):

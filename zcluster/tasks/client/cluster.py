@@ -76,7 +76,7 @@ class ClusterTaskBackend:
             raise Closed("this pool is closed; make a new client with zcluster.connect()")
         link = self.link
         if link is None or link.forks != liveness.forks:
-            link = self.link = Link(self.spec)
+            link = self.link = Link(self.spec, self._program.is_self_contained)
             link.on_output = self._on_output
             weakref.finalize(self, _close_in_background, link).atexit = False
         return link

@@ -87,8 +87,9 @@ class Link:
         on_output: receives the output of tasks, without the lock, before any result that came with it or after it.
     """
 
-    def __init__(self, spec: ClusterSpec) -> None:
+    def __init__(self, spec: ClusterSpec, is_forked: bool = False) -> None:
         self.spec = spec
+        self._is_forked = is_forked  # see `Hello`
         self.forks = liveness.forks
         self.id = random.SystemRandom().getrandbits(62) + 1
         self._table = CallTable()
@@ -550,7 +551,9 @@ class Link:
         self._hello_again_at = time.monotonic_ns() + HELLO_NS
         self._granted = self._submitted = 0
         pid = os.getpid()
-        hello = p.Hello(p.PROTOCOL, self.spec.cluster_id, self.id, p.PYTHON, pid, start_ticks(pid) or 0)
+        hello = p.Hello(
+            p.PROTOCOL, self.spec.cluster_id, self.id, p.PYTHON, pid, start_ticks(pid) or 0, self._is_forked
+        )
         if not self._send_frame(p.pack(p.HELLO, hello)):
             self._hello_again_at = NEVER
             self._lost_connection()

@@ -166,7 +166,7 @@ class PeerSocket(ABC):
         if peer.protocol > p.PROTOCOL:
             restart = f"{command(self.spec.path)} restart"
             return f"the cluster runs an older version of zcluster; upgrade it node by node: {restart}"
-        if peer.python != p.PYTHON:
+        if peer.python != p.PYTHON and not (isinstance(peer, p.Hello) and peer.forked):
             return (
                 f"this is Python {peer.python}, the cluster runs Python {p.PYTHON}, and functions do not travel "
                 f"between them: use Python {p.PYTHON} here, or start a cluster with Python {peer.python}"

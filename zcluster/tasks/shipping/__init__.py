@@ -28,6 +28,7 @@ How a changed global reaches a worker:
 
 The layers, of which each imports only from those below it:
 
+    unchanging            a program that sends nothing, because its runners are forks of it
     program, namespace    the entry points of client and runner
     description           the definition of the program itself, from which a runner is started
     setup/                everything but the script's globals: own modules, library set-up, environment, logging

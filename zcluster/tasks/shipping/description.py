@@ -18,6 +18,9 @@ from zcluster.tasks.shipping.setup.environment import EnvironmentDescription
 
 _MAIN_ATTRIBUTES: Final = ("__name__", "__file__", "__doc__", "__package__")
 
+unchanging_address = ""
+"""Set just before the fork of an `unchanging` program, whose runners are to take the process as they find it."""
+
 
 class Startup(NamedTuple):
     """How the runners of a program start. The defaults are those of a program that many processes share."""

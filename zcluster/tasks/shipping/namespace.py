@@ -95,6 +95,9 @@ class Namespace:
 
     def _enter_program(self) -> None:
         rebuild.receiver = self._binder
+        if self._program.startup.fork_address and self._inheritance is None:  # see `unchanging`
+            settings.reseed()
+            return
         if self._inheritance is None:
             self._make_main()
             settings.reseed()
@@ -292,8 +295,8 @@ class Namespace:
 
 
 def _inherit(fork_address: str) -> Inheritance | None:
-    """Return the program's state at the fork that this process descends from, or None for a clean process."""
-    if not fork_address:
+    """Return the program's state at the fork that this process descends from, if changes to it are sent."""
+    if fork_address in ("", description.unchanging_address):
         return None
     from zcluster.tasks.shipping.globals import inherited  # needs ctypes, which is slow to import
 

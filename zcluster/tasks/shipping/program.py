@@ -62,6 +62,8 @@ TARGETS_BYTES_MAX: Final = 64 << 20
 """Bounds on the cache of submitted functions. One function may hold much data, as `lambda: use(image)` does."""
 CONTEXTS_MAX: Final = 16
 SLOW_S: Final = 0.001
+NAME_ATTRIBUTE: Final = "__zcluster_name__"
+"""Of a function that only calls another: the name under which its runs are counted."""
 
 _BY_VALUE: Final = rebuild.__name__.encode()
 """Occurs in every pickle that contains code, or refers to a global or to a scattered value."""
@@ -116,6 +118,8 @@ class Program:
     """
 
     _current: Program | None = None
+    is_self_contained = False
+    """Its runners need nothing of the cluster's Python; see `unchanging`."""
 
     def __init__(
         self,
@@ -688,5 +692,7 @@ def _is_reusable(function: Any) -> bool:
 
 def _display_name(function: Any) -> str:
     """Return `module:name`, as `zcluster submit` takes it. A callable object is named after its type."""
+    if type(function) is types.FunctionType and NAME_ATTRIBUTE in vars(function):
+        return str(vars(function)[NAME_ATTRIBUTE])[:NAME_MAX]
     named = function if isinstance(getattr(function, "__qualname__", None), str) else type(function)
     return f"{getattr(named, '__module__', None) or 'builtins'}:{named.__qualname__}"[:NAME_MAX]

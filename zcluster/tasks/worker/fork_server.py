@@ -6,7 +6,7 @@
 
     worker --request--> zygote --> template --the same request and descriptors--> fork server
 
-Workers ask for these runners as for all others. The program's template only passes the requests on (see `zygote`).
+For an executor, workers ask for these runners as for all others, and the template passes the requests on (`zygote`).
 The server listens at an abstract address, so it leaves no file, and serves only processes of the same user.
 
 The server ends when the executor closes it or the program exits, however that happens. It kills the process groups of
@@ -72,6 +72,12 @@ class ForkServer:
             raise LimitReached(
                 f"the program cannot be forked: {error}. Free memory, processes or open files, or leave out mp_context"
             ) from None
+
+    def is_alive(self) -> bool:
+        """Return whether the server has neither been closed nor killed."""
+        with suppress(ChildProcessError):
+            return bool(self._pid) and os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+        return False
 
     def close(self) -> None:
         """End the server and its runners, and wait for that. Idempotent; does nothing in a forked child."""

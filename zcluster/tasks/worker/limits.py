@@ -118,8 +118,14 @@ class Limits:
             return
         used = runner.memory_bytes()
         if used > limit:
-            text = f"the task was ended: it needed {used >> 20} MiB of memory, and a worker may have {limit >> 20} MiB"
-            runner.kill(Ending(p.OVER_MEMORY, f"{text}; the cluster's setting is worker_memory_bytes"))
+            runner.kill(over_memory(used, limit, is_used=runner.is_used))
+
+
+def over_memory(used: int, limit: int, *, is_used: bool) -> Ending:
+    """Return the ending of a run whose process has `used` bytes. `is_used`: the process had earlier tasks."""
+    text = f"the task was ended: it needed {used >> 20} MiB of memory, and a worker may have {limit >> 20} MiB"
+    earlier = f". {p.AFTER_EARLIER_TASKS}" if is_used else ""
+    return Ending(p.OVER_MEMORY, f"{text}; the cluster's setting is worker_memory_bytes{earlier}")
 
 
 def timed_out(timeout_ns: Nanoseconds) -> Ending:

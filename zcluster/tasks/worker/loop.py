@@ -348,7 +348,8 @@ class Worker:
         for task_id, task in runner.held.items():
             if ending.status != p.ENDED:
                 self._relay.report_failure(task, failed_run(task_id.client, task_id.number, ending.text))
-            self._outbox.add_error(task_id, ending.status, ending.text)
+            stack = runner.noted_stack() if ending.status == p.TIMED_OUT else ""
+            self._outbox.add_error(task_id, ending.status, f"{ending.text}\n{stack}" if stack else ending.text)
         self._runners.remove(runner)
         self._outbox.flush()
 
@@ -378,7 +379,9 @@ class Worker:
         self._return_waiting_tasks()
         self._send_leave()
         must_finish = any(task.assignment.flags & p.NO_RERUN for task in self._runners.held())
-        self._abandon_at = NEVER if self._graceful or must_finish else time.monotonic_ns() + DRAIN_NS
+        contexts = (self._inbox.contexts.get(task.assignment.context) for task in self._runners.held())
+        drain_ns = max([DRAIN_NS, *(int(context.options.get(p.GRACE) or 0) for context in contexts if context)])
+        self._abandon_at = NEVER if self._graceful or must_finish else time.monotonic_ns() + drain_ns
 
     def _return_waiting_tasks(self) -> None:
         for task_id in self._inbox.tasks:

@@ -24,7 +24,8 @@ import socket
 import sys
 import termios
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from multiprocessing import process
 from typing import TYPE_CHECKING, Final, NoReturn
 
@@ -63,6 +64,7 @@ inside = False
 record: RunningTask | None = None
 """In a runner: the record that names the task that it is running."""
 _worker: socket.socket | None = None
+_namespace: Namespace | None = None
 
 
 class Borrower:
@@ -301,6 +303,25 @@ def _after_task() -> None:
     flush_output()
 
 
+@contextmanager
+def preparing() -> Iterator[None]:
+    """Stop the running task's clock as for an initializer, and start it anew afterwards. Does nothing elsewhere."""
+    if _namespace is None:
+        yield
+        return
+    _namespace.on_prepare()
+    try:
+        yield
+    finally:
+        _namespace.on_ready()
+
+
+def exit_after_task() -> None:
+    """Have this runner replaced when its running task has ended."""
+    if _namespace is not None:
+        _namespace.finished = True
+
+
 def report_constructed() -> None:
     """Tell the worker, behind the constructor's output, that the actor in this runner takes calls."""
     assert _worker is not None
@@ -350,7 +371,7 @@ def main(
     """
     from zcluster.tasks.shipping import description
 
-    global inside, record, _worker
+    global inside, record, _worker, _namespace
     inside, record, _worker = True, RunningTask(record_file), connection
     settings = description.read(program).startup
     if not settings.fork_address:
@@ -358,7 +379,7 @@ def main(
     _open_streams()
     from zcluster.tasks.shipping.namespace import Namespace
 
-    namespace = Namespace(program)
+    namespace = _namespace = Namespace(program)
     os.environ.update(environment)
     directory = environment["ZCLUSTER_DIRECTORY"]
     answers = Answers(socket_directory) if socket_directory else None
@@ -368,7 +389,7 @@ def main(
     def loop() -> None:
         join_threads = False
         with suppress(interrupt.Interrupted):
-            interrupt.install()
+            interrupt.install(progress, rp.PROGRESS_BYTES)
             join_threads = runner.run(settings.keep)
         if not join_threads:
             vars(process)["_children"].clear()  # do not join them: they die with the process group

@@ -14,6 +14,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
+from typing import Final
 
 import msgspec
 
@@ -27,6 +28,8 @@ from zcluster.tasks.worker import zygote
 from zcluster.tasks.worker.inbox import Task
 from zcluster.tasks.worker.output import STDERR, STDOUT, OutputPipes
 from zcluster.types import NEVER, Nanoseconds
+
+STACK_BYTES_MAX: Final = 16 << 10
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
@@ -57,6 +60,7 @@ class RunnerProcess:
     Attributes:
         held: tasks that the runner was given and that have no result yet, in order.
         keep: the runner must not be ended to make room for another program's.
+        is_used: it has finished a task.
         constructed: the runner is an actor's, and the constructor has returned.
         exiting: the runner has said that it takes no more tasks.
         parent: a pidfd of the process that reports the runner's exit.
@@ -76,6 +80,7 @@ class RunnerProcess:
         self.held: OrderedDict[p.TaskId, Task] = OrderedDict()
         self.pid = 0
         self.keep = False
+        self.is_used = False
         self.constructed = False
         self.exiting = False
         self.parent: int | None = None
@@ -314,6 +319,7 @@ class RunnerProcess:
             task = self.held.pop(result.id, None)
             if task is not None:  # otherwise `poll_progress` has returned it already
                 finished.append(Finished(task, result, buffers))
+                self.is_used = True
 
     def likely_writer(self) -> Task | None:
         """Return the task that has probably written the latest output: the running one, or else the next one."""
@@ -324,6 +330,10 @@ class RunnerProcess:
             if loaned is not None and loaned.assignment.id.client == running.client:
                 return loaned
         return next(iter(self.held.values()), None)
+
+    def noted_stack(self) -> str:
+        """Return the stack that an interrupted task has noted, if any; see `interrupt`."""
+        return os.pread(self._progress_file, STACK_BYTES_MAX, rp.PROGRESS_BYTES).decode(errors="replace")
 
     def memory_bytes(self) -> int:
         """Return the resident memory of the runner and its descendants. Shared pages count once for each."""

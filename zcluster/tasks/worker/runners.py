@@ -169,20 +169,26 @@ class Runners:
             self._loop.watch(descriptor, lambda: self._loop.on_runner_event(runner))
 
     def launch(self, program: p.Definition, record: RunningTask) -> RunnerProcess:
-        """Ask the zygote for a runner, which the caller must watch and close. Raises: OSError."""
+        """Ask the zygote or a fork server for a runner, which the caller must watch and close. Raises: OSError."""
+        if (fork_server := zygote.connect_fork_server(program)) is not None:
+            with fork_server:
+                return self._request(fork_server, program, record)
         try:
-            return self._request(program, record)
+            return self._request(self._connect_zygote(), program, record)
         except ConnectionError:  # the zygote has died, and the loop has not noticed yet
             self.disconnect_zygote()
-            return self._request(program, record)
+            return self._request(self._connect_zygote(), program, record)
 
-    def _request(self, program: p.Definition, record: RunningTask) -> RunnerProcess:
+    def _connect_zygote(self) -> socket.socket:
         if self._zygote is None:
             self._zygote = zygote.connect(self._zygote_path)
             self._loop.watch(self._zygote.fileno(), self.disconnect_zygote)
+        return self._zygote
+
+    def _request(self, parent: socket.socket, program: p.Definition, record: RunningTask) -> RunnerProcess:
         runner = RunnerProcess(program, record)
         try:
-            runner.start(self._zygote, cluster_environment(self._spec), self.socket_directory)
+            runner.start(parent, cluster_environment(self._spec), self.socket_directory)
         except OSError:
             runner.close()
             raise

@@ -5,6 +5,7 @@
            `- runner  one for each worker and program
 
 If a program has a fork server, its runners are forked there and its template only forwards the requests.
+Workers ask the fork server of a deployed program directly, so that its runners need nothing of the cluster's Python.
 
 The first worker that needs a runner starts the zygote and hands it a listening socket (`connect`); the node's other
 workers connect to that socket. The zygote exits with the last worker, or after IDLE_S without a template.
@@ -37,8 +38,8 @@ import socket
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 import msgspec
@@ -46,7 +47,7 @@ import msgspec
 from zcluster import syscalls
 from zcluster.config import ClusterSpec, ipc_endpoint
 from zcluster.tasks import peers
-from zcluster.tasks.protocol import PROTOCOL
+from zcluster.tasks.protocol import FORKED, PROTOCOL, Definition
 from zcluster.tasks.worker import runner
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.transport.limits import restore_open_files
@@ -533,6 +534,29 @@ def connect(path: str) -> socket.socket:
                 fcntl.flock(file, fcntl.LOCK_UN)
 
 
+def connect_fork_server(program: Definition) -> socket.socket | None:
+    """Connect to the fork server that a program's definition names, if it names one. Raises: OSError."""
+    return peers.connect("\0" + program.name.removeprefix(FORKED)) if program.name.startswith(FORKED) else None
+
+
+@contextmanager
+def own(spec: ClusterSpec) -> Iterator[socket.socket]:
+    """Start a zygote that serves only the caller, and end it with its runners afterwards. Raises: OSError."""
+    path = socket_path(spec, os.urandom(4).hex())
+    pid = _start(path)
+    try:
+        connection = _try_connect(path)
+        if connection is None:
+            raise ConnectionRefusedError(f"{path} is gone")
+        os.unlink(path)
+        yield connection
+    finally:
+        with suppress(ProcessLookupError, ChildProcessError):  # the program reaps all of its children itself
+            if not os.waitpid(pid, os.WNOHANG)[0]:
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+
+
 def _lock(descriptor: int) -> bool:
     """Try to lock a file for LOCK_S. A holder that takes longer is stopped, and a second zygote does no harm."""
     give_up_at = time.monotonic() + LOCK_S
@@ -555,10 +579,10 @@ def _try_connect(path: str) -> socket.socket | None:
     return connection
 
 
-def _start(path: str) -> None:
-    """Start a zygote that serves `path`. Requests may be sent at once: they wait until it is running."""
+def _start(path: str) -> int:
+    """Start a zygote that serves `path`, and return its pid. Requests may be sent at once: they wait until it runs."""
     with _listen(path) as listener:
-        syscalls.spawn_session(
+        return syscalls.spawn_session(
             [sys.executable, "-P", "-m", "zcluster.tasks.worker.zygote"],
             os.environ,
             [(os.POSIX_SPAWN_DUP2, listener.fileno(), 3)],

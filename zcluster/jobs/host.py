@@ -1,0 +1,162 @@
+"""The one task of a job runner's own process: run the jobs that arrive on a socket. `processes` is the other side.
+
+    job runner --[Start | Stop, ...]--> this process --Stack, Done--> job runner
+
+With `overlap`, the main thread runs the event loop, plain functions get threads, and one more thread reads the socket,
+so that it can describe a job that blocks the loop. Otherwise the main thread runs one job at a time, as in a worker.
+This side keeps no time: the job runner decides when a run is stopped, and when the process is killed.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from zcluster.jobs import event_loop, hooks, records, stacks
+from zcluster.jobs.execute import JobTask, job_task
+from zcluster.tasks import interrupt, peers
+from zcluster.tasks.worker import runner_protocol as rp
+
+if TYPE_CHECKING:
+    import asyncio
+
+
+class Start(msgspec.Struct, array_like=True, tag=0):
+    function: str
+    id: str
+    claim: bytes
+
+
+class Stop(msgspec.Struct, array_like=True, tag=1):
+    """Asks for the `Stack` of an overlapping run, and cancels it if it is a coroutine."""
+
+    id: str
+
+
+class Stack(msgspec.Struct, array_like=True, tag=2):
+    id: str
+    stack: str
+
+
+class Done(msgspec.Struct, array_like=True, tag=3):
+    """`report` is for `execute.decode_report`. It is empty if the run was cancelled."""
+
+    id: str
+    report: bytes
+
+
+decode_requests: Final = msgspec.msgpack.Decoder(list[Start | Stop]).decode
+decode_answer: Final = msgspec.msgpack.Decoder(Stack | Done).decode
+
+
+def serve(targets: Mapping[str, tuple[Any, ...]], overlap: int, address: str) -> None:
+    """Set the process up, connect to the job runner, and run jobs until it hangs up.
+
+    Args:
+        targets: the fields of a `Target` for each function's name.
+    """
+    tasks = {name: job_task(fields) for name, fields in targets.items()}
+    with peers.connect(address) as connection:
+        if overlap > 1:
+            _Overlapping(tasks, overlap, connection).run()
+            return
+        for request in _requests(connection):
+            if isinstance(request, Start):
+                report = records.encode(tasks[request.function].run_guarded(request.id, request.claim))
+                rp.send(connection, rp.encode(Done(request.id, report)), None)
+
+
+def check_start(address: str) -> None:
+    """Set a fork of the program up as for a job, and connect to the job runner."""
+    hooks.start_process(hooks.defined()[0])
+    with peers.connect(address) as connection:
+        connection.recv(1)
+
+
+def _requests(connection: socket.socket) -> Iterator[Start | Stop]:
+    with suppress(ConnectionError):
+        while (message := rp.receive(connection))[0]:
+            yield from decode_requests(message[1])
+
+
+class _Overlapping:
+    def __init__(self, tasks: Mapping[str, JobTask], overlap: int, connection: socket.socket) -> None:
+        from concurrent.futures import ThreadPoolExecutor
+
+        self._tasks = tasks
+        self._connection = connection
+        self._loop = event_loop.get()
+        self._context = copy_context()  # as the import and the hooks have left it
+        self._executor = ThreadPoolExecutor(overlap, "zcluster-job")
+        self._coroutines: dict[str, asyncio.Task[None]] = {}
+        self._threads: dict[str, int] = {}
+
+    def run(self) -> None:
+        import asyncio
+
+        loop = self._loop
+        asyncio.set_event_loop(loop)
+        loop.call_soon(threading.Thread(target=self._read, name="zcluster-jobs-reader", daemon=True).start)
+        try:
+            loop.run_forever()
+        finally:  # after a signal, the `finally` blocks of the coroutines still run
+            if unfinished := [task for task in self._coroutines.values() if task.cancel()]:
+                loop.run_until_complete(asyncio.wait(unfinished))
+
+    def _read(self) -> None:
+        loop = self._loop
+        for request in _requests(self._connection):
+            if isinstance(request, Stop):
+                self._send(Stack(request.id, self._stack_of(request.id)))
+                loop.call_soon_threadsafe(self._cancel, request.id)
+            elif self._tasks[request.function].is_async:
+                loop.call_soon_threadsafe(self._create_task, request)
+            else:
+                self._executor.submit(self._context.copy().run, self._call, request)
+        loop.call_soon_threadsafe(loop.stop)
+
+    def _send(self, answer: Stack | Done) -> None:
+        with suppress(ConnectionError):  # the job runner has died
+            rp.send(self._connection, rp.encode(answer), None)
+
+    def _stack_of(self, job_id: str) -> str:
+        import asyncio
+
+        task, thread = self._coroutines.get(job_id), self._threads.get(job_id)
+        if task is not None and task is not asyncio.current_task(self._loop):
+            return stacks.of_task(task)
+        return stacks.of_frame(sys._current_frames().get(thread or threading.main_thread().ident or 0))
+
+    def _call(self, request: Start) -> None:
+        self._threads[request.id] = threading.get_ident()
+        try:
+            report = self._tasks[request.function].run_guarded(request.id, request.claim)
+        finally:
+            del self._threads[request.id]
+        self._send(Done(request.id, records.encode(report)))
+
+    def _create_task(self, request: Start) -> None:
+        task = self._coroutines[request.id] = self._loop.create_task(self._await(request), context=self._context.copy())
+        task.add_done_callback(partial(self._on_task_end, request.id))
+
+    async def _await(self, request: Start) -> None:
+        report = await self._tasks[request.function].run_async(request.id, request.claim)
+        self._send(Done(request.id, records.encode(report)))
+
+    def _cancel(self, job_id: str) -> None:
+        if job_id in self._coroutines:
+            self._coroutines[job_id].cancel()
+
+    def _on_task_end(self, job_id: str, task: asyncio.Task[None]) -> None:
+        if self._coroutines.get(job_id) is task:
+            del self._coroutines[job_id]
+        if task.cancelled() and not interrupt.requested:
+            self._send(Done(job_id, b""))

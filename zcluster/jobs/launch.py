@@ -1,0 +1,187 @@
+"""Where the runs of a job runner go: to the cluster's workers as tasks, or to its own `processes`.
+
+    client.jobs.run        the processes are those of the program's tasks, and get its functions as tasks do
+    jobs deploy, jobs run  they are forks of the program, made by a `Fork` right after it has imported its module
+
+On Dask and Ray every run is a task, and `overlap` has no effect.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec.structs import replace
+
+from zcluster.config import ClusterSpec
+from zcluster.errors import Error, NotSupported
+from zcluster.jobs import execute, hooks, host
+from zcluster.jobs.definition import Function, JobSpec
+from zcluster.jobs.execute import Target
+from zcluster.jobs.processes import OwnProcesses, Plan
+from zcluster.tasks.client.cluster import ClusterTaskBackend
+from zcluster.tasks.client.pool import TaskPool
+from zcluster.tasks.protocol import GRACE, REPORT_DEATH
+from zcluster.tasks.shipping.program import Program
+from zcluster.types import SECOND
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+    from zcluster.tasks.client.backend import TaskFuture
+
+Claims = Sequence[tuple[str, bytes]]
+"""The ids of jobs with their claimed records."""
+
+
+class Fork:
+    """A copy of this program, from which the processes of its jobs are forked. Create it before any client.
+
+    Args:
+        functions: the job functions, by name.
+        workers: queue -> the number of processes that are reserved for it.
+        max_jobs: a process is replaced after this many runs; 0 means never.
+        grace_s: the time that a worker which is being stopped gives a running job.
+    Raises: LimitReached.
+    """
+
+    def __init__(
+        self, functions: Mapping[str, Function], workers: Mapping[str, int], max_jobs: int = 0, grace_s: float = 0
+    ) -> None:
+        from zcluster.tasks.shipping.unchanging import UnchangingProgram
+        from zcluster.tasks.worker.fork_server import ForkServer
+
+        self.workers = workers
+        self.max_jobs = max_jobs
+        self.grace_s = grace_s
+        execute.inherited.update(functions)
+        self.program = UnchangingProgram(max_jobs or None)
+        self._server = ForkServer(self.program)
+
+    def check_alive(self) -> None:
+        """Raises: Error, if the copy has been killed."""
+        if not self._server.is_alive():
+            raise Error("the process from which the jobs' processes are forked has died; start the job runner again")
+
+    def check_start(self, spec: ClusterSpec) -> None:
+        """Set up a process as for a job, end it, and connect to the router. Raises: NotReady, Conflict, Timeout."""
+        processes = OwnProcesses(spec, self.program, Plan(host.check_start, {}, lambda: 1))
+        try:
+            processes.submit([None])[0].result()
+        finally:
+            processes.close()
+            processes.wait_closed()
+        backend = ClusterTaskBackend(spec, self.program)
+        try:
+            link = backend.open()
+            link.wait_for_room()
+            if link.refused is not None:
+                raise link.refused
+        finally:
+            backend.close()
+
+    def close(self) -> None:
+        """End the copy and its processes."""
+        self._server.close()
+
+
+class Launcher(NamedTuple):
+    """The means to run the jobs of one function in one queue.
+
+    Attributes:
+        submit: starts runs, and returns the futures of their reports.
+        submit_alone: the same, but each run gets a new process to itself.
+        check: raises if no process can be started any more.
+    """
+
+    spec: JobSpec
+    submit: Callable[[Claims], Iterable[TaskFuture[bytes]]]
+    submit_alone: Callable[[Claims], Iterable[TaskFuture[bytes]]]
+    check: Callable[[], None]
+
+
+class Launchers:
+    """Makes the launchers of one job runner, and owns their pool and processes.
+
+    Args:
+        functions: by name, as a `Target` takes them.
+        directory: for marks of `presence`; empty if there are none.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        runner_id: str,
+        functions: Mapping[str, Function | tuple[str, str]],
+        directory: str,
+        fork: Fork | None,
+    ) -> None:
+        self._cluster: ClusterSpec | None = getattr(client, "spec", None)
+        self._fork = fork
+        self._functions = functions
+        self._pool = client.pool
+        self._memory_bytes_max = 0 if self._cluster is None else self._cluster.settings.worker_memory_bytes
+        store = pickle.dumps(getattr(client, "_store", None) or client)
+        self._target = Target("", "", runner_id, store, directory, self._memory_bytes_max, None)
+        if fork is None:
+            self._target = self._target._replace(hooks=hooks.defined())
+        else:
+            assert self._cluster is not None
+            self._pool = TaskPool(self._cluster, fork.program)
+            self._pool.task_options = replace(self._pool.task_options, extra=((GRACE, int(fork.grace_s * SECOND)),))
+        self._groups: list[OwnProcesses] = []
+
+    def reserved(self, queue: str) -> int:
+        """Return the number of processes that are reserved for a queue, or 0 if it uses the workers."""
+        return 0 if self._fork is None else self._fork.workers.get(queue, 0)
+
+    def for_queue(
+        self, queue: str, specs: Mapping[str, JobSpec], count_workers: Callable[[], int]
+    ) -> dict[str, Launcher]:
+        """Return a launcher for each function. Raises: NotSupported."""
+        fork = self._fork
+        targets = {
+            name: tuple(self._target._replace(function=name if fork else self._functions[name], queue=queue))
+            for name in specs
+        }
+        runs_max = 0 if fork is None else fork.max_jobs
+
+        def own(names: Iterable[str], overlap: int, runs_max: int) -> OwnProcesses | None:
+            if self._cluster is None:
+                return None
+            serve = partial(host.serve, {name: targets[name] for name in names}, overlap)
+            plan = Plan(serve, {name: specs[name].timeout for name in names}, count_workers, overlap, runs_max)
+            self._groups.append(OwnProcesses(self._cluster, fork.program if fork else Program.current(), plan))
+            return self._groups[-1]
+
+        launchers, reserved = {}, own(specs, 1, runs_max) if self.reserved(queue) else None
+        for name, spec in specs.items():
+            group, alone = own([name], spec.overlap, runs_max) if spec.overlap > 1 else reserved, own([name], 1, 1)
+            if self._memory_bytes_max and not spec.rerun and spec.overlap == 1:  # it gets no second try after a leak
+                group = alone
+            submit = self._as_tasks(spec, targets[name]) if group is None else partial(_submit, group, name)
+            submit_alone = submit if alone is None else partial(_submit, alone, name)
+            launchers[name] = Launcher(spec, submit, submit_alone, fork.check_alive if fork else lambda: None)
+        return launchers
+
+    def _as_tasks(self, spec: JobSpec, fields: tuple[Any, ...]) -> Callable[[Claims], Iterable[TaskFuture[bytes]]]:
+        try:
+            pool = self._pool.options(name=spec.name, timeout=spec.timeout / SECOND, retries=0)
+        except NotSupported as error:
+            raise NotSupported(f"{spec.name} cannot run here: {error}") from None
+        task = partial(execute.execute, fields) if self._fork else execute.make_task(spec.name, fields)
+        return partial(pool.submit_calls, task, flags=REPORT_DEATH)
+
+    def close(self) -> None:
+        """End the processes that are the job runner's own, after their clean-up."""
+        for group in self._groups:
+            group.close()
+        if self._fork is not None:
+            self._pool.close()
+        for group in self._groups:
+            group.wait_closed()
+
+
+def _submit(group: OwnProcesses, function: str, claims: Claims) -> Iterable[TaskFuture[bytes]]:
+    return group.submit(host.Start(function, job_id, claim) for job_id, claim in claims)
