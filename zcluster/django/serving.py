@@ -19,7 +19,8 @@ from django.utils.module_loading import module_has_submodule
 from zcluster.django.attempts import run_async_task, run_task
 from zcluster.django.backend import JobsBackend
 from zcluster.django.results import job_name
-from zcluster.jobs.definition import JOBS_HOOK, QUEUES_ATTRIBUTE, Function, JobSpec, mark_job, spec_of
+from zcluster.jobs.definition import JOBS_HOOK, QUEUES_ATTRIBUTE, Function, JobSpec, defined, mark_job, spec_of
+from zcluster.jobs.records import HOOK_PREFIX
 
 
 def serve_tasks(module: str) -> None:
@@ -54,13 +55,17 @@ def _import_tasks() -> None:
 
 
 def job_functions() -> list[Function]:
-    """Return a job function for each imported task. Tasks of other backends count, because `using` can send them."""
+    """Return a job function for each imported task, and the project's other functions with `@zcluster.job`.
+
+    Tasks of other backends count, because `using` can send them.
+    """
     functions: dict[str, Function] = {}
     for module in list(sys.modules.values()):
         for value in list(getattr(module, "__dict__", {}).values()):
             if issubclass(type(value), Task):  # `isinstance` would evaluate lazy objects
                 functions.setdefault(job_name(value), _job_function(value))
-    return list(functions.values())
+    others = {name: function for name, function in defined.items() if not name.startswith(HOOK_PREFIX)}
+    return list((others | functions).values())
 
 
 @cache

@@ -31,6 +31,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from zcluster.jobs.failure_hooks import on_failure
     from zcluster.jobs.hooks import around, on_start
     from zcluster.jobs.retries import Abort, Retry
 
@@ -38,6 +39,7 @@ __all__ = [
     "Abort",
     "Retry",
     "around",
+    "on_failure",
     "on_start",
 ]
 
@@ -46,6 +48,7 @@ _MODULES = {
     "Retry": "retries",
     "around": "hooks",
     "on_start": "hooks",
+    "on_failure": "failure_hooks",
 }
 """The module of each public name. They are imported on first use, so that `records` alone stays cheap to import."""
 

@@ -10,8 +10,8 @@ from typing import Any, Generic, ParamSpec, TypeVar, overload
 
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.steps import run_async
-from zcluster.errors import Unknown
-from zcluster.jobs import calls, overview
+from zcluster.errors import LimitReached, Unknown
+from zcluster.jobs import calls, overview, room
 from zcluster.jobs.calls import Handle
 from zcluster.jobs.client import BaseJob, BaseJobs
 from zcluster.jobs.definition import Function
@@ -82,6 +82,8 @@ class AsyncJobs(BaseJobs[HasKV]):
                 await calls.store(job, kv)
             except Unknown as doubt:
                 await run_async(kv, calls.resolve(partial(calls.store, job), job, doubt))
+            except LimitReached as refusal:
+                await run_async(kv, room.with_room(partial(calls.store, job), refusal))
         return AsyncJob(self._client, Handle(template.queue, job.id, self._directory, template.result_signature))
 
     async def enqueue_many(

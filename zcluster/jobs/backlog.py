@@ -1,7 +1,7 @@
 """The jobs of one queue in memory, indexed by what they wait for. Pure.
 
     a new version of a job --> its delay or signal --> the line of its key --> ready, by function --> `pop_ready`
-                           '-> ended --> `pop_expired`
+                           '-> ended --> `pop_deletable`
 
 Everything here is derived from the stored records, so any job runner arrives at the same state. An `Entry` is one
 version of a job. The heaps are not searched when a job changes: they skip entries that are no longer `current`.
@@ -11,14 +11,17 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import islice
 from typing import Final
 
 import msgspec
 
-from zcluster.jobs.records import FORMAT, JobRecord, SummaryRecord, id_of, reference
+from zcluster.jobs.figures import Figures
+from zcluster.jobs.records import FORMAT, JobRecord, SummaryRecord, hooked_id, id_of, reference
 from zcluster.jobs.schedule import NEVER
+from zcluster.jobs.transitions import begin_by
 
 KEPT_MAX: Final = 100_000
 """The number of done and cancelled jobs in a queue above which those that expire first are deleted early."""
@@ -74,6 +77,44 @@ class Heap:
         heapq.heappop(self._items)
 
 
+class Deadlines:
+    """A set of current entries, in the order of a time that each has."""
+
+    def __init__(self, time_of: Callable[[JobRecord], int]) -> None:
+        self._time_of = time_of
+        self._heap = Heap()
+        self._members: dict[str, Entry] = {}
+
+    def __len__(self) -> int:
+        return len(self._members)
+
+    def add(self, entry: Entry) -> None:
+        if (time := self._time_of(entry.record)) != NEVER and entry.id not in self._members:
+            self._members[entry.id] = entry
+            self._heap.push(time, entry.record.queued, entry)
+
+    def discard(self, entry: Entry) -> None:
+        self._members.pop(entry.id, None)
+
+    def first(self) -> Entry | None:
+        while (entry := self._heap.peek()) is not None and entry.id not in self._members:
+            self._heap.pop()
+        return entry
+
+    def next_time(self) -> int:
+        entry = self.first()
+        return NEVER if entry is None else self._time_of(entry.record)
+
+    def pop(self) -> Entry:
+        entry = self.first()
+        assert entry is not None
+        return self._members.pop(entry.id)
+
+    def oldest(self, count: int) -> list[Entry]:
+        """Return those that ended first."""
+        return heapq.nsmallest(count, self._members.values(), key=lambda entry: entry.record.ended)
+
+
 class Line:
     """The jobs with one key that have not ended, or whose process has not. A job that has begun goes first.
 
@@ -95,8 +136,9 @@ def ready_rank(entry: Entry) -> Rank:
     return -entry.record.priority, entry.record.queued, entry.id
 
 
-def expiry(entry: Entry) -> int:
-    return entry.record.ended + entry.record.keep
+def _kept_until(record: JobRecord) -> int:
+    keep = record.keep_failed if record.state == "failed" else record.keep
+    return NEVER if keep is None else record.ended + keep
 
 
 class Backlog:
@@ -104,6 +146,7 @@ class Backlog:
 
     Args:
         skip_delays: treat every delay, back-off and sleep as over. Timeouts of waits for a signal still apply.
+        expires: function -> its `expires`.
     Attributes:
         active: the jobs that have a job runner, by id.
         active_by_function: their numbers.
@@ -111,9 +154,11 @@ class Backlog:
         signals: REF -> names.
         unowned_signals: the REFs among those whose job may be gone.
         totals: the number of jobs that were seen to end, by state.
+        history: the done and cancelled jobs, until they are taken for deletion.
+        expiring: function -> its waiting jobs that must begin by some time.
     """
 
-    def __init__(self, skip_delays: bool = False) -> None:
+    def __init__(self, skip_delays: bool = False, expires: Mapping[str, int] | None = None) -> None:
         self.jobs: dict[str, Entry] = {}
         self.active: dict[str, Entry] = {}
         self.active_by_function: Counter[str] = Counter()
@@ -122,14 +167,19 @@ class Backlog:
         self.signals: dict[str, set[str]] = {}
         self.unowned_signals: dict[str, None] = {}
         self.totals: Counter[str] = Counter()
+        self.figures = Figures()
+        self.history = Deadlines(_kept_until)
+        self.expiring: defaultdict[str, Deadlines] = defaultdict(partial(Deadlines, self.begin_by))
         self._skip_delays = skip_delays
+        self._expires = expires or {}
         self._counts: Counter[tuple[str, str]] = Counter()
         self._delayed = 0
         self._failed: dict[str, None] = {}
         self._ready: defaultdict[str, Heap] = defaultdict(Heap)
         self._timers = Heap()
-        self._kept = Heap()
-        self._expirable: set[str] = set()  # the ids of the current entries in `_kept`
+        self._dead_letters = Deadlines(_kept_until)
+        self._hooks: Counter[str] = Counter()  # the id of a failed job -> the jobs of its hooks that have not ended
+        self._held_for_hooks: dict[str, Entry] = {}
 
     # -- changes ------------------------------------------------------------------------------------------------------
     def put(self, job_id: str, value: bytes, record: JobRecord) -> None:
@@ -139,8 +189,11 @@ class Backlog:
         self.jobs[job_id] = entry
         if old is not None:
             self._unindex(old)
-            if record.ended and record.state != old.record.state:
-                self.totals[record.state] += 1
+            if record.state != old.record.state:
+                if record.state != "running":
+                    self.figures.count(old.record, record)
+                if record.ended:
+                    self.totals[record.state] += 1
         self._index(entry)
         if old is not None and old.record.key:
             self._advance_line(old.record.key)
@@ -192,7 +245,11 @@ class Backlog:
             self.active_by_function[record.function] += 1
         if record.key and (record.runner or record.state == "waiting"):
             self._join_line(entry)
+        if record.hidden and not record.ended:
+            self._count_hook(entry, 1)
         if record.state == "waiting":
+            if record.expires or record.function in self._expires:
+                self.expiring[record.function].add(entry)
             if record.due and self._skip_delays and not _awaited_signal(record):
                 entry.timed_out = True
             elif record.due:
@@ -200,8 +257,9 @@ class Backlog:
             self._check_delay(entry)
         elif record.state == "failed":
             self._failed[entry.id] = None
+            self._dead_letters.add(entry)
         elif not record.runner:
-            self.keep(entry)
+            self.history.add(entry)
 
     def _unindex(self, entry: Entry) -> None:
         record = entry.record
@@ -219,7 +277,21 @@ class Backlog:
             self.replaced.pop(entry.id, None)
         if record.ended:
             self._failed.pop(entry.id, None)
-            self._expirable.discard(entry.id)
+            (self._dead_letters if record.state == "failed" else self.history).discard(entry)
+            return
+        if record.function in self.expiring:
+            self.expiring[record.function].discard(entry)
+        if record.hidden:
+            self._count_hook(entry, -1)
+
+    def _count_hook(self, entry: Entry, change: int) -> None:
+        if (job_id := hooked_id(entry.id, entry.record)) is None:
+            return
+        self._hooks[job_id] += change
+        if not self._hooks[job_id]:
+            del self._hooks[job_id]
+            if (failed := self._held_for_hooks.pop(job_id, None)) is not None and failed.current:
+                self._dead_letters.add(failed)
 
     def _disown_signals(self, entry: Entry) -> None:
         if self.signals and (ref := reference(entry.id, entry.record.created)) in self.signals:
@@ -291,42 +363,50 @@ class Backlog:
             entry.offered = False
         return entry
 
+    def begin_by(self, record: JobRecord) -> int:
+        return begin_by(record, self._expires.get(record.function, 0))
+
     def pop_ready(self, entry: Entry) -> None:
         """Take the job that `peek_ready` has just returned."""
         self._ready[entry.record.function].pop()
         entry.offered = False
 
     # -- ended jobs ---------------------------------------------------------------------------------------------------
-    def keep(self, entry: Entry) -> None:
-        """Keep an ended job until it expires. Also returns a job from `pop_expired` that was not deleted."""
-        if entry.current and entry.id not in self._expirable:
-            self._expirable.add(entry.id)
-            self._kept.push(expiry(entry), entry.record.queued, entry)
+    def next_deletion(self) -> int:
+        return 0 if len(self.history) > KEPT_MAX else min(self.history.next_time(), self._dead_letters.next_time())
 
-    def next_expiry(self) -> int:
-        entry = self._kept.peek()
-        if entry is None:
-            return NEVER
-        return 0 if len(self._expirable) > KEPT_MAX else expiry(entry)
-
-    def pop_expired(self, now: int) -> Iterator[Entry]:
-        while self.next_expiry() <= now and (entry := self._kept.peek()) is not None:
-            self._kept.pop()
-            self._expirable.discard(entry.id)
-            yield entry
+    def pop_deletable(self, now: int) -> Iterator[Entry]:
+        """Take the ended jobs whose time is over. A failed one comes only once its hooks have ended."""
+        while self._dead_letters.next_time() <= now:
+            entry = self._dead_letters.pop()
+            if entry.id in self._hooks:
+                self._held_for_hooks[entry.id] = entry
+            else:
+                yield entry
+        while len(self.history) > KEPT_MAX or self.history.next_time() <= now:
+            yield self.history.pop()
 
     # -- counts -------------------------------------------------------------------------------------------------------
+    def functions(self) -> set[str]:
+        """Return the functions that have jobs."""
+        return {function for (function, _), count in self._counts.items() if count}
+
     def summary(self) -> SummaryRecord:
         self._counts = +self._counts
         functions: dict[str, dict[str, int]] = {}
         for (function, state), count in sorted(self._counts.items()):
             functions.setdefault(function, {})[state] = count
-        first = filter(None, map(self.peek_ready, functions))
-        oldest_due = min((max(entry.record.queued, entry.record.due) for entry in first), default=0)
+        first = [*filter(None, map(self.peek_ready, functions))]
+        due: dict[str, int] = {}
+        for record in (entry.record for entry in first + [one for one in self.active.values() if one.record.parked]):
+            due[record.function] = min(max(record.queued, record.due), due.get(record.function, NEVER))
         latest = [self.jobs[job_id] for job_id in islice(reversed(self._failed), 2_000)]
         failures = heapq.nlargest(RECENT_FAILURES_MAX, latest, key=lambda entry: entry.record.ended)
         totals = dict(sorted(self.totals.items()))
-        return SummaryRecord(FORMAT, functions, self._delayed, oldest_due, [entry.id for entry in failures], totals)
+        failed_ids, oldest_due = [entry.id for entry in failures], min(due.values(), default=0)
+        return SummaryRecord(
+            FORMAT, functions, self._delayed, oldest_due, failed_ids, totals, self.figures.describe(due)
+        )
 
 
 def _awaited_signal(record: JobRecord) -> str:

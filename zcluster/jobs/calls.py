@@ -19,8 +19,18 @@ from msgspec.structs import replace
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX
 from zcluster.config import Settings
 from zcluster.coordination.steps import CALL_S, POLL_S, Change, Sleep, Steps, current_revision, is_outage
-from zcluster.errors import Conflict, Error, InvalidInput, Timeout, TooLarge, Unknown, UnknownJob, WrongType
-from zcluster.jobs import definition, options, records, transitions
+from zcluster.errors import (
+    Conflict,
+    Error,
+    InvalidInput,
+    LimitReached,
+    Timeout,
+    TooLarge,
+    Unknown,
+    UnknownJob,
+    WrongType,
+)
+from zcluster.jobs import definition, options, records, room, transitions
 from zcluster.jobs.definition import Function, JobSpec
 from zcluster.jobs.info import JobInfo, failure, job_info
 from zcluster.jobs.overview import listing, live_runners, queue_names, read, waiting_for
@@ -175,6 +185,8 @@ def _store_all(part: list[NewJob], rest: Iterator[NewJob], total: int | None, op
                 yield partial(_store_batch, batch)
             except Unknown as doubt:
                 yield from resolve(partial(_store_batch, batch), batch[0], doubt)
+            except LimitReached as refusal:
+                yield from room.with_room(partial(_store_batch, batch), refusal)
             ids += [job.id for job in batch]
     except Exception as error:
         of_total = "" if total is None else f" of {total:,}"

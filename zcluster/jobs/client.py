@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.steps import run
-from zcluster.errors import Unknown
-from zcluster.jobs import calls, overview
+from zcluster.errors import LimitReached, Unknown
+from zcluster.jobs import calls, overview, room
 from zcluster.jobs.calls import Handle
 from zcluster.jobs.definition import Function
 from zcluster.jobs.info import JobInfo, QueueInfo
@@ -166,6 +166,8 @@ class Jobs(BaseJobs["Client"]):
                 calls.store(job, kv)
             except Unknown as doubt:
                 run(kv, calls.resolve(partial(calls.store, job), job, doubt))
+            except LimitReached as refusal:
+                run(kv, room.with_room(partial(calls.store, job), refusal))
         return Job(self._client, Handle(template.queue, job.id, self._directory, template.result_signature))
 
     def enqueue_many(

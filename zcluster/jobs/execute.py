@@ -30,7 +30,7 @@ from zcluster.jobs.presence import Presence, run_mark, runner_mark
 from zcluster.jobs.records import INLINE_BYTES_MAX, QueueKeys
 from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.run import Run, current
-from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Returned, Suspended
+from zcluster.jobs.transitions import FRESH_CLAIM, Lost, NotStarted, Outcome, Raised, Returned, Suspended
 from zcluster.jobs.values import NONE, signature_of
 from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
@@ -42,8 +42,6 @@ from zcluster.types import SECOND
 if TYPE_CHECKING:
     from zcluster.api import Client
 
-FRESH_CLAIM: Final = SECOND
-"""A run whose claim is older than this checks the store before it starts."""
 MARK_POLL_S: Final = 0.005
 UNSTARTABLE_PAUSE: Final = 5 * SECOND
 
@@ -256,7 +254,10 @@ class JobTask:
         """Return the job's arguments if the function may be called now, or else the outcome of the run."""
         spec = self._spec
         if time.time_ns() - journal.record.started > FRESH_CLAIM:
-            journal.check_claim()
+            if self._presence is None:  # without marks, no claim is parked
+                journal.check_claim()
+            else:
+                journal.confirm_claim()
         arguments = journal.record.arguments or journal.get(journal.data.arguments)
         if arguments is None:
             return describe(StorageError("the job's arguments were deleted from the store"), final=True)

@@ -9,14 +9,14 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
-from zcluster.jobs import records
+from zcluster.jobs import records, transitions
 from zcluster.jobs.records import FORMAT, DataKeys, JobRecord, QueueKeys, StepRecord, Wait
 from zcluster.jobs.request import CLOCK, check_size
-from zcluster.jobs.transitions import Write, add_write
+from zcluster.jobs.transitions import Version, Write, add_write
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -105,6 +105,28 @@ class Journal:
         """Raise Replaced unless the job's record is still the claim of this run."""
         if self.get(self.keys.jobs + self.id) != self._claim:
             self.end(Replaced())
+
+    def confirm_claim(self) -> None:
+        """Renew a claim that may have been parked. Raises: Replaced, if it has ended or the queue is paused."""
+        key, sent = self.keys.jobs + self.id, None
+
+        def attempt(write: Write) -> bool:
+            transaction = self.connect().kv.transaction()
+            add_write(transaction, transitions.unpaused(self.keys))
+            add_write(transaction, write)
+            return transaction.commit().succeeded
+
+        value: bytes | None = self._claim
+        while sent is None or value != sent.value:  # an attempt that seemed to fail may have been applied
+            record = None if value is None else records.JOB.try_read(value)
+            if value is None or record is None or (sent is not None and value == sent.expected):
+                self.end(Replaced())
+            sent = transitions.confirm(self.keys, Version(self.id, value, record), self.record, time.time_ns())
+            if sent is None:
+                self.end(Replaced())
+            value = sent.value if patiently(partial(attempt, sent)) else self.get(key)
+        assert sent.value is not None and sent.record is not None
+        self._claim, self.record = sent.value, sent.record
 
     # -- writing ------------------------------------------------------------------------------------------------------
     @property

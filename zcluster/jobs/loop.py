@@ -159,6 +159,9 @@ class QueueLoop:
         self._abandoned = True
         self.drain()
 
+    def store_filled(self, fill: float) -> None:
+        self._inbox.put((self._scheduler.store_filled, (fill, time.time_ns())))
+
     def skip_delays(self, done: threading.Event) -> None:
         def skip() -> None:
             self._scheduler.backlog.advance(NEVER)
@@ -346,11 +349,14 @@ class QueueLoop:
         if time.monotonic() >= self._workers_at:
             self._workers_at = time.monotonic() + 2 * SLEEP_MAX_S
             scheduler.workers = max(1, self._count_workers())
-        for parent in scheduler.parents_to_check(time.time_ns()):
+        for parent in scheduler.sweeper.parents_to_check(time.time_ns()):
             if not self._exists(parent):
-                scheduler.parent_gone(parent)
+                scheduler.sweeper.parent_gone(parent)
         for runner_id in self._dead_runners():
             scheduler.runner_died(runner_id)
+        for job_id in scheduler.overdue_runs(time.time_ns()):
+            if self._waits_for_worker(job_id):
+                scheduler.not_begun(job_id)
         orphans = scheduler.orphans()
         for entry in orphans:
             runner_id = entry.record.runner
@@ -362,6 +368,14 @@ class QueueLoop:
             ):
                 scheduler.orphan_ended(entry)
         return ORPHAN_POLL_S if orphans else RUNNER_POLL_S if len(scheduler.runners) > 1 else SLEEP_MAX_S
+
+    def _waits_for_worker(self, job_id: str) -> bool:
+        """Return whether a run is proven not to have begun. A run sets its mark before it looks at its claim's age."""
+        scheduler, future = self._scheduler, self._futures.get(job_id)
+        if self._presence is None or future is None:
+            return False
+        has_mark = self._presence.is_set(run_mark(scheduler.id, scheduler.keys.jobs + job_id))
+        return not (has_mark or future.running() or future.done())
 
     def _dead_runners(self) -> list[str]:
         presence, scheduler = self._presence, self._scheduler

@@ -44,6 +44,8 @@ STEP_HEADER_BYTES: Final = 32
 ADAPTER_OPERATIONS_MAX: Final = 124
 """The operations of one transaction on an adapter. etcd takes 128."""
 ATTEMPTS_KEPT: Final = 20
+HOOK_PREFIX: Final = "on_failure:"
+"""Begins the name of the job function that calls an `on_failure` hook."""
 
 State = Literal["waiting", "running", "done", "failed", "cancelled"]
 STATES: Final[tuple[State, ...]] = get_args(State)
@@ -103,6 +105,8 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         expires: nanoseconds within which it must begin once it is due; 0 leaves that to its function.
         keep_failed: nanoseconds for which it stays once it has failed; None for no limit.
         duration: the nanoseconds that its latest finished run took; 0 if the function was not called.
+        deferrals: attempts that raised `Retry`.
+        parked: it is waiting, although its `runner` has a task for it in line for a worker; see `transitions.park`.
     """
 
     format: int
@@ -139,6 +143,8 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires: int = 0
     keep_failed: int | None = None
     duration: int = 0
+    deferrals: int = 0
+    parked: bool = False
 
 
 class AttemptRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -357,6 +363,16 @@ def schedule_key(function: str) -> str:
 
 def stored_schedule_key(name: str) -> str:
     return f"schedule named {name}"
+
+
+def hook_id(job_id: str, failed: JobRecord, number: int) -> str:
+    """Return the id of the job that calls one `on_failure` hook for this failure."""
+    return f"{job_id}@failure-{failed.ended:x}-{number}"
+
+
+def hooked_id(job_id: str, record: JobRecord) -> str | None:
+    """Return the id of the failed job, if this job calls an `on_failure` hook."""
+    return job_id.rpartition("@")[0] if record.function.startswith(HOOK_PREFIX) else None
 
 
 def sent_signal(name: str) -> str:

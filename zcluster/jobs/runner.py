@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Final, Literal, Self
 
 from zcluster.config import ClusterSpec, Settings, command, load_spec
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, WrongType
-from zcluster.jobs import definition, options
+from zcluster.jobs import definition, failure_hooks, options, room
 from zcluster.jobs.definition import Function, required_spec
 from zcluster.jobs.journal import LOGGER
 from zcluster.jobs.launch import Fork, Launchers
 from zcluster.jobs.loop import QueueLoop
 from zcluster.jobs.presence import Presence, runner_mark
-from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, RunnerRecord
+from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, HOOK_PREFIX, RunnerRecord
 from zcluster.jobs.scheduler import Deployed, Scheduler
 
 if TYPE_CHECKING:
@@ -72,6 +72,8 @@ class Code:
             where = f" in {', '.join(self.modules)}" if self.modules else ""
             raise InvalidInput(f"there is no job function{where}; decorate one with @zcluster.job")
         self.queues.update(required_spec(function).queue for function in self.functions.values())
+        for hook in failure_hooks.job_functions():  # their jobs are in the queues of the failed ones
+            self.functions[required_spec(hook).name] = hook
 
     def _add_module(self, module: ModuleType) -> None:
         self.modules.append(definition.module_name(module.__name__))
@@ -107,7 +109,7 @@ class JobRunner:
             raise WrongType(f"queues must be a list of names, such as [{queues!r}]")
         code = Code(sources)
         self.id = os.urandom(6).hex()
-        self.functions = sorted(code.functions)
+        self.functions = sorted(name for name in code.functions if not name.startswith(HOOK_PREFIX))
         self.queues = sorted(code.queues.union(map(options.checked_queue, queues)))
         self.ready = threading.Event()
         self._client = client
@@ -171,6 +173,10 @@ class JobRunner:
         alive, give_up_at = len(self._loops), None
         for loop in self._loops:
             threading.Thread(target=self._run_loop, args=(loop,), name="zcluster-jobs-queue", daemon=True).start()
+        if self._spec is not None:
+            threading.Thread(
+                target=self._watch_fill, args=(self._spec,), name="zcluster-jobs-room", daemon=True
+            ).start()
         while alive:
             try:
                 request = self._requests.get(timeout=self._next_timeout(give_up_at))
@@ -192,6 +198,11 @@ class JobRunner:
             self._presence.clear(runner_mark(self.id))
         _started.discard(self)
         self._ended.set()
+
+    def _watch_fill(self, spec: ClusterSpec) -> None:
+        for fill in room.measure_fill(spec, lambda: sum(loop.commits for loop in self._loops), self._ended):
+            for loop in self._loops:
+                loop.store_filled(fill)
 
     def _next_timeout(self, give_up_at: float | None) -> float | None:
         if give_up_at is not None:

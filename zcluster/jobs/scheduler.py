@@ -13,6 +13,7 @@ Rules:
   * Each function is run by one job runner; see `records.owners`. The oldest one that is not draining is the *senior*,
     which also deletes expired jobs, takes back those of vanished job runners, and writes the summary.
   * A run starts only after its claim is stored, and ends only because the job's record no longer names this runner.
+  * Every claim compares the queue's `paused` key, so no job begins after a pause, whatever the scheduler has seen.
   * Limits and keys are computed from the records, so they count the runs of all job runners. A claim that depends on
     them also swaps the queue's `turn` key, so it fails if the scheduler has missed another such claim.
 """
@@ -22,7 +23,6 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -30,21 +30,17 @@ import msgspec
 from msgspec.structs import replace
 
 from zcluster.jobs import rate, records, transitions
-from zcluster.jobs.backlog import Backlog, Entry, Rank, ready_rank
+from zcluster.jobs.backlog import Backlog, Deadlines, Entry, Rank, ready_rank
 from zcluster.jobs.definition import JobSpec
 from zcluster.jobs.records import (
-    FORMAT,
-    DataKeys,
     JobRecord,
-    Parent,
     QueueKeys,
     RunnerRecord,
-    ScheduleRecord,
-    schedule_key,
 )
 from zcluster.jobs.schedule import NEVER, Schedule
-from zcluster.jobs.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Write
-from zcluster.jobs.values import NO_ARGUMENTS
+from zcluster.jobs.sweeper import Sweeper
+from zcluster.jobs.timetable import Declared, Timetable
+from zcluster.jobs.transitions import FRESH_CLAIM, SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Write
 from zcluster.types import MS, SECOND
 
 SLOT: Final = 8 * MS
@@ -52,13 +48,15 @@ SLOT: Final = 8 * MS
 WEIGHT_MIN: Final = SLOT // 256
 STUCK: Final = 250 * MS
 """Jobs that were claimed ahead as short ones, and are still there after this long, are given back."""
+PARK_AFTER: Final = FRESH_CLAIM + 10 * MS
 HOUSEKEEPING_INTERVAL: Final = 500 * MS
 """The time between summaries, and between deletions of expired jobs."""
 REFUSAL_PAUSE: Final = SECOND
 REFUSED_MAX: Final = 64
 """Nothing is claimed while the store has no room for this many writes."""
-PARENT_CHECK_MAX: Final = 600 * SECOND
 BATCH_BYTES: Final = 512 << 10
+WRITE_OPERATIONS_MAX: Final = 7
+"""A job's comparison and record, its traceback, attempt and `begun`, its parent's signal and its unique key."""
 
 
 class Deployed(NamedTuple):
@@ -86,13 +84,23 @@ class Actions(NamedTuple):
 
 
 class Batch:
-    """The writes of one transaction. `popped` has the jobs that left the backlog's heaps for it."""
+    """The writes of one transaction. A job is written once in it at most.
 
-    def __init__(self, operations_max: int, writes_max: int) -> None:
+    Args:
+        write_operations_max: the most that one write may take.
+    Attributes:
+        popped, expired: the jobs that left the backlog's ready and expiring jobs for it.
+        turn, unpaused: the conditions of its claims.
+    """
+
+    def __init__(self, operations_max: int, writes_max: int, write_operations_max: int) -> None:
         self.writes: list[Write] = []
         self.popped: list[Entry] = []
+        self.expired: list[Entry] = []
+        self.keys: set[str] = set()
         self.turn: Write | None = None
-        self._operations_left = operations_max - 3  # the registration and the turn
+        self.unpaused: Write | None = None
+        self._operations_left = operations_max - 4 - write_operations_max  # the registration and the conditions
         self._writes_max = writes_max
         self._bytes = 0
 
@@ -100,13 +108,14 @@ class Batch:
     def is_full(self) -> bool:
         if not self.writes:
             return False
-        return self._operations_left < 7 or self._bytes > BATCH_BYTES or len(self.writes) >= self._writes_max
+        return self._operations_left < 0 or self._bytes > BATCH_BYTES or len(self.writes) >= self._writes_max
 
     def all_writes(self) -> list[Write]:
-        return self.writes if self.turn is None else [*self.writes, self.turn]
+        return [*self.writes, *filter(None, (self.turn, self.unpaused))]
 
     def add(self, write: Write) -> None:
         self.writes.append(write)
+        self.keys.add(write.key)
         self._operations_left -= 2 + len(write.others) + bool(write.delete_prefix)
         self._bytes += 2 * (len(write.key) + len(write.expected or b""))
         for _, value in write.others:
@@ -119,19 +128,11 @@ class LocalRun(msgspec.Struct, gc=False):
     function: str
     weight: int
     since: int
+    claim: bytes
     outcome: Outcome | None = None
+    duration: int = 0
     stopped: bool = False
     recalled: bool = False
-    is_short: bool = False
-
-
-class HeldChildren:
-    """Expired jobs that stay as long as their parent, and when to look for the parent again."""
-
-    def __init__(self, check_at: int) -> None:
-        self.entries: list[Entry] = []
-        self.check_at = check_at
-        self.interval = HOUSEKEEPING_INTERVAL
 
 
 class Scheduler:
@@ -165,14 +166,15 @@ class Scheduler:
         self.id = runner_id
         self.key = self.keys.runners + runner_id
         self.workers = workers
-        self.backlog = Backlog(skip_delays)
+        expires = {name: one.policy.expires for name, one in functions.items() if one.policy.expires}
+        self.backlog = Backlog(skip_delays, expires)
         self.registration: bytes | None = None
         self.in_sync = False
         self.runners: dict[str, RunnerRecord] = {}
         self.runs: dict[str, LocalRun] = {}
         self.owned: list[str] = []
         self.is_senior = False
-        hidden = frozenset(name for name, deployed in functions.items() if deployed.policy.hide_arguments)
+        hidden = frozenset(name for name, one in functions.items() if one.policy.hide_arguments)
         self._identity = replace(identity, hidden=hidden, level=records.LEVEL)
         self._functions = functions
         self._operations_max = self._writes_max = operations_max
@@ -182,15 +184,28 @@ class Scheduler:
         self._echoes: Counter[str] = Counter()  # own writes that the watch has yet to deliver
         self._touched: dict[str, None] = {}  # jobs whose record and local run may disagree
         self._finished: dict[str, LocalRun] = {}
-        self._load = 0
+        # A function with `overlap` has processes of its own, and so a lane of its own. The others share the lane "".
+        self._lanes = {name: name if one.policy.overlap > 1 else "" for name, one in functions.items()}
+        self._loads = dict.fromkeys(self._lanes.values(), 0)
+        self._hooks = sorted(name for name in functions if name.startswith(records.HOOK_PREFIX))
+        self._unchecked: dict[str, LocalRun] = {}  # runs that may not have begun, oldest first
+        self._to_park: dict[str, LocalRun] = {}
+        self._parked: dict[str, Entry] = {}
+        self._unstartable: dict[str, str] = {}
+        self._unpaused = transitions.unpaused(self.keys)
         self._durations: dict[str, int] = {}
-        self._paused: dict[str, int] = {}  # function -> no claim before this time
+        self._not_before: dict[str, int] = {}  # function -> no claim before this time
         self._passed_over: list[Entry] = []
         self._refused: dict[str, int] = {}  # key -> no write before this time
+        self._lean: set[str] = set()  # jobs whose latest write found no room
+        self._expire_later: list[Entry] = []
         self._dead_runners: set[str] = set()
         self._ended_orphans: dict[str, Entry] = {}
-        self._held: dict[Parent, HeldChildren] = {}
-        self._parentless: list[Entry] = []
+        self.sweeper = Sweeper(self.keys, self._values, self.backlog)
+        policies = {name: one.policy for name, one in functions.items()}
+        declared = {name: Declared(one.schedule, one.priority) for name, one in functions.items() if one.schedule}
+        self._timetable = Timetable(self.keys, policies, declared, self._values, self.backlog)
+        self._own_summary: bytes | None = None
         self._housekeeping_at = 0
         self._summary_is_stale = True
         self._is_housekeeping_due = self._recall_all = False
@@ -235,6 +250,9 @@ class Scheduler:
         if key.startswith(keys.jobs):
             self._apply_job(key[len(keys.jobs) :], value, record)
             return
+        is_foreign_summary = key == keys.summary and value not in (self._own_summary, self._values.get(key))
+        if is_foreign_summary and (summary := records.SUMMARY.try_read(value or b"")) is not None:
+            self.backlog.figures.adopt(summary.figures)
         if value is None:
             self._values.pop(key, None)
         else:
@@ -243,6 +261,8 @@ class Scheduler:
             ref, _, name = key[len(keys.signals) :].partition("/")
             self.backlog.set_signal(ref, name, value is not None)
             self._summary_is_stale = True
+        elif key.startswith(keys.stored_schedules):
+            self._timetable.set_stored(key[len(keys.stored_schedules) :], value)
         elif key.startswith(keys.runners):
             self._apply_runner(key[len(keys.runners) :], None if value is None else records.RUNNER.try_read(value))
 
@@ -257,6 +277,8 @@ class Scheduler:
             self.backlog.remove(job_id)
         else:
             self.backlog.put(job_id, value, record)
+        if self._lean:
+            self._lean.discard(self.keys.jobs + job_id)
         if job_id in self.runs or (record is not None and record.runner == self.id):
             self._touched[job_id] = None
         self._summary_is_stale = True
@@ -278,6 +300,10 @@ class Scheduler:
     def draining(self) -> bool:
         return self._identity.draining
 
+    @property
+    def is_paused(self) -> bool:
+        return self.keys.paused in self._values
+
     def drain(self) -> None:
         """Hand all functions over, and give back the claims that have not started."""
         if not self.draining:
@@ -289,17 +315,22 @@ class Scheduler:
         """Take the outcome of a run whose task has ended. `duration` is the time that its function took."""
         run = self.runs[job_id]
         if run.outcome is None:
-            self._load -= run.weight
+            self._loads[self._lanes[run.function]] -= run.weight
+            self._unchecked.pop(job_id, None)
         run.outcome = outcome
         self._finished[job_id] = run
         self._touched[job_id] = None
         if duration is not None:  # the estimate rises at once and falls slowly
+            run.duration = duration
+            self._unstartable.pop(run.function, None)
             before = self._durations.get(run.function, duration)
             self._durations[run.function] = (
                 (duration + before) // 2 if duration > before else (duration + 7 * before) // 8
             )
         if isinstance(outcome, NotStarted) and outcome.pause_until:
-            self._paused[run.function] = outcome.pause_until
+            self._not_before[run.function] = outcome.pause_until
+            if outcome.reason:
+                self._unstartable[run.function] = outcome.reason
 
     def runner_died(self, runner_id: str) -> None:
         """Take the proof that another job runner is dead, so that its lease need not run out."""
@@ -315,17 +346,23 @@ class Scheduler:
         """Note that the process of one of the `orphans` has ended, or that there is no way to tell."""
         self._ended_orphans[entry.id] = entry
 
-    def parents_to_check(self, now: int) -> list[Parent]:
-        """Return jobs, possibly of other queues, that have expired children here. Report those that are gone."""
-        due = [parent for parent, held in self._held.items() if held.check_at <= now]
-        for parent in due:
-            held = self._held[parent]
-            held.interval = min(2 * held.interval, PARENT_CHECK_MAX)
-            held.check_at = now + held.interval
-        return due
+    def store_filled(self, fill: float, now: int) -> None:
+        """Take the share of the store's quota that is in use."""
+        if self.is_senior:
+            self.sweeper.give_way(fill, now)
 
-    def parent_gone(self, parent: Parent) -> None:
-        self._parentless += self._held.pop(parent).entries
+    def overdue_runs(self, now: int) -> list[str]:
+        """Return the jobs that were claimed a while ago. Tell `not_begun` of those that still wait for a worker."""
+        overdue = []
+        while self._unchecked and self._next_check() <= now:
+            job_id = next(iter(self._unchecked))
+            del self._unchecked[job_id]
+            overdue.append(job_id)
+        return overdue
+
+    def not_begun(self, job_id: str) -> None:
+        """Take the proof that a run has not begun, and will confirm its claim when it does."""
+        self._to_park[job_id] = self.runs[job_id]
 
     # -- planning -----------------------------------------------------------------------------------------------------
     def plan(self, now: int) -> Batch | None:
@@ -335,10 +372,15 @@ class Scheduler:
         self.backlog.advance(now)
         if self._refused:
             self._refused = {key: until for key, until in self._refused.items() if until > now}
-        batch = Batch(self._operations_max, self._writes_max)
+        batch = Batch(self._operations_max, self._writes_max, WRITE_OPERATIONS_MAX + 2 * len(self._hooks))
         self._add_all(batch, self._settle(now))
         self._add_all(batch, self._recover(now))
-        self._add_all(batch, self._run_schedules(now))
+        while self._expire_later:
+            if (entry := self._expire_later.pop()).current:
+                self.backlog.expiring[entry.record.function].add(entry)
+        self._add_all(batch, self._expire(batch, now))
+        self._add_all(batch, self._park())
+        self._add_all(batch, self._timetable.writes(self.owned, now))
         if self._is_housekeeping_due and self.is_senior:
             self._keep_house(batch, now)
         self._claim(batch, now)
@@ -350,19 +392,19 @@ class Scheduler:
         """Summarize and sweep, in a part of the batch: neither these nor the claims may starve the other."""
         self._add_all(batch, self._summarize())
         before, share = len(batch.writes), max(1, self._operations_max // 6)
-        self._add_all(batch, islice(self._sweep(batch, now), share))
+        self._add_all(batch, islice(self.sweeper.writes(now), share))
         if not batch.is_full and len(batch.writes) - before < share:
             self._housekeeping_at = now + HOUSEKEEPING_INTERVAL
 
     def _next_housekeeping(self) -> int:
         if not self.is_senior:
             return NEVER
-        has_work = self._summary_is_stale or self._parentless or self.backlog.unowned_signals
-        return max(self._housekeeping_at, 0 if has_work else self.backlog.next_expiry())
+        return max(self._housekeeping_at, 0 if self._summary_is_stale else self.sweeper.next_work())
 
     def _add_all(self, batch: Batch, writes: Iterator[Write]) -> None:
         while not batch.is_full and (write := next(writes, None)) is not None:
-            if write.key not in self._refused:
+            is_refused = write.key in self._refused and write.value is not None  # a deletion needs no room
+            if not is_refused and write.key not in batch.keys:
                 batch.add(write)
 
     def _settle(self, now: int) -> Iterator[Write]:
@@ -370,7 +412,14 @@ class Scheduler:
             entry = self.backlog.jobs.get(job_id)
             if entry is not None and entry.record.runner == self.id and run.outcome is not None:
                 policy = self._functions[run.function].policy
-                yield transitions.settle(self.keys, entry, run.outcome, policy, self._attempts_max, now)
+                write = transitions.settle(self.keys, entry, run.outcome, policy, self._attempts_max, now, run.duration)
+                yield self._complete(entry, write, now) if write.others else write
+
+    def _complete(self, entry: Entry, write: Write, now: int) -> Write:
+        """Add the hooks of a failure to a job's write, and leave out what a full store can do without."""
+        if write.key in self._lean:
+            write = transitions.without_attempt(self.keys, entry, write)
+        return transitions.with_hooks(self.keys, entry.id, write, self._hooks, now)
 
     def _recover(self, now: int) -> Iterator[Write]:
         for runner_id in sorted(self._dead_runners & self.runners.keys()):
@@ -379,83 +428,89 @@ class Scheduler:
         ended, self._ended_orphans = self._ended_orphans, {}
         for entry in ended.values():
             if entry.current and entry.record.runner not in self.runners:
-                yield transitions.reclaim(self.keys, entry, self._attempts_max, now)
+                yield self._complete(entry, transitions.reclaim(self.keys, entry, now), now)
         if self.is_senior:
             for entry in self.backlog.replaced.values():
-                if not entry.record.runner:
+                if not entry.record.runner or entry.record.parked:
                     yield transitions.cancel(self.keys, entry, now, "a newer job with the same key has replaced it")
 
-    def _schedules(self) -> Iterator[tuple[str, Schedule | None, ScheduleRecord | None]]:
-        """Yield the owned functions that have a schedule, deployed or stored."""
-        for function in self.owned:
-            schedule, value = self._functions[function].schedule, self._values.get(self.keys.schedules + function)
-            if schedule is not None or value is not None:
-                yield function, schedule, None if value is None else records.SCHEDULE.try_read(value)
+    def _expire(self, batch: Batch, now: int) -> Iterator[Write]:
+        for function, expiring in self._expiring():
+            while expiring.next_time() <= now:
+                batch.expired.append(entry := expiring.pop())
+                write = transitions.expire(self.keys, entry, self._functions[function].policy.expires, now)
+                if write.key in batch.keys or write.key in self._refused:
+                    self._expire_later.append(batch.expired.pop())
+                yield write
 
-    def _run_schedules(self, now: int) -> Iterator[Write]:
-        """Make a job for each schedule that is due and whose previous job has ended, and store its next time."""
-        for function, schedule, stored in self._schedules():
-            key = self.keys.schedules + function
-            if schedule is None:
-                yield Write(key, self._values[key], None)
-                continue
-            jobs: tuple[tuple[str, bytes], ...] = ()
-            if stored is not None and (stored.text, stored.timezone) == (schedule.text, schedule.timezone):
-                if stored.next > now or schedule_key(function) in self.backlog.lines:
-                    continue
-                jobs = self._scheduled_job(function, stored.next, now)
-            following = ScheduleRecord(FORMAT, schedule.text, schedule.timezone, schedule.next_after(now))
-            yield Write(key, self._values.get(key), records.encode(following), others=jobs)
+    def _expiring(self) -> Iterator[tuple[str, Deadlines]]:
+        expiring = self.backlog.expiring
+        return ((function, expiring[function]) for function in (self.owned if expiring else ()) if function in expiring)
 
-    def _scheduled_job(self, function: str, time: int, now: int) -> tuple[tuple[str, bytes], ...]:
-        moment = datetime.fromtimestamp(time // SECOND, UTC).replace(microsecond=time % SECOND // 1000, tzinfo=None)
-        job_id, deployed = f"{function}@{moment.isoformat()}Z", self._functions[function]
-        if job_id in self.backlog.jobs:
-            return ()
-        record = JobRecord(
-            FORMAT, function, now, now, NO_ARGUMENTS, deployed.policy.keep, deployed.priority, schedule_key(function)
-        )
-        return ((self.keys.jobs + job_id, records.encode(replace(record, reserve=records.RESERVE))),)
+    def _park(self) -> Iterator[Write]:
+        for job_id, run in list(self._to_park.items()):
+            entry = self.backlog.jobs.get(job_id)
+            if entry is not None and entry.value == run.claim and run.outcome is None:
+                yield transitions.park(self.keys, entry)
+            else:
+                del self._to_park[job_id]
 
     def _claim(self, batch: Batch, now: int) -> None:
         """Claim the most urgent jobs that the limits allow, until the workers have enough."""
         backlog = self.backlog
         while self._passed_over:
             backlog.offer(self._passed_over.pop())
-        room = self.workers * SLOT - self._load
-        if room <= 0 or len(self._refused) >= REFUSED_MAX:
+        if self.is_paused or len(self._refused) >= REFUSED_MAX:
             return
         firsts: list[tuple[Rank, Entry]] = []
         claimed: Counter[str] = Counter()
+        loads = self._loads.copy()
         for function in self.owned:
-            self._push_first(firsts, function, 0, now)
+            if self._has_room(function, loads):
+                self._push_first(firsts, function, 0, now)
         has_suspect = False
-        while firsts and room > 0 and not batch.is_full:
+        while firsts and not batch.is_full:
             _, entry = heapq.heappop(firsts)
             record, policy = entry.record, self._functions[entry.record.function].policy
+            if not self._has_room(record.function, loads):
+                continue
             backlog.pop_ready(entry)
             is_suspect = record.interruptions >= SUSPECT_INTERRUPTIONS
             has_suspect = has_suspect or (is_suspect and self._is_suspect_active())
-            is_refused = bool(self._refused) and self.keys.jobs + entry.id in self._refused
-            if entry.id in self.runs or is_refused or (is_suspect and has_suspect):
+            key = self.keys.jobs + entry.id
+            is_expired = (record.expires or policy.expires) and backlog.begin_by(record) <= now
+            if entry.id in self.runs or key in self._refused or key in batch.keys or is_expired:
+                self._passed_over.append(entry)
+            elif is_suspect and record.interruptions > max(self._attempts_max, SUSPECT_INTERRUPTIONS):
+                batch.add(self._complete(entry, transitions.give_up(self.keys, entry, policy, now), now))
+                batch.popped.append(entry)
+            elif is_suspect and has_suspect:
                 self._passed_over.append(entry)
             else:
-                batch.add(transitions.claim(self.keys, entry, self.id, policy, entry.timed_out, now))
-                batch.popped.append(entry)
-                room -= self._weight(record.function)
+                self._add_claim(batch, entry, policy, now)
+                loads[self._lanes[record.function]] += self._weight(record.function)
                 claimed[record.function] += 1
                 has_suspect = has_suspect or is_suspect
-                if policy.start_interval:  # a little credit makes up for late turns
-                    earliest = max(self._paused.get(record.function, 0), now - 2 * MS)
-                    self._paused[record.function] = earliest + policy.start_interval
-                if (policy.concurrency or record.key) and batch.turn is None:
-                    batch.turn = self._next_turn()
             self._push_first(firsts, record.function, claimed[record.function], now)
+
+    def _add_claim(self, batch: Batch, entry: Entry, policy: Policy, now: int) -> None:
+        record = entry.record
+        batch.add(transitions.claim(self.keys, entry, self.id, policy, entry.timed_out, now))
+        batch.popped.append(entry)
+        batch.unpaused = self._unpaused
+        if policy.start_interval:  # a little credit makes up for late turns
+            earliest = max(self._not_before.get(record.function, 0), now - 2 * MS)
+            self._not_before[record.function] = earliest + policy.start_interval
+        if (policy.concurrency or record.key) and batch.turn is None:
+            batch.turn = self._next_turn()
+
+    def _has_room(self, function: str, loads: Mapping[str, int]) -> bool:
+        return loads[self._lanes[function]] < self.workers * SLOT * self._functions[function].policy.overlap
 
     def _push_first(self, firsts: list[tuple[Rank, Entry]], function: str, claimed: int, now: int) -> None:
         """Add a function's next job to the candidates, if its limits allow one more than those `claimed` already."""
         entry = self.backlog.peek_ready(function)
-        if entry is None or self._paused.get(function, 0) > now:
+        if entry is None or self._not_before.get(function, 0) > now:
             return
         concurrency = self._functions[function].policy.concurrency
         if not concurrency or self.backlog.active_by_function[function] + claimed < concurrency:
@@ -470,44 +525,16 @@ class Scheduler:
 
     def _weight(self, function: str) -> int:
         policy = self._functions[function].policy
-        if policy.start_interval or not policy.rerun:
+        if policy.start_interval or not policy.rerun or policy.overlap > 1:
             return SLOT
-        if policy.overlap > 1:
-            return -(-SLOT // policy.overlap)
         return max(WEIGHT_MIN, min(SLOT, self._durations.get(function, SLOT)))
-
-    def _sweep(self, batch: Batch, now: int) -> Iterator[Write]:
-        """Delete expired jobs, and the signals of jobs that are gone. A child stays as long as its parent."""
-        while self._parentless:
-            entry = self._parentless.pop()
-            if entry.current:
-                yield self._delete(batch, entry)
-        for entry in self.backlog.pop_expired(now):
-            parent = entry.record.parent
-            if parent is None:
-                yield self._delete(batch, entry)
-            else:
-                self._held.setdefault(replace(parent, step=""), HeldChildren(now)).entries.append(entry)
-        for ref in list(self.backlog.unowned_signals):
-            if self.backlog.job_of(ref) is not None:
-                del self.backlog.unowned_signals[ref]
-                continue
-            data = DataKeys(self.keys.queue, ref).prefix
-            for name in sorted(self.backlog.signals[ref]):
-                key = self.keys.signal(ref, name)
-                yield Write(key, self._values[key], None, delete_prefix=data)
-                data = ""
-
-    def _delete(self, batch: Batch, entry: Entry) -> Write:
-        write = transitions.delete(self.keys, entry)
-        self._refused.pop(write.key, None)  # a deletion needs no room
-        batch.popped.append(entry)
-        return write
 
     def _summarize(self) -> Iterator[Write]:
         if self._summary_is_stale:
             self._summary_is_stale = False
-            stored, summary = self._values.get(self.keys.summary), records.encode(self.backlog.summary())
+            self.backlog.figures.retain(self.backlog.functions(), *(one.functions for one in self.runners.values()))
+            summary = records.encode(replace(self.backlog.summary(), unstartable=self._unstartable))
+            stored, self._own_summary = self._values.get(self.keys.summary), summary
             if summary != stored:
                 yield Write(self.keys.summary, stored, summary)
 
@@ -515,6 +542,8 @@ class Scheduler:
     def committed(self, batch: Batch) -> None:
         """Note that the transaction was applied."""
         for write in batch.all_writes():
+            if write.is_check:
+                continue
             self._echoes[write.key] += 1
             self._apply(write.key, write.value, write.record)
         self._writes_max = min(2 * self._writes_max, self._operations_max)
@@ -529,15 +558,19 @@ class Scheduler:
         self._restore(batch)
         self._writes_max = max(1, len(batch.writes) // 2)
         if len(batch.writes) == 1:
-            self._refused[batch.writes[0].key] = now + REFUSAL_PAUSE
+            write = batch.writes[0]
+            if write.record is not None and write.key not in self._lean:
+                self._lean.add(write.key)
+            else:
+                self._refused[write.key] = now + REFUSAL_PAUSE
 
     def _restore(self, batch: Batch) -> None:
         self._summary_is_stale = True
+        self._expire_later += batch.expired
         for entry in batch.popped:
-            if entry.record.ended:
-                self.backlog.keep(entry)
-            else:
-                self.backlog.offer(entry)
+            self.backlog.offer(entry)
+        for write in batch.writes:
+            self.sweeper.restore(write)
 
     # -- runs ---------------------------------------------------------------------------------------------------------
     def take_actions(self, now: int) -> Actions:
@@ -548,38 +581,76 @@ class Scheduler:
         touched, self._touched = self._touched, {}
         for job_id in touched:
             entry, run = self.backlog.jobs.get(job_id), self.runs.get(job_id)
-            is_mine = entry is not None and entry.record.runner == self.id
-            is_wanted = entry is not None and is_mine and entry.record.state == "running"
-            if run is None and entry is not None and is_mine:
-                function = entry.record.function
-                run = self.runs[job_id] = LocalRun(function, self._weight(function), now)
-                run.is_short = run.weight < SLOT and self._functions[function].policy.overlap == 1
-                self._load += run.weight
+            if entry is not None and entry.record.runner != self.id:
+                entry = None
+            is_wanted = entry is not None and (entry.record.state == "running" or entry.record.parked)
+            if entry is not None and entry.record.parked and run is not None and run.outcome is None:
+                self._parked[job_id] = entry
+            elif self._parked:
+                self._parked.pop(job_id, None)
+            if run is None and entry is not None:
+                self._add_run(entry, now)
                 if is_wanted and not self.draining:
                     actions.start.append(entry)
                 else:
                     self.finished(job_id, NotStarted())
-            elif run is not None and run.outcome is not None and not is_mine:
+            elif run is not None and run.outcome is not None and entry is None:
                 del self.runs[job_id], self._finished[job_id]
             elif run is not None and run.outcome is None and not is_wanted and not run.stopped:
                 run.stopped = True
                 actions.stop.append(job_id)
         if self._recall_all or now >= self._stuck_at():
             actions.recall.extend(self._recall())
+        if self._parked:
+            actions.recall.extend(self._recall_parked(now))
         return actions
+
+    def _add_run(self, entry: Entry, now: int) -> None:
+        function = entry.record.function
+        lane, weight = self._lanes[function], self._weight(function)
+        self.runs[entry.id] = run = LocalRun(function, weight, now, entry.value)
+        self._loads[lane] += weight
+        if not lane:
+            self._unchecked[entry.id] = run
+
+    def _next_check(self) -> int:
+        return next(iter(self._unchecked.values())).since + PARK_AFTER if self._unchecked else NEVER
+
+    def _recall_parked(self, now: int) -> list[str]:
+        """Give back all parked claims of a paused queue, or the least urgent one if a job should overtake it."""
+        parked = [entry for entry in self._parked.values() if not self.runs[entry.id].recalled]
+        if not self.is_paused:
+            if len(parked) < len(self._parked):  # one at a time: the claim that follows shows whether more must go
+                return []
+            parked = [last] if self._is_overtaken(last := max(parked, key=ready_rank), now) else []
+        for entry in parked:
+            self.runs[entry.id].recalled = True
+        return [entry.id for entry in parked]
+
+    def _is_overtaken(self, parked: Entry, now: int) -> bool:
+        """Return whether a job of a higher priority could be claimed if this claim were given back."""
+        firsts: list[tuple[Rank, Entry]] = []
+        for function in self.owned:
+            is_same = function == parked.record.function
+            if is_same or not (self._lanes[function] or self._has_room(function, self._loads)):
+                self._push_first(firsts, function, -is_same, now)
+        is_free = self._has_room(parked.record.function, self._loads)
+        if is_free and not self._functions[parked.record.function].policy.concurrency:
+            return False  # the next plan claims such a job anyway
+        return bool(firsts) and firsts[0][1].record.priority > parked.record.priority
 
     def _stuck_at(self) -> int:
         """Return the time at which the oldest job that was claimed as a short one is overdue."""
         for run in self.runs.values():
-            if run.is_short and run.outcome is None:
+            if run.weight < SLOT and run.outcome is None:
                 return run.since + STUCK
         return NEVER
 
     def _recall(self) -> Iterator[str]:
         for job_id, run in self.runs.items():
-            if run.outcome is None and not run.recalled and (self._recall_all or run.is_short):
-                self._load += SLOT - run.weight
-                run.weight, run.recalled, run.is_short = SLOT, True, False
+            if run.outcome is None and not run.recalled and (self._recall_all or run.weight < SLOT):
+                self._loads[self._lanes[run.function]] += SLOT - run.weight
+                run.weight, run.recalled = SLOT, True
                 self._durations.pop(run.function, None)
                 yield job_id
         self._recall_all = False
@@ -592,11 +663,13 @@ class Scheduler:
         if self._touched:
             return now
         times = [self.backlog.next_due(), self._stuck_at(), self._next_housekeeping(), *self._refused.values()]
-        times += [until for until in self._paused.values() if until > now]
-        times += [stored.next for _, _, stored in self._schedules() if stored is not None and stored.next > now]
-        return min(times + [held.check_at for held in self._held.values()])
+        times += [until for until in self._not_before.values() if until > now]
+        times += [expiring.next_time() for _, expiring in self._expiring()]
+        return min(
+            *times, self._timetable.next_time(self.owned, now), self.sweeper.next_parent_check(), self._next_check()
+        )
 
     def is_idle(self) -> bool:
         """Return whether no job runs here or waits for this job runner, provided that `plan` has just returned None."""
         paced = (function for function in self.owned if self._functions[function].policy.start_interval)
-        return not self.runs and not self.orphans() and not any(map(self.backlog.peek_ready, paced))
+        return not self.runs and not self.orphans() and (self.is_paused or not any(map(self.backlog.peek_ready, paced)))

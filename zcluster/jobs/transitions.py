@@ -11,10 +11,14 @@
         '------------ retry --------------------'-----------'
 
 A write applies only if the record still has the value from which it was derived.
+
+A claim whose task waits long for a worker is *parked*: the job is `waiting` again, and its task keeps its place in the
+router's line. A task that begins that late must `confirm` its claim first, so it cannot begin a job that was cancelled.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple, Protocol
 
@@ -26,20 +30,26 @@ from zcluster.jobs.records import (
     ENDED,
     FORMAT,
     INLINE_BYTES_MAX,
+    RESERVE,
     AttemptRecord,
     JobRecord,
     QueueKeys,
     Wait,
     child_signal,
     encode,
+    hook_id,
     reference,
 )
+from zcluster.jobs.schedule import NEVER
 from zcluster.types import SECOND
 
 BACKOFF_MAX: Final = 86_400 * SECOND
 """The back-off stops doubling here, unless the function has a `backoff_max`."""
 SUSPECT_INTERRUPTIONS: Final = 2
 """A job that has lost this many job runners in a row may be the cause. Such jobs run one at a time."""
+FRESH_CLAIM: Final = SECOND // 2
+"""A run whose claim is older than this confirms it before it begins. A younger claim is never parked."""
+HOOK_PRIORITY: Final = 2**31 - 1
 _CLAIM_BYTES: Final = 28
 _SLACK_BYTES: Final = 12
 """A first claim adds about _CLAIM_BYTES to a record, which is not padded again if it is less than this too short."""
@@ -113,6 +123,10 @@ class Policy(NamedTuple):
     hide_arguments: bool = False
 
 
+Keys = tuple[tuple[str, bytes | None], ...]
+NO_KEYS: Final[Keys] = ()
+
+
 class Stored(Protocol):
     """A job as it was read from the store."""
 
@@ -124,6 +138,14 @@ class Stored(Protocol):
     def record(self) -> JobRecord: ...
 
 
+class Version(NamedTuple):
+    """The plainest kind of `Stored`."""
+
+    id: str
+    value: bytes
+    record: JobRecord
+
+
 class Write(msgspec.Struct, frozen=True, gc=False):
     """A compare-and-swap of one key, and the changes that go with it. None stands for an absent key.
 
@@ -131,14 +153,16 @@ class Write(msgspec.Struct, frozen=True, gc=False):
         record: `value` decoded, if the key is a job's.
         others: further keys to put or delete.
         delete_prefix: if not empty, all keys with this prefix are deleted.
+        is_check: the key is only compared.
     """
 
     key: str
     expected: bytes | None
     value: bytes | None
     record: JobRecord | None = None
-    others: tuple[tuple[str, bytes | None], ...] = ()
+    others: Keys = ()
     delete_prefix: str = ""
+    is_check: bool = False
 
 
 class Operations(Protocol):
@@ -153,6 +177,8 @@ class Operations(Protocol):
 def add_write(transaction: Operations, write: Write) -> None:
     """Add a write to a transaction. The compared key changes last, so its watchers have seen the others by then."""
     transaction.compare(write.key, write.expected)
+    if write.is_check:
+        return
     if write.delete_prefix:
         transaction.delete_prefix(write.delete_prefix)
     for key, value in (*write.others, (write.key, write.value)):
@@ -163,6 +189,20 @@ def add_write(transaction: Operations, write: Write) -> None:
 
 
 # -- transitions ------------------------------------------------------------------------------------------------------
+def new_job(keys: QueueKeys, job_id: str, record: JobRecord) -> Keys:
+    """Return the keys of a job that a job runner makes. Large arguments move to their data key."""
+    record, data = replace(record, reserve=RESERVE), NO_KEYS
+    if len(record.arguments) > INLINE_BYTES_MAX:
+        data = ((keys.data(job_id, record).arguments, record.arguments),)
+        record = replace(record, arguments=b"", has_data=True)
+    return (*data, (keys.jobs + job_id, encode(record)))
+
+
+def unpaused(keys: QueueKeys) -> Write:
+    """Return the condition of every transaction that lets a job begin."""
+    return Write(keys.paused, None, None, is_check=True)
+
+
 def claim(keys: QueueKeys, job: Stored, runner: str, policy: Policy, expired: bool, now: int) -> Write:
     """Give a waiting job to a job runner. `expired`: the time for which the workflow waited has come."""
     old, wait = job.record, job.record.wait
@@ -187,15 +227,50 @@ def claim(keys: QueueKeys, job: Stored, runner: str, policy: Policy, expired: bo
     return _write(keys, job, running)
 
 
+def park(keys: QueueKeys, job: Stored) -> Write:
+    """Show a job as waiting while the task of its claim has not begun."""
+    return _write(keys, job, replace(_put_back(job.record, ""), serial=job.record.serial + 1, parked=True))
+
+
+def confirm(keys: QueueKeys, job: Stored, claimed: JobRecord, now: int) -> Write | None:
+    """Renew a claim whose run begins now. Return None unless the job is still that claim, parked or not."""
+    old = job.record
+    if (old.created, old.runner, old.serial) != (claimed.created, claimed.runner, claimed.serial + old.parked):
+        return None
+    waiting = old if old.parked else _put_back(old, "")
+    return _write(keys, job, replace(_unparked(waiting, now), serial=old.serial + 1))
+
+
+def _unparked(record: JobRecord, now: int) -> JobRecord:
+    attempt, first_started = record.attempt + (not record.resumes), record.first_started or now
+    return replace(
+        record,
+        state="running",
+        parked=False,
+        attempt=attempt,
+        resumes=False,
+        first_started=first_started,
+        started=now,
+        reserve=record.reserve[_CLAIM_BYTES:],
+    )
+
+
 def settle(
     keys: QueueKeys, job: Stored, outcome: Outcome, policy: Policy, attempts_max: int, now: int, duration: int = 0
 ) -> Write:
     """Store the outcome of a run that took `duration`. A job that was cancelled meanwhile only loses its job runner."""
     old = job.record
+    if old.parked and not isinstance(outcome, NotStarted) and (not isinstance(outcome, Lost) or outcome.charged):
+        old = _unparked(old, now - duration)  # the run had just ended when it was taken for one that had not begun
+        job = Version(job.id, job.value, old)
+    if old.parked and isinstance(outcome, NotStarted) and outcome.reason:
+        old = replace(old, error=outcome.reason, error_type="")
     if old.state != "running":
         return _write(keys, job, _released(old))
     if isinstance(outcome, Returned):
         return _complete(keys, job, outcome, now, duration)
+    if isinstance(outcome, Raised | Lost):
+        duration = duration or max(0, now - old.started)
     new, data = _released(old, duration), keys.data(job.id, old)
     others: list[tuple[str, bytes | None]] = []
     match outcome:
@@ -204,7 +279,7 @@ def settle(
             others.append((data.traceback, outcome.traceback.encode() or None))
             others.append(_attempt(keys, job, outcome.error, outcome.error_type, now))
         case Deferred(after, reason):
-            new = replace(new, state="waiting", due=now + after, deaths=0, interruptions=0)
+            new = replace(new, state="waiting", due=now + after, deferrals=old.deferrals + 1, deaths=0, interruptions=0)
             others.append(_attempt(keys, job, reason, "", now))
         case Suspended(wait):
             due = 0 if wait is None else wait.until
@@ -242,7 +317,8 @@ def _complete(keys: QueueKeys, job: Stored, returned: Returned, now: int, durati
 
 
 def _released(record: JobRecord, duration: int = 0) -> JobRecord:
-    return replace(record, serial=record.serial + 1, runner="", has_data=True, duration=duration, reserve=b"")
+    serial = record.serial + 1
+    return replace(record, serial=serial, runner="", parked=False, has_data=True, duration=duration, reserve=b"")
 
 
 def _attempt(keys: QueueKeys, job: Stored, error: str, error_type: str, now: int) -> tuple[str, bytes]:
@@ -301,23 +377,57 @@ def _died(record: JobRecord, reason: str, now: int) -> JobRecord:
     )
 
 
-def reclaim(keys: QueueKeys, job: Stored, attempts_max: int, now: int) -> Write:
+def reclaim(keys: QueueKeys, job: Stored, now: int) -> Write:
     """Take a job back from a job runner that has vanished."""
     new = _released(job.record)
     if new.state != "running":
         return _write(keys, job, new)
     new = replace(new, state="waiting", due=0, interruptions=new.interruptions + 1)
-    if new.interruptions <= max(attempts_max, SUSPECT_INTERRUPTIONS):
-        return _write(keys, job, new)
-    reason = f"its job runner vanished in {new.interruptions} attempts in a row, so it is not run again"
-    return _write(keys, job, _died(new, reason, now), [(keys.data(job.id, new).traceback, None)])
+    return _write(keys, job, new, [_attempt(keys, job, "its job runner vanished", "", now)])
+
+
+def give_up(keys: QueueKeys, job: Stored, policy: Policy, now: int) -> Write:
+    """Fail a waiting job that has lost too many job runners. Only one that has its function knows its hooks."""
+    old = job.record
+    reason = f"its job runner vanished in {old.interruptions} attempts in a row, so it is not run again"
+    new = replace(_died(_released(old), reason, now), keep_failed=policy.keep_failed)
+    return _write(keys, job, new, [(keys.data(job.id, old).traceback, None)])
 
 
 def cancel(keys: QueueKeys, job: Stored, now: int, reason: str = "") -> Write:
     """Cancel a job that is waiting, running or failed."""
     old = job.record
-    new = replace(old, state="cancelled", serial=old.serial + 1, ended=now, has_data=True, reserve=b"")
+    new = replace(old, state="cancelled", serial=old.serial + 1, ended=now, parked=False, has_data=True, reserve=b"")
     return _write(keys, job, replace(new, error=reason, error_type="") if reason else new)
+
+
+def begin_by(record: JobRecord, expires: int) -> int:
+    """Return the time at which a waiting job expires. `expires` is its function's."""
+    limit = record.expires or expires
+    return max(record.queued, record.due) + limit if limit and not record.started else NEVER
+
+
+def expire(keys: QueueKeys, job: Stored, expires: int, now: int) -> Write:
+    return cancel(keys, job, now, f"it expired: not begun within {(job.record.expires or expires) / SECOND:.9g} s")
+
+
+def with_hooks(keys: QueueKeys, job_id: str, write: Write, hooks: Sequence[str], now: int) -> Write:
+    """If a write makes a job fail, add a job for each of these job functions, with a copy of the failure."""
+    failed = write.record
+    if failed is None or failed.state != "failed" or failed.function in hooks:
+        return write
+    traceback = dict(write.others).get(keys.data(job_id, failed).traceback) or b""
+    arguments, others = encode(((keys.queue, job_id, write.value, traceback), {})), write.others
+    for number, hook in enumerate(hooks):
+        record = JobRecord(FORMAT, hook, now, now, arguments, 0, HOOK_PRIORITY, hidden=True)
+        others += new_job(keys, hook_id(job_id, failed, number), record)
+    return replace(write, others=others)
+
+
+def without_attempt(keys: QueueKeys, job: Stored, write: Write) -> Write:
+    """Leave the description of the attempt out of a write, for a store that has no room for it."""
+    attempts = keys.data(job.id, job.record).attempts
+    return replace(write, others=tuple(pair for pair in write.others if not pair[0].startswith(attempts)))
 
 
 def retry(keys: QueueKeys, job: Stored, now: int) -> Write:

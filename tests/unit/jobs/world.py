@@ -55,6 +55,7 @@ class Process:
         self.claim = claim
         self.record = records.JOB.read(job_id, claim)
         self.stopping = self.recalled = self.fenced = False
+        self.has_begun = True
 
 
 class Runner:
@@ -85,9 +86,12 @@ class Runner:
             owner = world.runners[entry.record.runner]
             if owner.alive or not any(run.runner is owner and run.id == entry.id for run in world.processes):
                 scheduler.orphan_ended(entry)
-        for parent in scheduler.parents_to_check(world.now):
+        for job_id in scheduler.overdue_runs(world.now):
+            if any(run.runner is self and run.id == job_id and not run.has_begun for run in world.processes):
+                scheduler.not_begun(job_id)
+        for parent in scheduler.sweeper.parents_to_check(world.now):
             if KEYS.jobs + parent.id not in world.store:
-                scheduler.parent_gone(parent)
+                scheduler.sweeper.parent_gone(parent)
 
     def prepare(self) -> tuple[Batch, Transaction] | None:
         scheduler = self.scheduler

@@ -1,0 +1,137 @@
+"""Keeping room in the store for new jobs.
+
+A job runner watches how full the store is, and its `Sweeper` lets history give way in good time. If an enqueue finds
+the store full all the same, because no job runner is alive or it has filled quickly, the client deletes history itself.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from zcluster.coordination.steps import Steps
+from zcluster.errors import Busy, Error, LimitReached, TooLarge
+from zcluster.formatting import plural
+from zcluster.jobs import records, transitions
+from zcluster.jobs.overview import listing, queue_names, read
+from zcluster.jobs.records import FORMAT, GaveWayRecord, JobRecord, QueueKeys
+from zcluster.jobs.transitions import Write, add_write
+
+if TYPE_CHECKING:
+    from zcluster.config import ClusterSpec
+
+T = TypeVar("T")
+
+GAUGE_S: Final = 2.0
+GAUGE_IDLE_S: Final = 60.0
+"""The store is measured at the first interval while jobs change, and else at the second."""
+PAGE: Final = 2_000
+SHARE: Final = 0.1
+"""The share of the history that a client deletes before it tries its write again."""
+DELETIONS_MAX: Final = 40
+"""In one transaction; etcd takes no more."""
+
+
+# -- in a job runner --------------------------------------------------------------------------------------------------
+def measure_fill(spec: ClusterSpec, changes: Callable[[], int], end: threading.Event) -> Iterator[float]:
+    """Yield the share of the quota that is in use, until `end` is set. `changes` rises whenever jobs change."""
+    seen, idle_until = -1, 0.0
+    while not end.wait(GAUGE_S):
+        if seen != (seen := changes()) or time.monotonic() >= idle_until:
+            idle_until = time.monotonic() + GAUGE_IDLE_S
+            with suppress(Error, OSError):
+                yield _fill(spec)
+
+
+def _fill(spec: ClusterSpec) -> float:
+    from zcluster.config import load_spec
+    from zcluster.system.ask import ask_status
+
+    spec = load_spec(spec.path)
+    answers = ask_status(spec, [node.name for node in spec.nodes], timeout_s=1.0).values()
+    newest = max(answers, key=lambda status: status.get("last_applied", 0), default={})
+    return float(newest["store_bytes"] / newest["quota_bytes"]) if newest.get("quota_bytes") else 0.0
+
+
+# -- in a client ------------------------------------------------------------------------------------------------------
+class _Ended(NamedTuple):
+    ended: int
+    queue: str
+    id: str
+    value: bytes
+    record: JobRecord
+
+
+def with_room(step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T]:
+    """Repeat a write that the store has refused, deleting the oldest done and cancelled jobs until it fits.
+
+    Raises: LimitReached, if that is not enough. It names `jobs purge` if failed jobs take room.
+    """
+    if not str(refusal).startswith("the store is full"):
+        raise refusal
+    history, failed = yield from _survey()
+    count = math.ceil(len(history) * SHARE)
+    while history:
+        yield from _delete([heapq.heappop(history) for _ in range(min(count, len(history)))])
+        try:
+            result: T = yield step
+            return result
+        except LimitReached as error:
+            refusal = error
+    if failed:
+        advice = f"It holds {plural(failed, 'failed job')}; to delete those: zcluster jobs purge failed"
+        raise LimitReached(f"{refusal}. {advice}") from None
+    raise refusal
+
+
+def _survey() -> Steps[tuple[list[_Ended], int]]:
+    """Return a heap of the jobs that may give way, and the number of failed ones."""
+    history, failed, existing = [], 0, set()
+    for queue in (yield from queue_names()):
+        keys, after = QueueKeys(queue), None
+        while page := (yield from listing(keys.jobs, after, PAGE)):
+            for after, value in page.items():
+                job_id, record = after[len(keys.jobs) :], records.JOB.try_read(value)
+                existing.add((queue, job_id))
+                if record is not None and record.state == "failed":
+                    failed += 1
+                elif record is not None and record.ended and not record.runner:
+                    history.append(_Ended(record.ended, queue, job_id, value, record))
+    free = [job for job in history if (up := job.record.parent) is None or (up.queue, up.id) not in existing]
+    heapq.heapify(free)
+    return free, failed
+
+
+def _delete(jobs: Sequence[_Ended]) -> Steps[None]:
+    for batch in _batches([transitions.delete(QueueKeys(job.queue), job) for job in jobs]):
+        if not (yield from _commit(batch)):  # one of them has changed, or they have too many data keys together
+            for write in batch:
+                yield from _commit([write])
+    note = records.encode(GaveWayRecord(FORMAT, time.time_ns()))
+    for queue in sorted({job.queue for job in jobs}):
+        key = QueueKeys(queue).gave_way
+        yield from _commit([Write(key, (yield from read(key)), note)])
+
+
+def _batches(writes: list[Write]) -> Iterator[list[Write]]:
+    return (writes[start : start + DELETIONS_MAX] for start in range(0, len(writes), DELETIONS_MAX))
+
+
+def _commit(writes: list[Write]) -> Steps[bool]:
+    try:
+        return bool((yield partial(transact, writes)))
+    except (Busy, TooLarge):
+        return False
+
+
+def transact(writes: list[Write], kv: Any, timeout: float) -> Any:
+    transaction = kv.transaction()
+    for write in writes:
+        add_write(transaction, write)
+    return transaction.commit(timeout)
