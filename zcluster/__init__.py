@@ -62,8 +62,8 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.executor import Executor
     from zcluster.jobs.client import Job
     from zcluster.jobs.definition import job
+    from zcluster.jobs.direct import current_job
     from zcluster.jobs.info import JobInfo
-    from zcluster.jobs.run import current_job
     from zcluster.machines.kv.operations import Versioned
     from zcluster.mapreduce.lines import lines
     from zcluster.tasks.client.backend import TaskFuture
@@ -145,7 +145,7 @@ _MODULES = {
     "Versioned": "zcluster.machines.kv.operations",
     "bounded": "zcluster.client.kv.blocking",
     "connect": "zcluster.api",
-    "current_job": "zcluster.jobs.run",
+    "current_job": "zcluster.jobs.direct",
     "job": "zcluster.jobs.definition",
     "lines": "zcluster.mapreduce.lines",
     "progress": "zcluster.tasks.client.progress",

@@ -32,11 +32,11 @@ from zcluster.django.results import (
 )
 from zcluster.errors import OverMemory, TaskTimeout, WorkerDied
 from zcluster.jobs.definition import JobSpec
+from zcluster.jobs.direct import current_job
 from zcluster.jobs.info import JobInfo, seconds
 from zcluster.jobs.logs import stored_exception
 from zcluster.jobs.records import INLINE_BYTES_MAX
 from zcluster.jobs.retries import outcome_of
-from zcluster.jobs.run import current_job
 from zcluster.jobs.transitions import Raised, is_final
 from zcluster.jobs.values import PLAIN
 from zcluster.tasks.interrupt import Interrupted

@@ -21,9 +21,9 @@ Read in this order:
 
 In a job's process: `hooks` (`on_start` and `around`), `event_loop` and `stacks` (where a job hung).
 
-The others serve these: `definition` (the decorator), `schedule` (cron), `values` and `exceptions` (their stored
-forms), `options` and `request` (a new job), `presence` (proof of death), `rate`, `logs`, and `info` and `overview`
-(reports).
+The others serve these: `definition` (the decorator), `schedule` (cron), `values`, `packing` and `difference`
+(arguments and results), `exceptions` and `replay` (their stored forms), `direct` (a call without a job), `options`
+and `request` (a new job), `presence` (proof of death), `rate`, `logs`, and `info` and `overview` (reports).
 """
 
 from __future__ import annotations

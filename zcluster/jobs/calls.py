@@ -37,7 +37,7 @@ from zcluster.jobs.overview import listing, live_runners, queue_names, read, wai
 from zcluster.jobs.records import STATES, JobRecord, QueueKeys
 from zcluster.jobs.request import CLOCK, NewJob, Options, Template, check_size, template_of
 from zcluster.jobs.transitions import Write, add_write
-from zcluster.jobs.values import PLAIN, UNTYPED, Signature, decode_plain, signature_of
+from zcluster.jobs.values import PLAIN, UNTYPED, Signature, shown, shown_arguments, signature_of
 from zcluster.types import SECOND
 
 PAGE: Final = 2_000
@@ -321,15 +321,15 @@ def _full_info(stored: StoredJob, directory: str) -> Steps[JobInfo]:
         return brief
     data = QueueKeys(stored.queue).data(stored.id, stored.record)
     values = yield from listing(data.prefix)
-    args, kwargs = decode_plain(values[data.arguments]) if data.arguments in values else (brief.args, brief.kwargs)
+    args, kwargs = shown_arguments(values[data.arguments]) if data.arguments in values else (brief.args, brief.kwargs)
     steps = {key: records.STEP.read(key, value).at for key, value in values.items() if key.startswith(data.steps)}
     return replace(
         brief,
         args=args,
         kwargs=kwargs,
-        result=decode_plain(values[data.result]) if data.result in values else brief.result,
+        result=shown(values[data.result]) if data.result in values else brief.result,
         traceback=values.get(data.traceback, b"").decode(errors="replace") if brief.error_type else "",
-        progress=decode_plain(values[data.progress]) if data.progress in values else None,
+        progress=shown(values[data.progress]) if data.progress in values else None,
         steps=[key[len(data.steps) :] for key in sorted(steps, key=steps.__getitem__)],
     )
 

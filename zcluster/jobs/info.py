@@ -8,7 +8,7 @@ import msgspec
 
 from zcluster.errors import JobCancelled, JobFailed
 from zcluster.jobs.records import JobRecord, State
-from zcluster.jobs.values import decode_plain
+from zcluster.jobs.values import shown, shown_arguments
 from zcluster.types import SECOND
 
 
@@ -150,10 +150,11 @@ def seconds(time: int) -> float | None:
     return time / SECOND if time else None
 
 
-def job_info(queue: str, job_id: str, record: JobRecord) -> JobInfo:
-    """Describe a job as far as its record goes."""
-    args, kwargs = decode_plain(record.arguments) if record.arguments else ([], {})
-    return JobInfo(
+def job_info(queue: str, job_id: str, record: JobRecord, **further: Any) -> JobInfo:
+    """Describe a job as far as its record goes. `further` replaces fields."""
+    args, kwargs = shown_arguments(record.arguments) if record.arguments else ([], {})
+    metadata = shown(record.metadata) if record.metadata else {}
+    info = JobInfo(
         id=job_id,
         queue=queue,
         function=record.function,
@@ -169,13 +170,14 @@ def job_info(queue: str, job_id: str, record: JobRecord) -> JobInfo:
         due_at=seconds(record.due) if record.state == "waiting" else None,
         args=args,
         kwargs=kwargs,
-        result=decode_plain(record.result) if record.result else None,
+        result=shown(record.result) if record.result else None,
         error=record.error,
         error_type=record.error_type,
         parent=None if record.parent is None else record.parent.id,
         runner=record.runner or None,
-        metadata=decode_plain(record.metadata) if record.metadata else {},
+        metadata=metadata if isinstance(metadata, dict) else {"": metadata},
     )
+    return msgspec.structs.replace(info, **further) if further else info
 
 
 def failure(info: JobInfo) -> JobFailed:

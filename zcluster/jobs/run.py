@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, overload
 
@@ -31,11 +32,11 @@ from zcluster.errors import (
     WrongType,
 )
 from zcluster.jobs import options, records
-from zcluster.jobs.exceptions import dump_exception, load_exception
 from zcluster.jobs.info import failure, job_info
 from zcluster.jobs.journal import LOGGER, UNAVAILABLE, Journal, Replaced, Suspend, step_write
 from zcluster.jobs.records import Parent, QueueKeys, Wait
 from zcluster.jobs.request import NO_OPTIONS, template_of
+from zcluster.jobs.retries import Retry
 from zcluster.jobs.transitions import Write, add_write
 from zcluster.jobs.values import NONE, PLAIN, Signature, decode_plain, signature_of
 from zcluster.types import SECOND
@@ -57,15 +58,19 @@ PROGRESS_PAUSE_S: Final = 10.0
 current: Final[ContextVar[Run]] = ContextVar("zcluster.jobs.current")
 
 
-def current_job() -> Run:
-    """Return the `Run` of the job that is calling. Raises: Conflict, outside a job."""
-    run = current.get(None)
-    if run is None:
-        raise Conflict(
-            "current_job() works only in a job that was enqueued, not in a direct call of its function. "
-            "In a thread that a job has started, pass the job's Run as an argument"
-        )
-    return run
+class _Over:
+    """The result of a sleep, which an `async def` may await."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()
+
+
+def _remaining(what: str, value: options.Duration | datetime) -> int:
+    """Return the nanoseconds of a wait. A time in the past is over: `date - now` has become negative on waking."""
+    if isinstance(value, datetime):
+        return max(0, options.checked_time(what, value) - time.time_ns())
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    return 0 if isinstance(seconds, int | float) and seconds < 0 else options.checked_duration(what, value)
 
 
 class Run:
@@ -136,8 +141,7 @@ class Run:
 
         Raises: the function's exception; WrongType or TooLarge, if its result cannot be stored.
         """
-        if not callable(function):
-            raise WrongType(f"a step takes a function and its arguments, as in step({name!r}, f, x), not its result")
+        self._check_step(name, function)
         stored, signature = self._begin(name, "step"), signature_of(function)
         result: Any
         if inspect.iscoroutinefunction(function):
@@ -150,6 +154,10 @@ class Run:
         typed: T = result
         return typed
 
+    def _check_step(self, name: str, function: object) -> None:
+        if not callable(function):
+            raise WrongType(f"a step takes a function and its arguments, as in step({name!r}, f, x), not its result")
+
     async def _await_step(self, name: str, stored: bytes | None, signature: Signature, call: Callable[[], Any]) -> Any:
         import asyncio
 
@@ -159,31 +167,39 @@ class Run:
             await asyncio.to_thread(self._store_result, name, signature, result)
         return result
 
-    def _store_result(self, name: str, signature: Signature, result: object) -> None:
+    def _encode_result(self, name: str, signature: Signature, result: object) -> bytes:
         what = f"the result of step {name!r}"
+        if inspect.iscoroutine(result):
+            result.close()
+            raise WrongType(f"{what} is a coroutine; pass the `async def` itself to the step, and await the step")
+        return signature.result.encode(result, what)
+
+    def _store_result(self, name: str, signature: Signature, result: object) -> None:
         try:
-            if inspect.iscoroutine(result):
-                result.close()
-                raise WrongType(f"{what} is a coroutine; pass the `async def` itself to the step, and await the step")
-            value = self._journal.check_size(signature.result.encode(result, what), f"{what} has")
+            value = self._encode_result(name, signature, result)
+            self._journal.check_size(value, f"the result of step {name!r} has")
         except (WrongType, TooLarge) as error:
             self._journal.final_error = error
             raise
         self._store(name, "step", value)
 
-    def sleep(self, name: str, seconds: options.Duration) -> None:
-        """Go on after this time. Until then the job is `waiting`, and occupies no worker."""
-        duration = options.checked_duration("the time of a sleep", seconds)
+    def sleep(self, name: str, seconds: options.Duration | datetime) -> Awaitable[None]:
+        """Go on after this time, or at this datetime. Until then the job is `waiting`, and occupies no worker.
+
+        A time in the past is over at once. An `async def` may await the call.
+        """
+        duration = _remaining("the time of a sleep", seconds)
         if self._begin(name, "sleep") is None:
             self._wait(Wait(name), duration)
             self._store(name, "sleep", NONE)
+        return _Over()
 
-    def receive(self, name: str, timeout: options.Duration | None = None) -> Any:
+    def receive(self, name: str, timeout: options.Duration | datetime | None = None) -> Any:
         """Return the value of `job.send(name, value)`, or None after `timeout`. Waits as `sleep` does.
 
         The value may have been sent at any earlier time.
         """
-        duration = None if timeout is None else options.checked_duration("timeout", timeout)
+        duration = None if timeout is None else _remaining("timeout", timeout)
         value, key = self._begin(name, "receive"), self._journal.data.messages + name
         while value is None:
             sent = self._journal.get(key)
@@ -281,21 +297,24 @@ class Run:
         if not child.ended:
             return None
         traceback = (get(data.traceback) or b"").decode(errors="replace")
-        error = failure(msgspec.structs.replace(job_info(queue, child_id, child), traceback=traceback))
-        self._store_outcome(self._failure_name(name, call), "failure", dump_exception(error))
+        error = failure(job_info(queue, child_id, child, traceback=traceback))
+        self._store_failure(name, call, error)
         raise error
 
     # -- the bookkeeping of steps -------------------------------------------------------------------------------------
     def _begin(self, name: str, kind: str) -> bytes | None:
         """Reserve the name of a step, and return its stored value if it has one."""
         self._journal.check_going()
-        if options.checked_name("the name of a step", name) in self._used:
-            raise InvalidInput(f"the step {name!r} comes twice in this run; in a loop, put a number or id in its name")
+        self._check_unused(name)
         stored = self._journal.steps.get(name)
         if stored is not None and stored.kind != kind:
             raise Conflict(f"an earlier run has stored {name!r} by {stored.kind}(), not {kind}(); use another name")
         self._used.add(name)
         return None if stored is None else stored.value
+
+    def _check_unused(self, name: str) -> None:
+        if options.checked_name("the name of a step", name) in self._used:
+            raise InvalidInput(f"the step {name!r} comes twice in this run; in a loop, put a number or id in its name")
 
     @contextmanager
     def _attempting(self, name: str) -> Iterator[None]:
@@ -306,9 +325,15 @@ class Run:
             yield
         except Exception as error:
             self._used.discard(name)
-            if self._failure_name(name, call) not in self._journal.outcomes:
-                self._store_outcome(self._failure_name(name, call), "failure", dump_exception(error))
+            if not isinstance(error, Retry) and self._failure_name(name, call) not in self._journal.outcomes:
+                self._store_failure(name, call, error)
             raise
+
+    def _store_failure(self, name: str, call: int, error: Exception) -> None:
+        from zcluster.jobs.replay import PICKLE_BYTES_MAX, dump_exception
+
+        size_bytes_max = min(PICKLE_BYTES_MAX, self._journal.value_bytes_max) - records.STEP_HEADER_BYTES
+        self._store_outcome(self._failure_name(name, call), "failure", dump_exception(error, size_bytes_max))
 
     def _count_call(self, name: str) -> int:
         self._calls[name] = call = self._calls.get(name, 0) + 1
@@ -316,11 +341,14 @@ class Run:
 
     def _failure_name(self, name: str, call: int) -> str:
         record = self._journal.record  # a retry changes one of these fields
-        return f"failure {record.queued:x} {record.failures} {call} {name}"
+        deferrals = f"+{record.deferrals}" if record.deferrals else ""
+        return f"failure {record.queued:x} {record.failures}{deferrals} {call} {name}"
 
     def _repeat_failure(self, name: str, call: int) -> None:
         stored = self._journal.outcomes.get(self._failure_name(name, call))
         if stored is not None:
+            from zcluster.jobs.replay import load_exception
+
             raise load_exception(stored.value)
 
     def _store(self, name: str, kind: str, value: bytes, *others: Write) -> bool:
@@ -350,12 +378,12 @@ class Child(Generic[T]):
         self.id = job_id
         self._result = result
 
-    def result(self, timeout: options.Duration | None = None) -> T:
+    def result(self, timeout: options.Duration | datetime | None = None) -> T:
         """Return the child's result. Until it has one, the workflow waits as in `Run.sleep`.
 
         Raises: JobFailed, JobCancelled, Timeout.
         """
-        return self._result(None if timeout is None else options.checked_duration("timeout", timeout))
+        return self._result(None if timeout is None else _remaining("timeout", timeout))
 
     def __repr__(self) -> str:
         return f"<zcluster child job {self.id!r}>"

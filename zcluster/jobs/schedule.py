@@ -1,4 +1,4 @@
-"""The times at which a periodic job is due.
+"""The times at which a periodic job is due. Pure.
 
 `cronsim` finds the wall-clock times that match a cron line. This module turns them into instants, as Debian's cron does
 when the clocks change, with or without a field for seconds:
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta, tzinfo
-from time import time_ns
 from typing import Final, NamedTuple
 
 from zcluster.errors import InvalidInput
@@ -20,6 +19,8 @@ from zcluster.types import SECOND
 
 NEVER: Final = 2**63 - 1
 _YEARS_AHEAD_MAX: Final = 50
+_TODAYS_RULES: Final = 1_800_000_000 * SECOND
+"""A time in 2027, from which a line is tried out. Zones had other rules in 1970."""
 _ALIASES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -95,7 +96,7 @@ def cron_schedule(line: object, timezone: object) -> Schedule:
         raise InvalidInput(f'there is no time zone {timezone!r}; give a name such as "Europe/Berlin"') from None
     schedule = Schedule(" ".join(line.split()), str(timezone))
     try:
-        first = schedule.next_after(time_ns())
+        first = schedule.next_after(_TODAYS_RULES)
     except CronSimError as error:
         raise InvalidInput(f"cron={line!r}: {str(error).lower()}; it needs {expected}") from None
     if first == NEVER:

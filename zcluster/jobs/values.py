@@ -8,16 +8,11 @@ when it is encoded, and refused if it comes back different.
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
-from decimal import Decimal
-from itertools import repeat
-from pathlib import PurePath
 from types import SimpleNamespace, UnionType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -25,36 +20,22 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from zcluster.errors import WrongType
+from zcluster.jobs.difference import ATOMS, difference
+from zcluster.jobs.packing import pack, unpacker
+from zcluster.jobs.packing import pack_atoms as _encode
 
 SHAPES_MAX: Final = 256
-_ATOMS: Final = frozenset({type(None), bool, int, float, str, bytes})
+DEPTH_MAX: Final = 100
+"""The levels of lists, dicts and objects in one value. Comparing and displaying a value recurse through them."""
 _ERRORS: Final = (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError, NameError)
 _ADVICE: Final = (
     "Use None, bool, int, float, str, bytes, lists and dicts, or annotate its type: a tuple, set, dataclass, enum, "
     "date, UUID, Decimal, Path, or a model of attrs, msgspec or pydantic"
 )
+_TOO_DEEP: Final = f"it is nested more than {DEPTH_MAX} levels deep"
 _Parameter = inspect.Parameter
-
-
-def _to_plain(value: object) -> object:
-    if isinstance(value, PurePath):
-        return str(value)
-    if hasattr(type(value), "model_validate") and hasattr(value, "model_dump"):
-        return value.model_dump(mode="json", by_alias=True, round_trip=True)
-    raise TypeError(f"a {type(value).__name__} cannot be stored")
-
-
-def _from_plain(kind: Any, value: Any) -> object:
-    if hasattr(kind, "model_validate"):
-        return kind.model_validate(value)
-    if isinstance(kind, type) and issubclass(kind, PurePath):
-        return kind(value)
-    return value  # msgspec checks that it is an instance
-
-
-_encode: Final = msgspec.msgpack.Encoder(enc_hook=_to_plain).encode
 _split: Final = msgspec.msgpack.Decoder(tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]).decode
-decode_plain: Final = msgspec.msgpack.Decoder().decode
+decode_plain: Final = unpacker(Any)
 NO_ARGUMENTS: Final = _encode(((), {}))
 NONE: Final = _encode(None)
 
@@ -72,21 +53,23 @@ class Converter:
         self._advice = advice
         members = typing.get_args(annotation) if typing.get_origin(annotation) in (typing.Union, UnionType) else ()
         self.exact_types = (
-            _ATOMS if annotation is Any else _ATOMS.intersection(filter(inspect.isclass, members or (annotation,)))
+            ATOMS if annotation is Any else ATOMS.intersection(filter(inspect.isclass, members or (annotation,)))
         )
         try:
-            self.decode: Callable[[Any], Any] = msgspec.msgpack.Decoder(annotation, dec_hook=_from_plain).decode
+            self.decode = unpacker(annotation)
         except _ERRORS as error:
             self.decode, self._advice = decode_plain, _unusable(error)
 
     def encode(self, value: object, what: str) -> bytes:
         """Raises: WrongType, naming the value as `what`."""
         try:
-            data = _encode(value)
             if type(value) in self.exact_types:
-                return data
-            _check_keys(data)
-            difference = _difference(value, self.decode(data), self._advice)
+                return _encode(value)
+            data = pack(value)
+            _check_shape(data)
+            change = difference(value, self.decode(data), self._advice)
+        except RecursionError:
+            raise WrongType(f"{what} cannot be stored: {_TOO_DEEP}, or contains itself") from None
         except WrongType as error:
             raise WrongType(f"{what} cannot be stored: {error}") from None
         except msgspec.ValidationError as error:
@@ -95,8 +78,8 @@ class Converter:
             raise WrongType(f"{what} cannot be stored: {error}. {self._advice}") from None
         except Exception as error:  # from the value's own validators, serializers or `__eq__`
             raise WrongType(f"{what} cannot be stored: converting it has raised {error!r}") from error
-        if difference:
-            raise WrongType(f"{what} would come back different: {difference}")
+        if change:
+            raise WrongType(f"{what} would come back different: {change}")
         return data
 
 
@@ -108,51 +91,44 @@ def _unusable(error: Exception) -> str:
     return f"Its annotation cannot be used ({error}); change that, or pass plain values"
 
 
-def _check_keys(data: bytes) -> None:
-    """Raise WrongType for a value that a program without its annotation could not decode, and so not display."""
+def _check_shape(data: bytes) -> None:
+    """Raise WrongType for a value that a program without its annotation could not decode and display."""
     try:
-        decode_plain(data)
+        plain = decode_plain(data)
     except msgspec.DecodeError:
         raise WrongType("the keys of a dict must not be dataclasses or models; use a list of pairs") from None
+    if len(data) > DEPTH_MAX and _is_deeper(plain, DEPTH_MAX):
+        raise WrongType(f"{_TOO_DEEP}; pass it as a string, such as JSON")
 
 
-def _difference(value: Any, copy: Any, advice: str) -> str:
-    """Describe the first difference between a value and its decoded copy. Return "" if there is none."""
-    kind = type(value)
-    if kind is not type(copy):
-        if kind is int and type(copy) is float and value == copy:
-            return ""
-        return f"a {kind.__name__} becomes a {type(copy).__name__}. {advice}"
-    if kind in _ATOMS:
-        return ""
-    if isinstance(value, datetime) and value.utcoffset() != copy.utcoffset():
-        return "a datetime loses its time zone. Convert it with astimezone(datetime.UTC)"
-    parts, copied_parts = _parts(value), _parts(copy)
-    if parts is None or copied_parts is None:
-        is_same = value == copy or (isinstance(value, Decimal) and value.is_nan() and copy.is_nan())
-        return "" if is_same else f"{value!r:.80} becomes {copy!r:.80}"
-    if len(parts) != len(copied_parts):
-        return f"a {kind.__name__} loses some of its items"
-    return next(filter(None, map(_difference, parts, copied_parts, repeat(advice))), "")
+def _is_deeper(plain: object, depth: int) -> bool:
+    level: list[Any] = [plain]
+    for _ in range(depth + 1):
+        containers = [value for value in level if type(value) in (list, dict, tuple)]
+        if not containers:
+            return False
+        level = [item for each in containers for item in ((*each, *each.values()) if type(each) is dict else each)]
+    return True
 
 
-def _parts(value: Any) -> Sequence[Any] | None:
-    """Return the items or fields of a value in a fixed order, or None if it has none."""
-    if isinstance(value, list | tuple):
-        return value
-    if isinstance(value, dict):
-        return [*value, *value.values()]
-    if isinstance(value, set | frozenset):
-        return sorted(value, key=repr)
-    if dataclasses.is_dataclass(value):
-        return [getattr(value, field.name, None) for field in dataclasses.fields(value)]
-    if isinstance(value, msgspec.Struct):
-        return msgspec.structs.astuple(value)
-    if hasattr(value, "__attrs_attrs__"):
-        return [getattr(value, field.name, None) for field in value.__attrs_attrs__]
-    if hasattr(type(value), "model_validate"):
-        return list(value)
-    return None
+def shown(data: bytes | msgspec.Raw) -> Any:
+    """Decode a value for a report. A text stands for one that is damaged, or from before DEPTH_MAX and too deep."""
+    try:
+        plain = decode_plain(data)
+    except RecursionError:
+        return f"<{_TOO_DEEP}>"
+    except _ERRORS as error:
+        return f"<it cannot be decoded: {error}>"
+    return f"<{_TOO_DEEP}>" if len(data) > DEPTH_MAX and _is_deeper(plain, DEPTH_MAX) else plain
+
+
+def shown_arguments(data: bytes) -> tuple[list[Any], dict[str, Any]]:
+    """Decode each of a job's arguments with `shown`."""
+    try:
+        positional, keywords = _split(data)
+    except _ERRORS as error:
+        return [f"<the arguments cannot be decoded: {error}>"], {}
+    return list(map(shown, positional)), {name: shown(raw) for name, raw in keywords.items()}
 
 
 class Signature:

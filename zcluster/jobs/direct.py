@@ -1,0 +1,160 @@
+"""`current_job`, and the `Run` of a job function that is called directly, as in a unit test."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import time
+from collections.abc import Callable
+from datetime import datetime
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from zcluster.errors import Conflict, NotSupported
+from zcluster.jobs import options
+from zcluster.jobs.definition import DEFAULT_QUEUE, JobSpec, defined, required_spec
+from zcluster.jobs.exceptions import describe
+from zcluster.jobs.info import failure, job_info
+from zcluster.jobs.records import FORMAT, JobRecord, Wait
+from zcluster.jobs.run import Child, Run, current
+from zcluster.jobs.values import PLAIN, signature_of
+
+if TYPE_CHECKING:
+    from zcluster.jobs.journal import Journal
+
+_LOCAL: Final = "__zcluster_run__"
+_DJANGO_CALLS: Final = {("django.tasks.base", "call"), ("django.tasks.base", "acall")}
+
+
+def current_job() -> Run:
+    """Return the `Run` of the job that is calling. In a direct call of a job function, its steps run inline.
+
+    Raises: Conflict, outside a job function.
+    """
+    run = current.get(None) or _direct_run()
+    if run is None:
+        raise Conflict(
+            "current_job() works only in a job, or in a direct call of a job function. "
+            "In a thread that a job has started, pass the job's Run as an argument"
+        )
+    return run
+
+
+def _direct_run() -> Run | None:
+    """Return the Run of the innermost job function or Django task on the caller's stack, if there is one.
+
+    It is kept among the locals of that call, so that it lasts exactly as long.
+    """
+    functions = {getattr(inspect.unwrap(function), "__code__", None): function for function in list(defined.values())}
+    frame: FrameType | None = inspect.currentframe()
+    while frame is not None:
+        function = functions.get(frame.f_code)
+        if function is not None or (frame.f_globals.get("__name__"), frame.f_code.co_name) in _DJANGO_CALLS:
+            names = frame.f_locals
+            if _LOCAL not in names:
+                spec = required_spec(function) if function else JobSpec(names["self"].module_path, DEFAULT_QUEUE)
+                names[_LOCAL] = DirectRun(spec)
+            run: Run = names[_LOCAL]
+            return run
+        frame = frame.f_back
+    return None
+
+
+def _needs_cluster(what: str) -> NoReturn:
+    raise NotSupported(
+        f"{what} is not available in a direct call of a job function; enqueue the job, "
+        "in a test with the fixture zcluster_jobs"
+    )
+
+
+class DirectRun(Run):
+    """Calls steps and children inline, and checks that their values could be stored. Every wait is over at once."""
+
+    def __init__(self, spec: JobSpec) -> None:
+        self.id, self.queue, self.function, self.attempt = f"direct-{os.urandom(8).hex()}", spec.queue, spec.name, 1
+        self._created = time.time()
+        self._used = set()
+
+    @property
+    def _journal(self) -> Journal:  # type: ignore[override]
+        _needs_cluster("the store (run.client, run.transaction)")
+
+    @property
+    def enqueued_at(self) -> float:
+        return self._created
+
+    @property
+    def metadata(self) -> dict[str, Any]:
+        return {}
+
+    def progress(self, value: object) -> None:
+        PLAIN.encode(value, "the progress")
+
+    def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._check_step(name, function)
+        self._begin(name, "step")
+        self._used.discard(name)  # a step that raises may be tried again
+
+        def finish(result: object) -> object:
+            self._used.add(name)
+            self._encode_result(name, signature_of(function), result)
+            return result
+
+        async def finish_later() -> object:
+            return finish(await function(*args, **kwargs))
+
+        return finish_later() if inspect.iscoroutinefunction(function) else finish(function(*args, **kwargs))
+
+    def receive(self, name: str, timeout: options.Duration | datetime | None = None) -> Any:
+        self._begin(name, "receive")
+        if timeout is None:
+            _needs_cluster(f"the signal {name!r}")
+
+    def enqueue(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Child[Any]:
+        child, signature = DirectRun(required_spec(function)), signature_of(function)
+        arguments = signature.encode_arguments(args, kwargs)
+        self._begin(name, "enqueue")
+        try:
+            result = child._call(function, *signature.decode_arguments(arguments))
+        except Exception as error:
+            raised = describe(error, skipped_frames=0)
+            record = JobRecord(FORMAT, child.function, 0, 0, arguments, 0, state="failed", attempt=1)
+            info = job_info(
+                child.queue,
+                child.id,
+                record,
+                error=raised.error,
+                error_type=raised.error_type,
+                traceback=raised.traceback,
+            )
+
+            def fail(_: object) -> NoReturn:
+                raise failure(info)
+
+            return Child(child.queue, child.id, fail)
+        return Child(child.queue, child.id, lambda _: result)
+
+    def _call(self, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]) -> Any:
+        token = current.set(self)
+        try:
+            result = function(*args, **kwargs)
+            if not inspect.iscoroutine(result):
+                return result
+            import asyncio
+            from concurrent.futures import ThreadPoolExecutor
+            from contextvars import copy_context
+
+            with ThreadPoolExecutor(1) as thread:  # the caller's own event loop may be running
+                return thread.submit(copy_context().run, asyncio.run, result).result()
+        finally:
+            current.reset(token)
+
+    def _begin(self, name: str, kind: str) -> None:
+        self._check_unused(name)
+        self._used.add(name)
+
+    def _store(self, name: str, kind: str, value: bytes, *others: object) -> bool:
+        return True
+
+    def _wait(self, wait: Wait, duration: int | None) -> None:
+        pass
