@@ -39,7 +39,7 @@ from zcluster.jobs.records import INLINE_BYTES_MAX
 from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.transitions import Raised, is_final
 from zcluster.jobs.values import PLAIN
-from zcluster.tasks.interrupt import Interrupted
+from zcluster.tasks import interrupt
 
 STOPS: Final = frozenset(map(class_path, (TaskTimeout, OverMemory, WorkerDied)))
 """A final failure with one of these is announced by `announce_stop` alone, even if the task itself has raised it."""
@@ -68,7 +68,7 @@ async def run_async_task(task: Task, spec: JobSpec, args: object, kwargs: object
         except BaseException as error:
             this = asyncio.current_task()
             is_stopped = isinstance(error, asyncio.CancelledError) and this is not None and this.cancelling()
-            if not is_stopped and not isinstance(error, Interrupted | GeneratorExit):
+            if not is_stopped and not isinstance(error, GeneratorExit):
                 await sync_to_async(attempt.fail)(error)
             raise
         await sync_to_async(attempt.succeed)(value)
@@ -129,11 +129,11 @@ class Attempt:
 
     def succeed(self, value: object) -> None:
         update(self.result, status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
-        self._finish(announce=self._journal.ending is None)
+        self._finish(announce=self._journal.ending is None and not interrupt.requested)
 
     def fail(self, error: BaseException) -> None:
         """Call this inside the exception's handler, because Django logs `sys.exc_info()`."""
-        if self._journal.ending is not None or isinstance(error, Interrupted):  # a workflow waits, or it is stopped
+        if self._journal.ending is not None or interrupt.requested:  # a workflow waits, or it is stopped
             self._finish(announce=False)
             return
         outcome = outcome_of(error, self._spec, final=error is self._journal.final_error)
@@ -154,9 +154,7 @@ class Attempt:
 
 
 def announce_stop(task: Task, info: JobInfo) -> None:
-    """Send `task_finished` for a job that has failed for good, if its own process has not."""
-    if info.error_type not in STOPS:
-        return
+    """Send `task_finished` for a job that has failed for good with one of the STOPS."""
     result = result_of(task, info)
     close_old_connections()
     try:

@@ -16,11 +16,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.tasks import Task, task_backends
 from django.utils.module_loading import module_has_submodule
 
-from zcluster.django.attempts import run_async_task, run_task
+from zcluster.django.attempts import STOPS, announce_stop, run_async_task, run_task
 from zcluster.django.backend import JobsBackend
 from zcluster.django.results import job_name
-from zcluster.jobs.definition import JOBS_HOOK, QUEUES_ATTRIBUTE, Function, JobSpec, defined, mark_job, spec_of
-from zcluster.jobs.records import HOOK_PREFIX
+from zcluster.jobs.definition import JOBS_HOOK, QUEUES_ATTRIBUTE, Function, JobSpec, mark_job, spec_of
+from zcluster.jobs.failure_hooks import on_failure
+from zcluster.jobs.info import JobInfo
 
 
 def serve_tasks(module: str) -> None:
@@ -39,6 +40,7 @@ def serve_tasks(module: str) -> None:
     if problems := [problem.msg for backend in backends for problem in backend.check()]:
         raise ImproperlyConfigured(" ".join(problems))
     _import_tasks()
+    on_failure(task_finished)
     queues = sorted({queue for backend in backends for queue in backend.queues})
     vars(sys.modules[module]).update({JOBS_HOOK: job_functions, QUEUES_ATTRIBUTE: queues})
 
@@ -59,13 +61,23 @@ def job_functions() -> list[Function]:
 
     Tasks of other backends count, because `using` can send them.
     """
-    functions: dict[str, Function] = {}
+    return [_job_function(task) for task in _imported_tasks().values()]
+
+
+def _imported_tasks() -> dict[str, Task]:
+    """Return the tasks by the names of their job functions."""
+    tasks: dict[str, Task] = {}
     for module in list(sys.modules.values()):
         for value in list(getattr(module, "__dict__", {}).values()):
             if issubclass(type(value), Task):  # `isinstance` would evaluate lazy objects
-                functions.setdefault(job_name(value), _job_function(value))
-    others = {name: function for name, function in defined.items() if not name.startswith(HOOK_PREFIX)}
-    return list((others | functions).values())
+                tasks.setdefault(job_name(value), value)
+    return tasks
+
+
+def task_finished(info: JobInfo) -> None:
+    """Send Django's signal for a failed task whose own process could not. This name appears in listings of jobs."""
+    if info.error_type in STOPS and (task := _imported_tasks().get(info.function)) is not None:
+        announce_stop(task, info)
 
 
 @cache

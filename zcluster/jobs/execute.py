@@ -170,23 +170,28 @@ class JobTask:
             arguments = self._begin(journal)
             if not isinstance(arguments, bytes):
                 return arguments, None
-            run, forks, began = Run(journal), liveness.forks, time.monotonic_ns()
+            run = Run(journal)
             token = current.set(run)
             try:
-                if self.is_async:
-                    result = event_loop.run(hooks.await_within(self._around, run, partial(self._invoke, arguments)))
-                elif self._around:
-                    result = hooks.call_within(self._around, run, partial(self._call, arguments))
-                else:
-                    result = self._call(arguments)
-            except BaseException as error:
-                return self._raised(journal, error, forks), time.monotonic_ns() - began
-            else:
-                return self._returned(journal, result, forks), time.monotonic_ns() - began
+                with logs.error_scope(journal):
+                    return self._attempt(journal, run, arguments)
             finally:
                 current.reset(token)
         finally:
             self._clear_mark(mark)
+
+    def _attempt(self, journal: Journal, run: Run, arguments: bytes) -> Report:
+        forks, began = liveness.forks, time.monotonic_ns()
+        try:
+            if self.is_async:
+                result = event_loop.run(hooks.await_within(self._around, run, partial(self._invoke, arguments)))
+            elif self._around:
+                result = hooks.call_within(self._around, run, partial(self._call, arguments))
+            else:
+                result = self._call(arguments)
+        except BaseException as error:
+            return self._raised(journal, error, forks), time.monotonic_ns() - began
+        return self._returned(journal, result, forks), time.monotonic_ns() - began
 
     def run_guarded(self, job_id: str, claim: bytes) -> Report:
         """Like `run`, but an error becomes the outcome."""
@@ -211,13 +216,14 @@ class JobTask:
                 return arguments, None
             run, forks, began, task = Run(journal), liveness.forks, time.monotonic_ns(), asyncio.current_task()
             current.set(run)
-            try:
-                result = await hooks.await_within(self._around, run, partial(self._invoke, arguments))
-            except BaseException as error:
-                if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
-                    raise
-                return self._raised(journal, error, forks), time.monotonic_ns() - began
-            return self._returned(journal, result, forks), time.monotonic_ns() - began
+            with logs.error_scope(journal):
+                try:
+                    result = await hooks.await_within(self._around, run, partial(self._invoke, arguments))
+                except BaseException as error:
+                    if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+                        raise
+                    return self._raised(journal, error, forks), time.monotonic_ns() - began
+                return self._returned(journal, result, forks), time.monotonic_ns() - began
         finally:
             self._clear_mark(mark)
 

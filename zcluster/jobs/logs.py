@@ -8,8 +8,10 @@ logs the rest, such as a timeout or a lost process, when it stores the outcome.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
-from typing import Final, Protocol
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
@@ -24,6 +26,7 @@ from zcluster.tasks.shipping.payload import RemoteTraceback
 FORMAT: Final = "%(asctime)s.%(msecs)03d %(levelname)s %(name)s%(job_label)s: %(message)s"
 """`zcluster logs` sorts by the time."""
 NO_JOB: Final = "-"
+_NO_SCOPE: Final = nullcontext()
 
 
 class JobFilter(logging.Filter):
@@ -50,7 +53,8 @@ def use_default_handler() -> None:
     if not logging.root.handlers:
         handler = logging.StreamHandler()
         handler.addFilter(_label_if_unhandled)
-        logging.basicConfig(level=logging.INFO, format=FORMAT, datefmt="%Y-%m-%dT%H:%M:%S", handlers=[handler])
+        level = logging.INFO if logging.root.level == logging.WARNING else None  # any other is the program's choice
+        logging.basicConfig(level=level, format=FORMAT, datefmt="%Y-%m-%dT%H:%M:%S", handlers=[handler])
 
 
 def _label_if_unhandled(record: logging.LogRecord) -> bool:
@@ -65,6 +69,23 @@ def _label_if_unhandled(record: logging.LogRecord) -> bool:
 
 
 # -- failed attempts --------------------------------------------------------------------------------------------------
+def error_scope(journal: Journal) -> AbstractContextManager[None]:
+    """If the program uses Sentry, give a run a scope of its own, so that no report has the tags of an earlier job."""
+    sentry = sys.modules.get("sentry_sdk")
+    return _sentry_scope(sentry, journal) if sentry is not None and hasattr(sentry, "isolation_scope") else _NO_SCOPE
+
+
+@contextmanager
+def _sentry_scope(sentry: Any, journal: Journal) -> Iterator[None]:
+    with sentry.isolation_scope() as scope:
+        scope.clear_breadcrumbs()
+        for name, value in _fields(
+            journal.id, journal.record.function, journal.keys.queue, journal.record.attempt
+        ).items():
+            scope.set_tag(name, value)
+        yield
+
+
 def report_exception(journal: Journal, error: BaseException, outcome: Outcome, retries: int) -> Outcome:
     """Log the exception that has ended a run, in the job's process. Return the outcome, marked if it was logged."""
     if not isinstance(outcome, Raised) or isinstance(error, Interrupted):
@@ -114,6 +135,7 @@ def stored_exception(text: str, error_type: str, traceback: str) -> Exception:
 def _log(queue: str, job_id: str, record: JobRecord, is_last: bool, text: str, error: BaseException | None) -> bool:
     """Return False if one of the program's handlers or filters has raised an exception, which must harm no job."""
     level, ending = (logging.ERROR, "has failed") if is_last else (logging.WARNING, "will run again")
+    LOGGER.disabled = False  # by default, `dictConfig` disables every logger that it does not name
     try:
         LOGGER.log(
             level,

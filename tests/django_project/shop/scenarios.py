@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -149,6 +150,13 @@ class Deployed(TransactionTestCase):
         for result in (work.power.enqueue(2, 100), work.await_a_cancelled_task.enqueue()):
             assert finished(result).status == TaskResultStatus.FAILED
             assert signals_of(result) == ["RUNNING JobsBackend", "FAILED JobsBackend"]
+
+    def test_timeout_is_announced_once(self):
+        result = finished(work.hang.enqueue())
+        deadline = time.monotonic() + PATIENCE_S
+        while len(signals_of(result)) < 2 and time.monotonic() < deadline:
+            time.sleep(0.05)
+        assert signals_of(result) == ["RUNNING JobsBackend", "FAILED JobsBackend"]
 
     def test_language_and_time_zone_do_not_reach_the_next_task(self):
         for _ in range(2):

@@ -64,6 +64,14 @@ def test_lost_process_is_a_warning_until_the_job_fails(caplog: pytest.LogCapture
     ]
 
 
+def test_failure_is_logged_although_dict_config_has_disabled_the_logger(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logging.getLogger("zcluster.jobs"), "disabled", True)
+    logs.report_exception(journal_of(), ValueError(), describe(ValueError()), 0)
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+
+
 def test_filter_that_raises_does_not_lose_the_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logging.getLogger("zcluster.jobs"), "filters", [lambda record: 1 / 0])
     outcome = describe(ValueError())

@@ -15,6 +15,7 @@ function drawHead() {
     if (!stopped) $("facts").textContent = `${leads} · ${state.term} · ${state.engine} · durability ${state.durability}`;
   }
   const text = stopped ? "The cluster is stopped; its data is kept" : problems.join("; ");
+  $("advice").className = problems.length && !stopped ? "warns" : "";
   $("problems").textContent = text ? text + "." : "All nodes are up and connected.";
   const key = JSON.stringify(fix);
   if (key === drawHead.last) return;  // who is about to click, or has the focus there, is not disturbed

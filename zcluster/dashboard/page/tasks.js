@@ -194,7 +194,7 @@ function drawAxis(context, {rows, height, top, left, unit}, x, right) {
   const begin = Math.max(left, x(tasks.before)), edge = Math.min(x(tasks.since ?? -Infinity), x(right));
   if (edge > begin) {  // nobody was looking then
     hatch(context, begin, top, edge - begin, bottom - top, theme.colours.line, 8 * unit);
-    const text = "no page was open";
+    const text = "not recorded";
     context.textBaseline = "middle";
     if (edge - begin > 130 * unit) {
       const [middle, centre] = [(begin + edge) / 2, (top + bottom) / 2], half = context.measureText(text).width / 2 + 6;

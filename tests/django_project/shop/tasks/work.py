@@ -80,7 +80,7 @@ async def await_a_cancelled_task():
 
 
 @task
-@zcluster.job(timeout=0.2)
+@zcluster.job(timeout=2)
 def hang():
     time.sleep(60)
 
