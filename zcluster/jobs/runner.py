@@ -142,6 +142,8 @@ class JobRunner:
             present=self._presence is not None,
             imported=frozenset(specs.keys() - code.own),
         )
+        if self._spec is None:  # on Dask and Ray, each run takes a worker
+            specs = {function: spec._replace(overlap=1) for function, spec in specs.items()}
         scheduler = Scheduler(
             name,
             self.id,

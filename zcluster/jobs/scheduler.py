@@ -544,6 +544,10 @@ class Scheduler:
         for write in batch.all_writes():
             if write.is_check:
                 continue
+            for key, value in write.others:
+                if key.startswith(self.keys.jobs):  # a new job of a schedule or a hook, on which the next plan depends
+                    self._echoes[key] += 1
+                    self._apply(key, value)
             self._echoes[write.key] += 1
             self._apply(write.key, write.value, write.record)
         self._writes_max = min(2 * self._writes_max, self._operations_max)

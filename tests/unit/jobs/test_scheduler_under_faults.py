@@ -7,10 +7,10 @@ import random
 import pytest
 
 from tests.depth import SEED, deep
-from tests.unit.jobs.world import KEYS, Process, Runner, Transaction, World, function
+from tests.unit.jobs.world import HOOK, KEYS, Process, Runner, Transaction, World, function
 from zcluster.jobs.records import Parent, Wait
 from zcluster.jobs.schedule import Schedule
-from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Returned, Suspended
+from zcluster.jobs.transitions import Deferred, Lost, NotStarted, Outcome, Raised, Returned, Suspended
 from zcluster.types import SECOND
 
 MS = SECOND // 1000
@@ -20,6 +20,9 @@ FUNCTIONS = {
     "limited": function(concurrency=2, keep=0),
     "single": function(concurrency=1),
     "paced": function(start_interval=3 * MS),
+    "overlapping": function(overlap=3, retries=1, backoff=5 * MS, jitter=0.5, keep_failed=0),
+    "expiring": function(expires=200 * MS, keep_failed=400 * MS),
+    HOOK: function(keep=0, retries=1),
     "periodic": function(Schedule(every=100 * MS)),
 }
 
@@ -36,10 +39,11 @@ class Storm:
 
     def step(self) -> None:
         actions = {self.turn: 40, self.end_run: 20, self.enqueue: 12, self.user: 6, self.fault: 4, self.pass_time: 6}
+        actions[self.control] = 3
         self.random.choices(list(actions), list(actions.values()))[0]()
 
     def pass_time(self) -> None:
-        self.world.now += self.random.choice((1, 10, 300)) * MS
+        self.world.now += self.random.choice((1, 10, 300, 600)) * MS
 
     def enqueue(self) -> None:
         world, chance = self.world, self.random.random
@@ -50,7 +54,11 @@ class Storm:
         elif chance() < 0.2 and world.processes and world.processes[0].id in world.jobs:
             parent = world.processes[0]
             fields["parent"] = Parent("q", parent.id, parent.record.created, job_id)
-        world.enqueue(job_id, self.random.choice(list(FUNCTIONS)[:-1]), **fields)
+        if chance() < 0.2 and KEYS.uniques + (text := self.random.choice("xy")) not in world.store:
+            fields["unique"] = text
+        if chance() < 0.1:
+            fields["expires"] = 20 * MS
+        world.enqueue(job_id, self.random.choice(list(FUNCTIONS)[:-2]), **fields)
         self.enqueued.append(job_id)
 
     def user(self) -> None:
@@ -64,6 +72,22 @@ class Storm:
             else:
                 self.world.signal(job_id, "go")
 
+    def control(self) -> None:
+        world, chance, name = self.world, self.random.random(), self.random.choice("st")
+        match self.random.choice(("pause", "schedule", "unschedule", "workers", "workers", "quota")):
+            case "pause":
+                world.pause(chance < 0.3)
+            case "schedule":
+                every, size = self.random.choice((70, 900)) * MS, self.random.choice((1, 2000))
+                world.schedule(name, self.random.choice(("plain", "single")), Schedule(every=every), bytes(size))
+            case "unschedule":
+                world.change(KEYS.stored_schedules + name, None)
+            case "workers":
+                world.workers_are_busy = chance < 0.6
+            case "quota":
+                world.now += 61 * SECOND if chance < 0.3 else 0
+                world.fill(0.95)
+
     def turn(self) -> None:
         if not self.live():
             self.add_runner()
@@ -75,7 +99,9 @@ class Storm:
                 runner.alive = False
             return
         if self.random.random() < 0.1:  # something else comes between the plan and its commit
-            self.random.choice((self.user, self.enqueue, lambda: self.world.expire_lease(runner)))()
+            self.random.choice(
+                (self.user, self.enqueue, self.control, self.end_run, lambda: self.world.expire_lease(runner))
+            )()
         if self.random.random() < 0.08:
             runner.scheduler.rejected(prepared[0])
             self.delayed.append(prepared[1])
@@ -87,7 +113,12 @@ class Storm:
     def end_run(self) -> None:
         if self.world.processes:
             process = self.random.choice(self.world.processes)
-            self.world.end(process, self.outcome(process), self.random.choice((None, 10_000, 10_000, 50 * MS)))
+            if process.has_begun:
+                self.world.end(process, self.outcome(process), self.random.choice((None, 10_000, 10_000, 50 * MS)))
+            elif process.recalled and self.random.random() < 0.8:
+                self.world.end(process, NotStarted())
+            elif self.random.random() < 0.3:
+                self.world.begin(process)
 
     def outcome(self, process: Process) -> Outcome:
         later = self.world.now + 30 * MS
@@ -98,6 +129,7 @@ class Storm:
             Raised("ValueError", "builtins.ValueError", "Traceback"): 3,
             Suspended(Wait("nap", until=later)): 1,
             Suspended(Wait("ask", "go", self.random.choice((0, later)))): 1,
+            Deferred(10 * MS, "Retry"): 1,
             Lost("killed", charged=True): 2,
             NotStarted(self.random.choice((0, later))): 1,
         }
@@ -105,8 +137,8 @@ class Storm:
 
     def add_runner(self) -> None:
         names = list(FUNCTIONS) if self.random.random() < 0.6 else self.random.sample(list(FUNCTIONS), 3)
-        functions = {name: FUNCTIONS[name] for name in names}
-        self.world.add_runner(3, functions, operations_max=self.random.choice((12, 124)))
+        functions = {name: FUNCTIONS[name] for name in (*names, HOOK)}
+        self.world.add_runner(3, functions, operations_max=self.random.choice((18, 124)))
 
     def fault(self) -> None:
         if len(self.live()) < 3 and (not self.live() or self.random.random() < 0.5):
@@ -130,7 +162,10 @@ class Storm:
     def calm(self) -> None:
         """End the faults, and let every run return."""
         world = self.world
-        world.is_full = False
+        world.is_full = world.workers_are_busy = False
+        world.pause(False)
+        for name in "st":
+            world.change(KEYS.stored_schedules + name, None)
         for runner in self.live():
             runner.scheduler.drain()
         world.add_runner(8, FUNCTIONS | {"periodic": function()})
@@ -139,7 +174,8 @@ class Storm:
                 if record.state == "waiting" and record.wait is not None and not record.due:
                     world.signal(job_id, "go")
             for process in list(world.processes):
-                world.end(process, Returned(b"1"))
+                if process.has_begun or world.begin(process):
+                    world.end(process, Returned(b"1"))
             world.settle(1)
             if all(record.ended and not record.runner for record in world.jobs.values()):
                 return
@@ -162,5 +198,7 @@ def test_promises_hold_under_faults(group: int) -> None:
             world.cancel(job_id)
         for _ in range(20):
             world.settle(2 * 86_400)
-        left = [key for key in world.store if not key.startswith((KEYS.runners, KEYS.summary, KEYS.turn))]
+        left = [
+            key for key in world.store if not key.startswith((KEYS.runners, KEYS.summary, KEYS.turn, KEYS.gave_way))
+        ]
         assert left == [], "expired jobs leave nothing behind"

@@ -1,19 +1,21 @@
 """Schedulers around a dictionary that stands for the store, and a model that judges every write and every start.
 
-The model knows the promises of docs/jobs.md, and nothing of how the scheduler keeps them.
+The model knows the promises of the manual, and nothing of how the scheduler keeps them.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from zcluster.jobs import records, transitions
-from zcluster.jobs.calls import StoredJob
-from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, RunnerRecord
+from zcluster.jobs import backlog, records, transitions
+from zcluster.jobs.records import FORMAT, JobRecord, PauseRecord, QueueKeys, RunnerRecord, StoredSchedule
+from zcluster.jobs.schedule import Schedule
 from zcluster.jobs.scheduler import Batch, Deployed, Scheduler
-from zcluster.jobs.transitions import Outcome, Policy, Returned, Write, add_write
+from zcluster.jobs.sweeper import SPARED
+from zcluster.jobs.transitions import FRESH_CLAIM, NotStarted, Outcome, Policy, Returned, Version, Write, add_write
 from zcluster.jobs.values import NO_ARGUMENTS, NONE
 from zcluster.types import SECOND
 
@@ -21,6 +23,7 @@ KEYS = QueueKeys("q")
 DAY = 86_400 * SECOND
 START = 1_800_000_000 * SECOND
 ATTEMPTS_MAX = 3
+HOOK = records.HOOK_PREFIX + "alert"
 
 
 def function(schedule=None, **policy: Any) -> Deployed:
@@ -55,7 +58,7 @@ class Process:
         self.claim = claim
         self.record = records.JOB.read(job_id, claim)
         self.stopping = self.recalled = self.fenced = False
-        self.has_begun = True
+        self.has_begun = not runner.world.workers_are_busy
 
 
 class Runner:
@@ -68,6 +71,7 @@ class Runner:
         self.world = world
         self.id = name
         self.alive = True
+        self.operations_max = options["operations_max"]
         self.seen = len(world.history)
         self.scheduler.load(world.listing())
 
@@ -108,6 +112,8 @@ class Runner:
         transaction.compare(scheduler.key, scheduler.registration)
         for write in batch.all_writes():
             add_write(transaction, write)
+        size = len(transaction.comparisons) + len(transaction.changes) + len(transaction.prefixes)
+        assert size <= self.operations_max or len(batch.writes) == 1
         return batch, transaction
 
     def turn(self) -> bool:
@@ -148,9 +154,12 @@ class World:
         self.processes: list[Process] = []
         self.started: list[str] = []
         self.is_full = False
+        self.workers_are_busy = False  # a run that is started waits until `begin`
+        self.was_nearly_full = False
         self.jobs: dict[str, JobRecord] = {}
         self.endings: dict[str, JobRecord] = {}
-        self.results: dict[bytes, bytes] = {}  # claim -> the result that its run has returned
+        self.results: dict[tuple[str, int], bytes] = {}  # a job and its claim's serial -> what the run has returned
+        self._failures: list[tuple[str, JobRecord]] = []
         self._claims_started: set[tuple[str, bytes]] = set()
         self._created: Counter[str] = Counter()
 
@@ -186,6 +195,7 @@ class World:
                 self.change(key, None)
         for key, value in transaction.changes:
             self.change(key, value)
+        self._judge_transaction(transaction)
         return True
 
     def write(self, write: Write) -> None:
@@ -197,8 +207,8 @@ class World:
     def _judge_change(self, job_id: str, before: bytes | None, value: bytes | None) -> None:
         old = self.jobs.pop(job_id, None)
         if value is None:
-            assert old is not None and old.state in ("done", "cancelled") and not old.runner, f"{job_id} was lost"
-            assert old.parent is None or old.parent.id not in self.jobs, "a child is kept as long as its parent"
+            assert old is not None
+            self._judge_deletion(job_id, old)
             return
         new = self.jobs[job_id] = records.JOB.read(job_id, value)
         if new.ended:
@@ -209,12 +219,47 @@ class World:
             return
         assert old.state != "done", "a job has one outcome"
         if new.state == "running":
-            self._judge_claim(job_id, old, new)
+            assert KEYS.paused not in self.store, "nothing begins in a paused queue"
+            if old.state != "running" and not old.parked:
+                self._judge_claim(job_id, old, new)
+        elif new.state == "cancelled" and old.state != "cancelled" and new.error.startswith("it expired"):
+            assert not old.started and self._expires_at(old) <= self.now, "only a job that is late to begin expires"
         elif new.state == "done":
-            assert before is not None and self.results[before] == new.result, "the result is that of the last claim"
+            serials = (old.serial, old.serial - 1) if old.parked else (old.serial,)
+            results = [self.results.get((job_id, serial)) for serial in serials]
+            assert new.result in results, "the result is that of the last claim"
         elif new.state == "failed" and old.state != "failed":
             is_poison = new.deaths >= ATTEMPTS_MAX or new.interruptions > ATTEMPTS_MAX
             assert is_poison or new.failures == self.functions[new.function].policy.retries + 1
+            self._failures.append((job_id, new))
+
+    def _judge_transaction(self, transaction: Transaction) -> None:
+        while self._failures:
+            job_id, failed = self._failures.pop()
+            if HOOK in self.functions and failed.function != HOOK:
+                assert records.hook_id(job_id, failed, 0) in self.jobs, "a failure is stored together with its hook"
+        for key, value in transaction.changes:
+            record = self.jobs.get(job_id := key.removeprefix(KEYS.jobs))
+            if value is not None and record is not None and record.unique:
+                holds = (
+                    self.store.get(KEYS.uniques + record.unique) == records.reference(job_id, record.created).encode()
+                )
+                assert holds == (not record.ended), "a job holds its unique text exactly until it ends"
+
+    def _judge_deletion(self, job_id: str, old: JobRecord) -> None:
+        assert old.ended and not old.runner, f"{job_id} was lost"
+        assert old.parent is None or old.parent.id not in self.jobs, "a child is kept as long as its parent"
+        if old.state == "failed":
+            keep = self.functions[old.function].policy.keep_failed
+            assert keep is not None and old.ended + keep <= self.now, "a failed job never gives way"
+            hook = self.jobs.get(records.hook_id(job_id, old, 0))
+            assert hook is None or hook.ended or hook.queued != hook.created, "a failed job stays for its hooks"
+        elif len(self.endings) <= backlog.KEPT_MAX:
+            assert old.ended + (min(old.keep, SPARED) if self.was_nearly_full else old.keep) <= self.now
+
+    def _expires_at(self, record: JobRecord) -> float:
+        expires = record.expires or self.functions[record.function].policy.expires
+        return max(record.queued, record.due) + expires if expires and not record.started else math.inf
 
     def _judge_claim(self, job_id: str, old: JobRecord, new: JobRecord) -> None:
         assert old.state == "waiting" and not old.runner, "only a waiting job is claimed"
@@ -222,6 +267,7 @@ class World:
         signal = old.wait.signal if old.wait is not None and old.wait.pending else ""
         is_signalled = signal and KEYS.signal(records.reference(job_id, old.created), signal) in self.store
         assert is_signalled or (old.due <= self.now if old.due else not signal), "a job does not start early"
+        assert new.started < self._expires_at(old), "an expired job is not claimed"
         others = [record for name, record in self.jobs.items() if name != job_id]
         limit = self.functions[new.function].policy.concurrency
         assert not limit or sum(bool(one.runner) and one.function == new.function for one in others) < limit
@@ -235,6 +281,10 @@ class World:
         process.fenced = self.store.get(KEYS.jobs + process.id) != process.claim
         assert process.fenced or all(run.fenced for run in self.processes if run.id == process.id), "two runs at once"
         self.processes.append(process)
+        overlap = self.functions[name := process.record.function].policy.overlap
+        if overlap > 1:
+            peers = [run for run in self.processes if run.runner is process.runner and run.record.function == name]
+            assert len(peers) <= overlap * process.runner.scheduler.workers
         self.started.append(process.id)
 
     # -- actions ------------------------------------------------------------------------------------------------------
@@ -246,10 +296,43 @@ class World:
     def enqueue(self, job_id: str, name: str = "f", **fields: Any) -> None:
         now, keep = self.tick(), self.functions[name].policy.keep if name in self.functions else DAY
         record = JobRecord(FORMAT, name, now, now, NO_ARGUMENTS, keep, reserve=records.RESERVE, **fields)
+        if record.unique:
+            self.change(KEYS.uniques + record.unique, records.reference(job_id, now).encode())
         self.change(KEYS.jobs + job_id, records.encode(record))
 
-    def stored(self, job_id: str) -> StoredJob:
-        return StoredJob("q", job_id, self.store[KEYS.jobs + job_id], self.jobs[job_id])
+    def pause(self, is_paused: bool = True) -> None:
+        self.change(KEYS.paused, records.encode(PauseRecord(FORMAT, self.now)) if is_paused else None)
+
+    def schedule(self, name: str, function: str, schedule: Schedule, arguments: bytes = NO_ARGUMENTS) -> None:
+        stored = StoredSchedule(FORMAT, function, arguments, *schedule, schedule.next_after(self.tick()))
+        self.change(KEYS.stored_schedules + name, records.encode(stored))
+
+    def fill(self, share: float) -> None:
+        """Tell the job runners how full the store is."""
+        self.was_nearly_full = self.was_nearly_full or share > 0.9
+        for runner in self.runners.values():
+            runner.scheduler.store_filled(share, self.now)
+
+    def begin(self, process: Process) -> bool:
+        """Give a worker to a run that has waited for one, as `execute` does. Return whether its function is called."""
+        process.has_begun = True
+        if self.now - process.record.started <= FRESH_CLAIM:
+            return True
+        write, transaction = None, Transaction()
+        if process.id in self.jobs:
+            write = transitions.confirm(KEYS, self.stored(process.id), process.record, self.tick())
+        if write is not None:
+            assert self.state(process.id) != "cancelled", "a cancelled job does not begin"
+            add_write(transaction, transitions.unpaused(KEYS))
+            add_write(transaction, write)
+        if write is None or not self.apply(transaction):
+            self.end(process, NotStarted())
+            return False
+        process.claim, process.record = write.value, write.record
+        return True
+
+    def stored(self, job_id: str) -> Version:
+        return Version(job_id, self.store[KEYS.jobs + job_id], self.jobs[job_id])
 
     def cancel(self, job_id: str) -> None:
         self.write(transitions.cancel(KEYS, self.stored(job_id), self.tick()))
@@ -268,7 +351,7 @@ class World:
     def end(self, process: Process, outcome: Outcome, duration: int | None = None) -> None:
         self.processes.remove(process)
         if isinstance(outcome, Returned):
-            self.results[process.claim] = outcome.result
+            self.results[process.id, process.record.serial] = outcome.result
         if process.runner.alive:
             process.runner.scheduler.finished(process.id, outcome, duration)
 
