@@ -22,6 +22,7 @@ nav: # in the order of docs/README.md
       - docs/web.md
       - docs/job-controls.md
       - docs/deploying.md
+      - docs/job-monitoring.md
       - docs/command-line.md
       - docs/faults.md
       - docs/testing.md
