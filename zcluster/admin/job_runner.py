@@ -122,6 +122,8 @@ def fork_program(
 
 def _close_django_connections() -> None:
     """Close what the import has opened, or all processes would talk to the database over the same sockets."""
+    if (conf := sys.modules.get("django.conf")) is None or not conf.settings.configured:  # Sentry merely imports it
+        return
     db, cache = sys.modules.get("django.db"), sys.modules.get("django.core.cache")
     for connection in () if db is None else db.connections.all(initialized_only=True):
         connection.close()
