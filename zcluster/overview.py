@@ -19,7 +19,7 @@ from zcluster.formatting import duration_text, size_text
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.jobs.info import JobInfo
+    from zcluster.jobs.info import JobInfo, StoredScheduleInfo
     from zcluster.jobs.records import State
     from zcluster.streams.groups.info import GroupInfo
 
@@ -80,13 +80,19 @@ def _mean(figures: list[Map], kind: str) -> float | None:
     return round(sum(one[f"{kind}_seconds"] for one in figures) / count, 6) if count else None
 
 
+def arguments_text(info: JobInfo | StoredScheduleInfo) -> str:
+    text = ", ".join([*map(repr, info.args), *(f"{name}={value!r}" for name, value in info.kwargs.items())])
+    return text or ("(hidden)" if info.arguments_hidden else "")
+
+
 def job_values(info: JobInfo) -> dict[str, str]:
     """Return the options and data of a job as Python literals, by label. Those that it lacks are left out."""
     values = {
-        "arguments": ", ".join([*map(repr, info.args), *(f"{name}={value!r}" for name, value in info.kwargs.items())]),
+        "arguments": arguments_text(info),
         "attempt": str(info.attempt or ""),
         "priority": str(info.priority or ""),
         "key": info.key,
+        "unique": info.unique,
         "parent": info.parent,
         "steps": ", ".join(info.steps),
         "progress": "" if info.progress is None else repr(info.progress),

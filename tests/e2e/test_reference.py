@@ -83,6 +83,12 @@ jobs deploy script
 jobs
 jobs list
 jobs show a
+jobs pause
+jobs resume
+jobs schedule yearly script:nothing --cron @yearly
+jobs schedules
+jobs unschedule yearly
+jobs purge cancelled
 jobs undeploy
 streams append a b c
 streams read a --limit 1

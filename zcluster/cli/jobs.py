@@ -1,4 +1,4 @@
-"""The `jobs` commands: the overview, list, show, enqueue, retry and cancel. The others are in `deploy`.
+"""The `jobs` commands: the overview, list, show, enqueue, retry and cancel. See also `deploy` and `job_controls`.
 
 QUEUE    WAITING  RUNNING  DONE   FAILED  CANCELLED  RUNNERS
 default  12       3        1,204  1       0          1
@@ -12,20 +12,32 @@ from __future__ import annotations
 import json
 import shlex
 import time
+import warnings
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from zcluster import overview
-from zcluster.cli.app import NOT_SWAPPED, TASK_RAISED, App, pass_app
-from zcluster.cli.arguments import DURATION, MOMENT, time_text
+from zcluster.cli.app import NOT_SWAPPED, TASK_RAISED, VERSION, App, json_line, pass_app
+from zcluster.cli.arguments import DURATION, MOMENT
 from zcluster.cli.deploy import deploy, run, undeploy
+from zcluster.cli.job_controls import (
+    COMMANDS,
+    change_all,
+    function_option,
+    is_deployed,
+    keyword_option,
+    moment_text,
+    parse_call,
+    queue_option,
+    relative_text,
+)
 from zcluster.cli.main import LITERAL, VerbGroup
 from zcluster.cli.status import job_lines
 from zcluster.escaping import escape
 from zcluster.formatting import count_text, plain_table, shorten
-from zcluster.status import age_text
 
 if TYPE_CHECKING:
     from zcluster.jobs.client import Job
@@ -36,8 +48,7 @@ Map = Mapping[str, Any]
 
 NOTE_CHARACTERS_MAX: Final = 100
 VALUE_CHARACTERS_MAX: Final = 2_000
-
-queue_option = click.option("--queue", metavar="NAME", help="Look only in this queue.")
+SCHEDULES_SHOWN_MAX: Final = 50
 
 
 @click.group("jobs", cls=VerbGroup, invoke_without_command=True)
@@ -92,7 +103,7 @@ def _runner_table(runners: Sequence[Map]) -> list[str]:
             runner["module"] or "-",
             "paused" if runner["paused"] else runner["state"],
             str(runner["pid"] or "-"),
-            _relative(runner["deployed_ms"] / 1000) if runner["deployed_ms"] else "-",
+            relative_text(runner["deployed_ms"] / 1000) if runner["deployed_ms"] else "-",
             str(runner["restarts"]),
             runner["directory"] or "-",
         ]
@@ -103,23 +114,20 @@ def _runner_table(runners: Sequence[Map]) -> list[str]:
 
 def _schedule_table(queues: Sequence[Map]) -> list[str]:
     rows = [
-        [schedule["function"], schedule["schedule"], schedule["timezone"] or "-", _moment(schedule["next_at"])]
+        [
+            *(schedule["function"], schedule["schedule"], schedule["timezone"] or "-"),
+            *(moment_text(schedule["next_at"]), schedule["name"] or "-"),
+        ]
         for queue in queues
         for schedule in queue["schedules"]
     ]
-    return plain_table(["FUNCTION", "SCHEDULE", "TIME ZONE", "NEXT RUN"], rows) if rows else []
+    header = ["FUNCTION", "SCHEDULE", "TIME ZONE", "NEXT RUN", "NAME"]
+    more = [f"{len(rows) - SCHEDULES_SHOWN_MAX:,} more; see `jobs schedules`"] * (len(rows) > SCHEDULES_SHOWN_MAX)
+    rows.sort(key=lambda row: row[-1] != "-")  # those that functions declare come first
+    return plain_table(header, rows[:SCHEDULES_SHOWN_MAX]) + more if rows else []
 
 
-def _relative(epoch_seconds: float) -> str:
-    ahead_s = epoch_seconds - time.time()
-    return f"in {age_text(ahead_s)}" if ahead_s > 0 else f"{age_text(-ahead_s)} ago"
-
-
-def _moment(epoch_seconds: float | None) -> str:
-    return "-" if epoch_seconds is None else f"{time_text(epoch_seconds)} ({_relative(epoch_seconds)})"
-
-
-for command in (deploy, undeploy, run):
+for command in (deploy, undeploy, run, *COMMANDS):
     jobs.add_command(command)
 
 
@@ -132,18 +140,19 @@ def _job_fields(info: JobInfo) -> dict[str, Any]:
 @jobs.command("list")
 @click.argument("state", type=click.Choice(overview.JOB_STATES), required=False, metavar="[STATE]")
 @queue_option
-@click.option("--function", metavar="NAME", help="List only the jobs of this function, such as shop.jobs:send.")
+@function_option
+@click.option("--newest", is_flag=True, help="List the newest jobs first.")
 @click.option("--limit", type=click.IntRange(1), default=100, metavar="N", help="List at most N jobs (default 100).")
 @pass_app
-def list_jobs(app: App, state: State | None, queue: str | None, function: str | None, limit: int) -> None:
+def list_jobs(app: App, state: State | None, queue: str | None, function: str | None, newest: bool, limit: int) -> None:
     """List jobs, oldest first. STATE is waiting, running, done, failed or cancelled (default: any)."""
     with app.connect("the jobs") as client:
-        infos = client.jobs.describe(state, queue=queue, function=function, limit=limit + 1)
+        infos = client.jobs.describe(state, queue=queue, function=function, limit=limit + 1, newest=newest)
     infos, more = infos[:limit], len(infos) > limit
     app.emit({"count": len(infos), "more": more, "jobs": [_job_fields(info) for info in infos]})
     rows = [
         [
-            *(info.id, info.queue, info.function, info.state, str(info.attempt), _relative(info.enqueued_at)),
+            *(info.id, info.queue, info.function, info.state, str(info.attempt), relative_text(info.enqueued_at)),
             shorten(info.waiting_for or info.error or "", NOTE_CHARACTERS_MAX),
         ]
         for info in infos
@@ -159,37 +168,60 @@ def list_jobs(app: App, state: State | None, queue: str | None, function: str | 
 @jobs.command("show", context_settings=LITERAL)
 @click.argument("job_id", metavar="ID")
 @queue_option
+@click.option("--reveal", is_flag=True, help="Also show arguments that the job's function hides.")
+@click.option("--follow", "-f", is_flag=True, help="First print each change of state or progress, until the job ends.")
 @pass_app
-def show(app: App, job_id: str, queue: str | None) -> None:
-    """Show one job: its state, arguments, steps and progress, and its result or traceback."""
+def show(app: App, job_id: str, queue: str | None, reveal: bool, follow: bool) -> None:
+    """Show one job: its state, arguments, steps, progress and earlier attempts, and its result or traceback."""
     with app.connect() as client:
-        info = client.jobs.get(job_id, queue=queue).info()
+        job = client.jobs.get(job_id, queue=queue)
+        for update in job.updates() if follow else ():
+            if not update.ended_at:
+                _show_update(app, update)
+        info = job.info(reveal=reveal)
     app.emit(_job_fields(info))
     fields = {
         "id": info.id,
         "function": info.function,
         "queue": info.queue,
         "state": f"{info.state}: {info.waiting_for}" if info.waiting_for else info.state,
-        "enqueued": _moment(info.enqueued_at),
-        "due": info.due_at and _moment(info.due_at),
-        "started": info.started_at and _moment(info.started_at),
-        "ended": info.ended_at and _moment(info.ended_at),
+        "enqueued": moment_text(info.enqueued_at),
+        "due": info.due_at and moment_text(info.due_at),
+        "started": info.started_at and moment_text(info.started_at),
+        "ended": info.ended_at and moment_text(info.ended_at),
         **overview.job_values(info),
         "error": info.error,
     }
     for label, value in fields.items():
         if value:
             app.show(f"{label:<10} {escape(shorten(str(value), VALUE_CHARACTERS_MAX))}")
+    attempts = [
+        [str(attempt.attempt), moment_text(attempt.ended_at), shorten(attempt.error, NOTE_CHARACTERS_MAX)]
+        for attempt in info.attempts
+    ]
+    if attempts:
+        app.show("\n".join(["", *plain_table(["ATTEMPT", "ENDED", "ERROR"], attempts)]))
     if info.traceback:
         app.show(f"\n{info.traceback.rstrip()}")
+
+
+def _show_update(app: App, info: JobInfo) -> None:
+    if app.json:
+        click.echo(json_line({"version": VERSION, **_job_fields(info)}))
+    note = info.waiting_for or ("" if info.progress is None else repr(info.progress))
+    app.show(escape(shorten(f"{time.strftime('%X')}  {info.state:<8} {note}".rstrip(), VALUE_CHARACTERS_MAX)))
 
 
 # -- changing jobs ----------------------------------------------------------------------------------------------------
 @jobs.command("enqueue", context_settings=LITERAL)
 @click.argument("function", metavar="MODULE:FUNCTION")
 @click.argument("arguments", nargs=-1, metavar="[ARGUMENT]...")
-@click.option("--keyword", "keywords", multiple=True, metavar="NAME=VALUE", help="A keyword argument. Repeatable.")
+@keyword_option
 @click.option("--id", metavar="ID", help="The job's id. While a job with this id is kept, no second one is made.")
+@click.option("--unique", metavar="TEXT", help="While a job with this text waits or runs, no second one is made.")
+@click.option(
+    "--expires", type=DURATION, metavar="TIME", help="Cancel the job if it has not begun this long after it is due."
+)
 @click.option("--queue", metavar="NAME", help="The queue (default: that of the deployed function, else `default`).")
 @click.option("--delay", type=DURATION, metavar="TIME", help="Start no earlier than this long from now.")
 @click.option("--at", type=MOMENT, metavar="DATE", help="Start no earlier than this, such as 2030-01-31T09:00.")
@@ -217,22 +249,26 @@ def enqueue(
     \b
     zcluster jobs enqueue shop.jobs:send ada '{"items": 3}' --delay 10m
     """
-    from zcluster.cli.tasks import parse_argument
+    from zcluster.jobs import IdTaken
 
     if timeout is not None and not wait:
         raise click.UsageError("--timeout requires --wait")
-    if not all(name.isidentifier() and equals for name, equals, _ in (text.partition("=") for text in keywords)):
-        raise click.UsageError("--keyword takes NAME=VALUE")
-    args = [parse_argument(text) for text in arguments]
-    kwargs = {name: parse_argument(value) for name, _, value in (text.partition("=") for text in keywords)}
+    args, kwargs = parse_call(arguments, keywords)
     chosen = {name: value for name, value in options.items() if value is not None}
     with app.connect() as client:
-        job = client.jobs.options(**chosen).enqueue(function, *args, **kwargs)
+        with warnings.catch_warnings(record=True, action="always", category=IdTaken) as caught:
+            job = client.jobs.options(**chosen).enqueue(function, *args, **kwargs)
+        if any(warning.category is IdTaken for warning in caught):
+            app.tell(
+                escape(
+                    f"warning: nothing was enqueued, because a cancelled or failed job has the id {job.id}. "
+                    f"Use --unique for --id, or run that job again: {app.command} jobs retry {shlex.quote(job.id)}"
+                )
+            )
         if not wait:
             app.emit({"id": job.id, "queue": job.queue, "function": function})
             app.show(escape(job.id))
-        runners = [runner for queue in client.jobs.queues() if queue.name == job.queue for runner in queue.runners]
-        if not any(function in runner.functions for runner in runners):
+        if not is_deployed(client, job.queue, function):
             app.say(escape(f"The job waits, because no job runner has {function}; see: {app.command} jobs"))
         if wait:
             app.say(escape(f"Waiting for job {job.id}"))
@@ -274,15 +310,30 @@ def retry(ctx: click.Context, app: App, ids: tuple[str, ...], every: bool, queue
 
 
 @jobs.command("cancel", context_settings=LITERAL)
-@click.argument("ids", nargs=-1, required=True, metavar="ID...")
-@click.option("--running", is_flag=True, help="Also interrupt jobs that are running.")
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.option("--all", "every", is_flag=True, help="Cancel all waiting jobs, or those that the next options select.")
+@click.option("--state", type=click.Choice(["waiting", "running", "failed"]), help="With --all (default: waiting).")
+@function_option
+@click.option("--older-than", type=DURATION, metavar="TIME", help="Only jobs that are at least this old.")
 @queue_option
+@click.option("--running", is_flag=True, help="Also interrupt jobs that are running.")
 @pass_app
 @click.pass_context
-def cancel(ctx: click.Context, app: App, ids: tuple[str, ...], running: bool, queue: str | None) -> None:
+def cancel(
+    ctx: click.Context, app: App, /, ids: tuple[str, ...], every: bool, state: State | None, running: bool, **scope: Any
+) -> None:
     """Cancel waiting jobs, or discard failed ones. Exits 6 if a job is in another state."""
+    if every == bool(ids):
+        raise click.UsageError("give the ids of jobs, or --all")
+    if ids and (state or scope["function"] is not None or scope["older_than"] is not None):
+        raise click.UsageError("--state, --function and --older-than require --all")
     with app.connect() as client:
-        chosen = [client.jobs.get(job_id, queue=queue) for job_id in ids]
+        if every:
+            states = " and ".join(dict.fromkeys([state or "waiting", *["running"] * running]))
+            cancel_all = partial(client.jobs.cancel_all, state or "waiting", running=running)
+            app.emit({"count": change_all(app, "cancelled", states, scope, cancel_all)})
+            return
+        chosen = [client.jobs.get(job_id, queue=scope["queue"]) for job_id in ids]
         ctx.exit(_change_each(app, chosen, lambda job: job.cancel(running=running), "cancelled"))
 
 

@@ -65,7 +65,7 @@ class JobsBackend(BaseTaskBackend):  # type: ignore[misc]
         """Raises: TaskResultDoesNotExist; ImportError, if the task's function has been removed or renamed."""
         with self._jobs() as jobs:
             try:
-                info = jobs.get(result_id).info()
+                info = jobs.get(result_id).info(reveal=True)
             except (UnknownJob, InvalidInput, WrongType):  # an id often comes from a URL
                 raise TaskResultDoesNotExist(result_id) from None
         return result_of(self._task_of(info), info)

@@ -17,7 +17,8 @@ Read in this order:
     launch        where a run goes: to a worker as a task, or to one of the job runner's own `processes` (`host`)
     execute, run  the task that runs a job; `Run`, with the steps of a workflow
     journal       a run's reads and fenced writes
-    calls         the client's calls, written once for `client` (blocking) and `aio`
+    calls         the client's calls, written once for `client` (blocking) and `aio`; also `enqueueing`, `bulk` (purging
+                  and cancelling many jobs) and `controls` (pauses and stored schedules)
 
 In a job's process: `hooks` (`on_start` and `around`), `event_loop` and `stacks` (where a job hung).
 
@@ -31,12 +32,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from zcluster.jobs.enqueueing import IdTaken
     from zcluster.jobs.failure_hooks import on_failure
     from zcluster.jobs.hooks import around, on_start
     from zcluster.jobs.retries import Abort, Retry
 
 __all__ = [
     "Abort",
+    "IdTaken",
     "Retry",
     "around",
     "on_failure",
@@ -45,6 +48,7 @@ __all__ = [
 
 _MODULES = {
     "Abort": "retries",
+    "IdTaken": "enqueueing",
     "Retry": "retries",
     "around": "hooks",
     "on_start": "hooks",

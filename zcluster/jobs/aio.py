@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import builtins
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+import warnings
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, Generic, ParamSpec, TypeVar, overload
 
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.steps import run_async
 from zcluster.errors import LimitReached, Unknown
-from zcluster.jobs import calls, overview, room
+from zcluster.jobs import bulk, calls, controls, enqueueing, overview
 from zcluster.jobs.calls import Handle
 from zcluster.jobs.client import BaseJob, BaseJobs
 from zcluster.jobs.definition import Function
-from zcluster.jobs.info import JobInfo, QueueInfo
+from zcluster.jobs.info import JobInfo, QueueInfo, StoredScheduleInfo
+from zcluster.jobs.options import Duration
 from zcluster.jobs.records import State
 from zcluster.jobs.request import template_of
 from zcluster.jobs.transitions import add_write
@@ -38,9 +40,15 @@ class AsyncJob(BaseJob[HasKV], Generic[T]):
         deadline = calls.deadline_after(timeout)
         return await run_async(self._client.kv, calls.wait(self._handle, deadline), deadline)
 
-    async def info(self) -> JobInfo:
+    async def info(self, *, reveal: bool = False) -> JobInfo:
         """See Job.info."""
-        return await run_async(self._client.kv, calls.info(self._handle))
+        return await run_async(self._client.kv, calls.info(self._handle, reveal))
+
+    async def updates(self, timeout: float | None = None) -> AsyncIterator[JobInfo]:
+        """See Job.updates."""
+        deadline, last = calls.deadline_after(timeout), None
+        while last := await run_async(self._client.kv, calls.next_update(self._handle, last, deadline), deadline):
+            yield last.info
 
     async def cancel(self, running: bool = False) -> bool:
         """See Job.cancel."""
@@ -71,20 +79,25 @@ class AsyncJobs(BaseJobs[HasKV]):
         """See Jobs.enqueue. If the call is cancelled, the job may have been stored."""
         kv, chosen = self._client.kv, self._options
         if isinstance(function, str):
-            template = await run_async(kv, calls.named_template(function, chosen, kv.backend.settings.value_bytes_max))
+            template = await run_async(
+                kv, enqueueing.named_template(function, chosen, kv.backend.settings.value_bytes_max)
+            )
         else:
             template = template_of(function, chosen, kv.backend.settings.value_bytes_max)
         job = template.make(args, kwargs)
-        if chosen.transaction is not None:
+        job_id = job.id
+        if chosen.id or chosen.unique:
+            job_id, warning = await run_async(kv, enqueueing.enqueue_named(job, template, chosen))
+            if warning:
+                warnings.warn(warning, enqueueing.IdTaken, stacklevel=2)
+        elif chosen.transaction is not None:
             add_write(chosen.transaction, job.write)
         else:
             try:
-                await calls.store(job, kv)
-            except Unknown as doubt:
-                await run_async(kv, calls.resolve(partial(calls.store, job), job, doubt))
-            except LimitReached as refusal:
-                await run_async(kv, room.with_room(partial(calls.store, job), refusal))
-        return AsyncJob(self._client, Handle(template.queue, job.id, self._directory, template.result_signature))
+                await enqueueing.store(job, kv)
+            except (Unknown, LimitReached) as failure:
+                await run_async(kv, enqueueing.recover(partial(enqueueing.store, job), job, failure))
+        return AsyncJob(self._client, Handle(template.queue, job_id, self._directory, template.result_signature))
 
     async def enqueue_many(
         self, function: Callable[..., T] | str, arguments: Iterable[Sequence[Any]], /
@@ -92,7 +105,7 @@ class AsyncJobs(BaseJobs[HasKV]):
         """See Jobs.enqueue_many."""
         kv = self._client.kv
         handles = await run_async(
-            kv, calls.enqueue_many(function, arguments, self._options, kv.backend.settings, self._directory)
+            kv, enqueueing.enqueue_many(function, arguments, self._options, kv.backend.settings, self._directory)
         )
         return [AsyncJob(self._client, handle) for handle in handles]
 
@@ -108,9 +121,10 @@ class AsyncJobs(BaseJobs[HasKV]):
         queue: str | None = None,
         function: Function | str | None = None,
         limit: int | None = None,
+        newest: bool = False,
     ) -> builtins.list[AsyncJob[Any]]:
         """See Jobs.list."""
-        stored = await run_async(self._client.kv, calls.select(state, queue, function, limit))
+        stored = await run_async(self._client.kv, calls.select(state, queue, function, limit, newest))
         return [AsyncJob(self._client, Handle(job.queue, job.id, self._directory)) for job in stored]
 
     async def describe(
@@ -120,12 +134,72 @@ class AsyncJobs(BaseJobs[HasKV]):
         queue: str | None = None,
         function: Function | str | None = None,
         limit: int | None = None,
+        newest: bool = False,
     ) -> builtins.list[JobInfo]:
         """See Jobs.describe."""
         kv = self._client.kv
-        stored = await run_async(kv, calls.select(state, queue, function, limit))
+        stored = await run_async(kv, calls.select(state, queue, function, limit, newest))
         return await run_async(kv, calls.describe(stored, self._directory))
 
     async def queues(self, timeout: float = 10) -> builtins.list[QueueInfo]:
         """See Jobs.queues."""
         return await run_async(self._client.kv, overview.queues(self._directory), time.monotonic() + timeout)
+
+    async def pause(self, queue: str | None = None) -> bool:
+        """See Jobs.pause."""
+        return await run_async(self._client.kv, controls.pause(self._one_queue(queue), self._directory))
+
+    async def resume(self, queue: str | None = None) -> bool:
+        """See Jobs.resume."""
+        return await run_async(self._client.kv, controls.resume(self._one_queue(queue)))
+
+    async def purge(
+        self,
+        state: State,
+        *,
+        queue: str | None = None,
+        function: Function | str | None = None,
+        older_than: Duration | None = None,
+        progress: bulk.Progress | None = None,
+    ) -> int:
+        """See Jobs.purge."""
+        return await run_async(self._client.kv, bulk.purge(state, self._scope(queue), function, older_than, progress))
+
+    async def cancel_all(
+        self,
+        state: State = "waiting",
+        *,
+        queue: str | None = None,
+        function: Function | str | None = None,
+        older_than: Duration | None = None,
+        running: bool = False,
+        progress: bulk.Progress | None = None,
+    ) -> int:
+        """See Jobs.cancel_all."""
+        steps = bulk.cancel_all(state, self._scope(queue), function, older_than, running, progress)
+        return await run_async(self._client.kv, steps)
+
+    async def schedule(
+        self,
+        name: str,
+        function: Function | str,
+        /,
+        *args: Any,
+        cron: str | None = None,
+        timezone: str | None = None,
+        every: Duration | None = None,
+        **kwargs: Any,
+    ) -> StoredScheduleInfo:
+        """See Jobs.schedule."""
+        steps = controls.schedule(
+            name, function, (args, kwargs), (cron, every, timezone), self._options, self._directory
+        )
+        return await run_async(self._client.kv, steps)
+
+    async def unschedule(self, name: str) -> bool:
+        """See Jobs.unschedule."""
+        return await run_async(self._client.kv, controls.unschedule(name))
+
+    async def schedules(self, queue: str | None = None) -> builtins.list[StoredScheduleInfo]:
+        """See Jobs.schedules."""
+        return await run_async(self._client.kv, controls.schedules(queue))

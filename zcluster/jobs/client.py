@@ -1,20 +1,22 @@
-"""`Jobs` and `Job`, the blocking facades. Each call drives the steps of the same name in `calls`."""
+"""`Jobs` and `Job`, the blocking facades. Each call drives steps of `enqueueing`, `calls`, `bulk` or `controls`."""
 
 from __future__ import annotations
 
 import builtins
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+import warnings
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack, overload
 
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.steps import run
 from zcluster.errors import LimitReached, Unknown
-from zcluster.jobs import calls, overview, room
+from zcluster.jobs import bulk, calls, controls, enqueueing, overview
 from zcluster.jobs.calls import Handle
-from zcluster.jobs.definition import Function
-from zcluster.jobs.info import JobInfo, QueueInfo
+from zcluster.jobs.definition import DEFAULT_QUEUE, Function
+from zcluster.jobs.info import JobInfo, QueueInfo, StoredScheduleInfo
+from zcluster.jobs.options import Duration
 from zcluster.jobs.records import State
 from zcluster.jobs.request import NO_OPTIONS, EnqueueOptions, Options, template_of
 from zcluster.jobs.transitions import add_write
@@ -74,18 +76,28 @@ class BaseJobs(Generic[C]):
         """Return a view whose `enqueue` and `enqueue_many` use these options. None leaves an option as it is.
 
         Args:
-            id: the job's id. While its queue keeps a job with this id, `enqueue` returns that one instead.
+            id: the job's id. While its queue keeps a job with this id, `enqueue` returns that one instead, with
+                the warning `zcluster.jobs.IdTaken` if it is cancelled or failed.
+            unique: while a job of the queue with this text is waiting or running, `enqueue` returns that one instead.
+            expires: replaces the function's.
             delay: seconds or a timedelta before the job may start.
             at: a datetime with a time zone, or seconds since the epoch, before which it does not start.
             key: jobs of one queue with the same key run one at a time, in order.
             replace: cancel the older jobs with the same key that have not begun.
             priority, queue: replace those of the function.
             transaction: add the job to this `kv.transaction()`. The job exists exactly if that is committed and
-                succeeds, and the transaction fails if the id is taken.
+                succeeds, and the transaction fails if the id or the `unique` text is taken.
             metadata: a small dict of plain values, for `JobInfo.metadata` and `Run.metadata`.
         Raises: InvalidInput, WrongType.
         """
         return type(self)(self._client, self._directory, self._options.updated(options))
+
+    def _scope(self, queue: str | None) -> str | None:
+        """Return the queue that a call names, or else that of `options`: its view must not change other queues."""
+        return self._options.queue or None if queue is None else queue
+
+    def _one_queue(self, queue: str | None) -> str:
+        return self._options.queue or DEFAULT_QUEUE if queue is None else queue
 
 
 class Job(BaseJob["Client"], Generic[T]):
@@ -105,9 +117,18 @@ class Job(BaseJob["Client"], Generic[T]):
         deadline = calls.deadline_after(timeout)
         return run(self._client.kv, calls.wait(self._handle, deadline), deadline)
 
-    def info(self) -> JobInfo:
-        """Return the job's state, arguments, progress, steps and outcome."""
-        return run(self._client.kv, calls.info(self._handle))
+    def info(self, *, reveal: bool = False) -> JobInfo:
+        """Return the job's state, arguments, progress, steps and outcome. `reveal` overrides `hide_arguments`."""
+        return run(self._client.kv, calls.info(self._handle, reveal))
+
+    def updates(self, timeout: float | None = None) -> Iterator[JobInfo]:
+        """Yield the job's `info` now, and whenever its state, attempt or progress has changed, until it has ended.
+
+        Changes in quick succession may come as one. `timeout` is for the whole iteration. Raises: Timeout.
+        """
+        deadline, last = calls.deadline_after(timeout), None
+        while last := run(self._client.kv, calls.next_update(self._handle, last, deadline), deadline):
+            yield last.info
 
     def cancel(self, running: bool = False) -> bool:
         """Cancel a waiting or failed job, and return whether the job is cancelled. No job runner is needed.
@@ -155,20 +176,23 @@ class Jobs(BaseJobs["Client"]):
         """
         kv, chosen = self._client.kv, self._options
         if isinstance(function, str):
-            template = run(kv, calls.named_template(function, chosen, kv.backend.settings.value_bytes_max))
+            template = run(kv, enqueueing.named_template(function, chosen, kv.backend.settings.value_bytes_max))
         else:
             template = template_of(function, chosen, kv.backend.settings.value_bytes_max)
         job = template.make(args, kwargs)
-        if chosen.transaction is not None:
+        job_id = job.id
+        if chosen.id or chosen.unique:
+            job_id, warning = run(kv, enqueueing.enqueue_named(job, template, chosen))
+            if warning:
+                warnings.warn(warning, enqueueing.IdTaken, stacklevel=2)
+        elif chosen.transaction is not None:
             add_write(chosen.transaction, job.write)
         else:
             try:
-                calls.store(job, kv)
-            except Unknown as doubt:
-                run(kv, calls.resolve(partial(calls.store, job), job, doubt))
-            except LimitReached as refusal:
-                run(kv, room.with_room(partial(calls.store, job), refusal))
-        return Job(self._client, Handle(template.queue, job.id, self._directory, template.result_signature))
+                enqueueing.store(job, kv)
+            except (Unknown, LimitReached) as failure:
+                run(kv, enqueueing.recover(partial(enqueueing.store, job), job, failure))
+        return Job(self._client, Handle(template.queue, job_id, self._directory, template.result_signature))
 
     def enqueue_many(
         self, function: Callable[..., T] | str, arguments: Iterable[Sequence[Any]], /
@@ -179,7 +203,9 @@ class Jobs(BaseJobs["Client"]):
         how many jobs were enqueued.
         """
         kv = self._client.kv
-        handles = run(kv, calls.enqueue_many(function, arguments, self._options, kv.backend.settings, self._directory))
+        handles = run(
+            kv, enqueueing.enqueue_many(function, arguments, self._options, kv.backend.settings, self._directory)
+        )
         return [Job(self._client, handle) for handle in handles]
 
     def get(self, id: str, queue: str | None = None) -> Job[Any]:
@@ -196,9 +222,10 @@ class Jobs(BaseJobs["Client"]):
         queue: str | None = None,
         function: Function | str | None = None,
         limit: int | None = None,
+        newest: bool = False,
     ) -> builtins.list[Job[Any]]:
-        """Return the jobs in this state, or all, oldest first. This reads the whole queue; `queues` is cheaper."""
-        stored = run(self._client.kv, calls.select(state, queue, function, limit))
+        """Return the jobs in this state, or all, oldest or newest first. Unlike `queues`, this reads every job."""
+        stored = run(self._client.kv, calls.select(state, queue, function, limit, newest))
         return [Job(self._client, Handle(job.queue, job.id, self._directory)) for job in stored]
 
     def describe(
@@ -208,14 +235,98 @@ class Jobs(BaseJobs["Client"]):
         queue: str | None = None,
         function: Function | str | None = None,
         limit: int | None = None,
+        newest: bool = False,
     ) -> builtins.list[JobInfo]:
         """Like `list`, but return each job's `info`, without traceback, steps, progress and values above 1 KiB."""
         kv = self._client.kv
-        return run(kv, calls.describe(run(kv, calls.select(state, queue, function, limit)), self._directory))
+        return run(kv, calls.describe(run(kv, calls.select(state, queue, function, limit, newest)), self._directory))
 
     def queues(self, timeout: float = 10) -> builtins.list[QueueInfo]:
         """Return the counts, job runners, schedules and problems of each queue. Large queues are not listed for it."""
         return run(self._client.kv, overview.queues(self._directory), time.monotonic() + timeout)
+
+    def pause(self, queue: str | None = None) -> bool:
+        """Start no further job of a queue, by default "default", until `resume`. Running jobs finish.
+
+        Returns: False if it was paused already.
+        """
+        return run(self._client.kv, controls.pause(self._one_queue(queue), self._directory))
+
+    def resume(self, queue: str | None = None) -> bool:
+        """End the pause of a queue. Return False if it had none."""
+        return run(self._client.kv, controls.resume(self._one_queue(queue)))
+
+    def purge(
+        self,
+        state: State,
+        *,
+        queue: str | None = None,
+        function: Function | str | None = None,
+        older_than: Duration | None = None,
+        progress: bulk.Progress | None = None,
+    ) -> int:
+        """Delete the jobs that are done, failed or cancelled, as `state` says, and return their number.
+
+        A job stays while its process is still ending, or while its parent may need its result.
+
+        Args:
+            older_than: only jobs that have ended at least this long ago.
+            progress: is called from time to time with the number so far.
+        """
+        return run(self._client.kv, bulk.purge(state, self._scope(queue), function, older_than, progress))
+
+    def cancel_all(
+        self,
+        state: State = "waiting",
+        *,
+        queue: str | None = None,
+        function: Function | str | None = None,
+        older_than: Duration | None = None,
+        running: bool = False,
+        progress: bulk.Progress | None = None,
+    ) -> int:
+        """Cancel the jobs that are waiting, running or failed, as `state` says, and return their number.
+
+        Jobs that are enqueued during the call are left alone.
+
+        Args:
+            older_than: only jobs that were enqueued, or have failed, at least this long ago.
+            running: cancel the running jobs as well.
+            progress: as for `purge`.
+        """
+        steps = bulk.cancel_all(state, self._scope(queue), function, older_than, running, progress)
+        return run(self._client.kv, steps)
+
+    def schedule(
+        self,
+        name: str,
+        function: Function | str,
+        /,
+        *args: Any,
+        cron: str | None = None,
+        timezone: str | None = None,
+        every: Duration | None = None,
+        **kwargs: Any,
+    ) -> StoredScheduleInfo:
+        """Store a schedule that enqueues `function(*args, **kwargs)`, in place of any other with this name.
+
+        `cron`, `timezone` and `every` are as for `zcluster.job`. If they are unchanged, the schedule keeps its next
+        time. Of the `options`, `queue` and `priority` apply.
+
+        Raises: InvalidInput, WrongType; TooLarge, for arguments above 64 KiB.
+        """
+        steps = controls.schedule(
+            name, function, (args, kwargs), (cron, every, timezone), self._options, self._directory
+        )
+        return run(self._client.kv, steps)
+
+    def unschedule(self, name: str) -> bool:
+        """Delete a stored schedule. The jobs that it has made stay. Return False if there is none."""
+        return run(self._client.kv, controls.unschedule(name))
+
+    def schedules(self, queue: str | None = None) -> builtins.list[StoredScheduleInfo]:
+        """Return the stored schedules by name. `queues` also has those that functions declare."""
+        return run(self._client.kv, controls.schedules(queue))
 
     def run(self, *modules: Source, queues: Iterable[str] = (), skip_delays: bool = False) -> JobRunner:
         """Start a job runner in threads of this program, and return it.

@@ -27,7 +27,7 @@ H = TypeVar("H", bound=Callable[[JobInfo], object])
 RETRIES: Final = 8
 BACKOFF: Final = 5 * SECOND
 """A hook that raises an exception is tried again for about twenty minutes."""
-DATA_FIELDS: Final = ("args", "kwargs", "progress", "steps")
+DATA_FIELDS: Final = ("args", "kwargs", "progress", "steps", "attempts")
 
 _hooks: Final[dict[str, Function]] = {}
 """The job functions that call this program's hooks, by name."""
@@ -76,7 +76,7 @@ def _info(queue: str, job_id: str, value: bytes, traceback: bytes) -> JobInfo:
     """Describe the job as it failed. What its record does not hold comes from the store, if the job is still there."""
     failed = job_info(queue, job_id, records.JOB.read(job_id, value))
     with suppress(UnknownJob):
-        stored = patiently(lambda: current_job().client.jobs.get(job_id, queue).info())
+        stored = patiently(lambda: current_job().client.jobs.get(job_id, queue).info(reveal=True))
         if stored.enqueued_at == failed.enqueued_at:
             failed = replace(failed, **{name: getattr(stored, name) for name in DATA_FIELDS})
     return replace(failed, traceback=traceback.decode(errors="replace"))

@@ -7,9 +7,20 @@ from typing import Any, Literal
 import msgspec
 
 from zcluster.errors import JobCancelled, JobFailed
-from zcluster.jobs.records import JobRecord, State
+from zcluster.jobs.records import AttemptRecord, JobRecord, State, StoredSchedule
+from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.jobs.values import shown, shown_arguments
 from zcluster.types import SECOND
+
+
+class AttemptInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """An attempt that ended without a result. `error_type` is empty unless it raised an exception or timed out."""
+
+    attempt: int
+    started_at: float | None
+    ended_at: float | None
+    error: str
+    error_type: str
 
 
 class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,6 +38,8 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
         waiting_for: a sentence that says why it waits; empty in other states.
         parent: the id of the job that has enqueued it as a child.
         runner: the id of the job runner that runs it.
+        attempts: the latest 20 attempts that ended without a result, oldest first.
+        arguments_hidden: its function has `hide_arguments`, so only `Job.info(reveal=True)` has args and kwargs.
     """
 
     id: str
@@ -54,6 +67,9 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True):
     parent: str | None = None
     runner: str | None = None
     metadata: dict[str, Any] = {}
+    unique: str | None = None
+    attempts: list[AttemptInfo] = []
+    arguments_hidden: bool = False
 
 
 class RunnerInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,6 +102,30 @@ class ScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
     next_at: float | None
     name: str | None = None
     held_by: str | None = None
+
+
+class StoredScheduleInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A schedule that was made by `Jobs.schedule`. It has either `cron` and `timezone`, or `every` in seconds.
+
+    Attributes:
+        schedule: the cron line, or the interval, as text.
+        job: the id of its latest job.
+        arguments_hidden: its function has `hide_arguments`, so args and kwargs are empty.
+    """
+
+    name: str
+    function: str
+    queue: str
+    priority: int
+    args: list[Any]
+    kwargs: dict[str, Any]
+    arguments_hidden: bool
+    schedule: str
+    cron: str | None
+    timezone: str | None
+    every: float | None
+    next_at: float | None
+    job: str | None
 
 
 class FunctionInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -152,7 +192,7 @@ def seconds(time: int) -> float | None:
 
 def job_info(queue: str, job_id: str, record: JobRecord, **further: Any) -> JobInfo:
     """Describe a job as far as its record goes. `further` replaces fields."""
-    args, kwargs = shown_arguments(record.arguments) if record.arguments else ([], {})
+    args, kwargs = shown_arguments(record.arguments) if record.arguments and not record.hidden else ([], {})
     metadata = shown(record.metadata) if record.metadata else {}
     info = JobInfo(
         id=job_id,
@@ -174,10 +214,41 @@ def job_info(queue: str, job_id: str, record: JobRecord, **further: Any) -> JobI
         error=record.error,
         error_type=record.error_type,
         parent=None if record.parent is None else record.parent.id,
-        runner=record.runner or None,
+        runner=None if record.parked else record.runner or None,
+        unique=record.unique or None,
+        arguments_hidden=record.hidden,
         metadata=metadata if isinstance(metadata, dict) else {"": metadata},
     )
     return msgspec.structs.replace(info, **further) if further else info
+
+
+def attempt_info(record: AttemptRecord) -> AttemptInfo:
+    return AttemptInfo(
+        attempt=record.attempt,
+        started_at=seconds(record.started),
+        ended_at=seconds(record.ended),
+        error=record.error,
+        error_type=record.error_type,
+    )
+
+
+def stored_schedule_info(queue: str, name: str, record: StoredSchedule) -> StoredScheduleInfo:
+    args, kwargs = ([], {}) if record.hidden else shown_arguments(record.arguments)
+    return StoredScheduleInfo(
+        name=name,
+        function=record.function,
+        queue=queue,
+        priority=record.priority,
+        args=args,
+        kwargs=kwargs,
+        arguments_hidden=record.hidden,
+        schedule=Schedule(record.cron, record.timezone, record.every).text,
+        cron=record.cron or None,
+        timezone=record.timezone if record.cron else None,
+        every=seconds(record.every),
+        next_at=None if record.next == NEVER else seconds(record.next),
+        job=record.job or None,
+    )
 
 
 def failure(info: JobInfo) -> JobFailed:

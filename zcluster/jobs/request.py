@@ -25,6 +25,8 @@ class EnqueueOptions(TypedDict, total=False):
     """The keywords of `Jobs.options`."""
 
     id: str | None
+    unique: str | None
+    expires: options.Duration | None
     delay: options.Duration | None
     at: datetime | float | None
     key: str | None
@@ -47,6 +49,8 @@ class Options(NamedTuple):
     queue: str = ""
     transaction: Any = None
     metadata: bytes = b""
+    unique: str = ""
+    expires: int = 0
 
     def updated(self, changes: Mapping[str, object]) -> Options:
         """Return these options with changes applied. None changes nothing. Raises: InvalidInput, WrongType."""
@@ -78,6 +82,8 @@ def _checked_metadata(what: str, value: object) -> bytes:
 
 _CHECKS: Final[dict[str, Any]] = {
     "id": options.checked_name,
+    "unique": options.checked_name,
+    "expires": options.checked_limit,
     "delay": options.checked_duration,
     "at": options.checked_time,
     "key": options.checked_name,
@@ -116,6 +122,7 @@ class NewJob(msgspec.Struct, frozen=True, gc=False):
     """A job that is ready to be stored. The write requires that no job has its id."""
 
     id: str
+    created: int
     write: Write
 
 
@@ -126,7 +133,8 @@ class Template:
         function: a job function, or the spec that stands for one which is only known by name.
         value_bytes_max: the store's limit.
     Attributes:
-        result_signature: converts the result; None if it is unknown. A chosen id may belong to another function's job.
+        result_signature: converts the result; None if it is unknown, as when `enqueue` may return another job.
+        record: what its jobs have in common.
     Raises: WrongType, InvalidInput.
     """
 
@@ -136,11 +144,11 @@ class Template:
         spec = function if isinstance(function, JobSpec) else required_spec(function)
         self.queue = chosen.queue or spec.queue
         self.signature = UNTYPED if isinstance(function, JobSpec) else signature_of(function)
-        self.result_signature = None if self.signature is UNTYPED or chosen.id else self.signature
+        self.result_signature = None if self.signature is UNTYPED or chosen.id or chosen.unique else self.signature
         self._options = chosen
         self._keys = QueueKeys(self.queue)
         self._value_bytes_max = value_bytes_max
-        self._record = JobRecord(
+        self.record = JobRecord(
             FORMAT,
             spec.name,
             created=0,
@@ -153,6 +161,10 @@ class Template:
             metadata=chosen.metadata,
             due=chosen.at,
             reserve=RESERVE,
+            unique=chosen.unique,
+            hidden=spec.hide_arguments,
+            expires=chosen.expires,
+            keep_failed=spec.keep_failed,
         )
 
     def make(self, args: Sequence[Any], kwargs: Mapping[str, Any], parent: Parent | None = None) -> NewJob:
@@ -161,7 +173,7 @@ class Template:
         arguments = self.signature.encode_arguments(args, kwargs)
         now = CLOCK.read()
         job_id = chosen.id or now.to_bytes(8).hex() + CLOCK.process
-        record = replace(self._record, created=now, queued=now, arguments=arguments)
+        record = replace(self.record, created=now, queued=now, arguments=arguments)
         if chosen.delay or parent is not None:
             record = replace(record, parent=parent, due=time.time_ns() + chosen.delay if chosen.delay else chosen.at)
         others: tuple[tuple[str, bytes], ...] = ()
@@ -169,13 +181,13 @@ class Template:
             check_size(arguments, f"the arguments of {record.function} have", self._value_bytes_max)
             record = replace(record, arguments=b"", has_data=True)
             others = ((self._keys.data(job_id, record).arguments, arguments),)
-        return NewJob(job_id, Write(self._keys.jobs + job_id, None, records.encode(record), None, others))
+        return NewJob(job_id, now, Write(self._keys.jobs + job_id, None, records.encode(record), None, others))
 
 
 def template_of(function: Function, chosen: Options, value_bytes_max: int) -> Template:
     """Return the Template of a job function, from a cache unless the options belong to a single call."""
     marker = stored_spec(function)
-    if marker is None or chosen.id or chosen.key or chosen.transaction is not None:
+    if marker is None or chosen.id or chosen.unique or chosen.key or chosen.transaction is not None:
         return Template(function, chosen, value_bytes_max)
     return _cached_template(function, marker, chosen, value_bytes_max)
 

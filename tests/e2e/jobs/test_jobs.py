@@ -19,7 +19,7 @@ import zcluster
 from tests.e2e.jobs import shop
 from tests.e2e.jobs.shop import Order, notes
 from tests.polling import until
-from zcluster.jobs import calls, definition, overview
+from zcluster.jobs import calls, definition, enqueueing, overview
 from zcluster.jobs.runner import JobRunner
 
 WAIT_S = 60
@@ -76,7 +76,7 @@ def test_bad_input_is_refused_and_stores_nothing(client: zcluster.Client) -> Non
 
 
 def test_enqueue_many_holds_a_bounded_part_of_its_input(client: zcluster.Client, monkeypatch) -> None:
-    monkeypatch.setattr(calls, "HELD_BYTES_MAX", 100_000)
+    monkeypatch.setattr(enqueueing, "HELD_BYTES_MAX", 100_000)
     jobs, prefix, good = client.jobs.options(queue="bounded"), "zcluster/jobs/bounded/", [(bytes(100_000),)] * 20
     with pytest.raises(zcluster.WrongType, match=r"^argument"):
         jobs.enqueue_many(shop.echo, [*good, (object(),)])

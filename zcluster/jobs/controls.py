@@ -1,0 +1,127 @@
+"""Pausing queues, and storing schedules, as steps. The job runners obey both; see `scheduler` and `timetable`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from zcluster.coordination.steps import Steps
+from zcluster.errors import InvalidInput, LimitReached, TooLarge
+from zcluster.jobs import options, records, room
+from zcluster.jobs.calls import PAGE, named_queues
+from zcluster.jobs.definition import Function, checked_schedule
+from zcluster.jobs.enqueueing import template_for
+from zcluster.jobs.info import StoredScheduleInfo, stored_schedule_info
+from zcluster.jobs.journal import LOGGER
+from zcluster.jobs.overview import listing, live_runners, queue_names, read
+from zcluster.jobs.records import FORMAT, PauseRecord, QueueKeys, StoredSchedule
+from zcluster.jobs.request import NO_OPTIONS, Options
+from zcluster.jobs.transitions import Write
+
+ARGUMENTS_BYTES_MAX: Final = 64 << 10
+"""A schedule's arguments are written again with each of its jobs."""
+
+
+def _commit(writes: list[Write]) -> Steps[bool]:
+    step = partial(room.transact, writes)
+    try:
+        return bool((yield step))
+    except LimitReached as refusal:
+        return bool((yield from room.with_room(step, refusal)))
+
+
+def _warn_of_outdated(keys: QueueKeys, directory: str, ignored: str) -> Steps[None]:
+    if any(runner.level < records.LEVEL for runner in (yield from live_runners(keys, directory)).values()):
+        LOGGER.warning(
+            "queue %r has a job runner of an earlier zcluster, which ignores %s; deploy its module again",
+            keys.queue,
+            ignored,
+        )
+
+
+def pause(queue: str, directory: str) -> Steps[bool]:
+    keys = QueueKeys(options.checked_queue(queue))
+    yield from _warn_of_outdated(keys, directory, "the pause")
+    return (yield from _commit([Write(keys.paused, None, records.encode(PauseRecord(FORMAT, time.time_ns())))]))
+
+
+def resume(queue: str) -> Steps[bool]:
+    key = QueueKeys(options.checked_queue(queue)).paused
+    while (value := (yield from read(key))) is not None:
+        if (yield from _commit([Write(key, value, None)])):
+            return True
+    return False
+
+
+def schedule(
+    name: str,
+    function: Function | str,
+    call: tuple[Sequence[Any], Mapping[str, Any]],
+    timing: tuple[str | None, options.Duration | None, str | None],
+    chosen: Options,
+    directory: str,
+) -> Steps[StoredScheduleInfo]:
+    """Store or replace a schedule. `call` has its args and kwargs, and `timing` its cron, every and timezone."""
+    name, times = options.checked_name("the name of a schedule", name), checked_schedule(*timing)
+    if times is None:
+        raise InvalidInput('a schedule needs cron= or every=, such as cron="30 2 * * *" or every=300')
+    if chosen._replace(queue="", priority=None) != NO_OPTIONS:
+        raise InvalidInput("of the job options, a schedule takes only queue and priority")
+    template = yield from template_for(function, chosen, ARGUMENTS_BYTES_MAX)
+    arguments, job = template.signature.encode_arguments(*call), template.record
+    if len(arguments) > ARGUMENTS_BYTES_MAX:
+        raise TooLarge(
+            f"the arguments of a schedule have {len(arguments):,} bytes, and the limit is {ARGUMENTS_BYTES_MAX:,}; "
+            "put the data in a file or a database, and pass its name instead"
+        )
+    keys = QueueKeys(template.queue)
+    key = keys.stored_schedules + name
+    yield from _warn_of_outdated(keys, directory, "stored schedules")
+    while True:
+        existing = yield from _stored_under(name)
+        new = StoredSchedule(
+            FORMAT, job.function, arguments, *times, times.next_after(time.time_ns()), "", job.priority, job.hidden
+        )
+        value = existing.pop(key, None)
+        if value is not None:
+            old = records.STORED_SCHEDULE.read(key, value)
+            is_same_timing = (old.cron, old.timezone, old.every) == times  # as when a program stores it at each start
+            new = replace(new, job=old.job, next=old.next if is_same_timing else new.next)
+        moved = [Write(other, stored, None) for other, stored in existing.items()]
+        if (yield from _commit([*moved, Write(key, value, records.encode(new))])):
+            return stored_schedule_info(keys.queue, name, new)
+
+
+def _stored_under(name: str) -> Steps[dict[str, bytes]]:
+    """Return the keys and values of the schedules with this name, in any queue."""
+    found = {}
+    for queue in (yield from queue_names()):
+        key = QueueKeys(queue).stored_schedules + name
+        if (value := (yield from read(key))) is not None:
+            found[key] = value
+    return found
+
+
+def unschedule(name: str) -> Steps[bool]:
+    name = options.checked_name("the name of a schedule", name)
+    while existing := (yield from _stored_under(name)):
+        if (yield from _commit([Write(key, value, None) for key, value in existing.items()])):
+            return True
+    return False
+
+
+def schedules(queue: str | None) -> Steps[list[StoredScheduleInfo]]:
+    infos = []
+    for queue_name in (yield from named_queues(queue)):
+        prefix, after = QueueKeys(queue_name).stored_schedules, None
+        while page := (yield from listing(prefix, after, PAGE)):
+            for after, value in page.items():
+                if (record := records.STORED_SCHEDULE.try_read(value)) is not None:
+                    infos.append(stored_schedule_info(queue_name, after[len(prefix) :], record))
+                else:
+                    LOGGER.warning("the schedule in the key %r cannot be read, and is left out", after)
+    return sorted(infos, key=lambda info: info.name)
