@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import struct
 import time
@@ -10,6 +11,7 @@ from typing import NamedTuple
 
 _NOTE = struct.Struct("<qq")
 PATIENCE_S = 60.0
+OVERLAP, WAIT_S = 100, 0.05
 
 
 class Start(NamedTuple):
@@ -24,6 +26,12 @@ def probe(path: str, hold: bool = False) -> None:
     os.close(notes)
     if hold:
         time.sleep(3600)
+
+
+async def wait_and_probe(path: str) -> None:
+    """Stand for a job that calls another service."""
+    await asyncio.sleep(WAIT_S)
+    probe(path)
 
 
 class Starts:

@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -19,11 +19,17 @@ from zcluster.system.process import find_processes
 BATCH = 500
 HERE = Path(__file__).resolve().parent
 RUNNER = f"import sys, zcluster; zcluster.connect(sys.argv[1]).jobs.run({__name__!r}).wait()"
+PURGE = "import sys, zcluster; j = zcluster.connect(sys.argv[1]).jobs; print(flush=True); print(j.purge('cancelled'))"
 
 
 @zcluster.job(retries=3)
 def probe(path: str, hold: bool = False) -> None:
     job_probe.probe(path, hold)
+
+
+@zcluster.job(retries=3, overlap=job_probe.OVERLAP)
+async def waiting(path: str) -> None:
+    await job_probe.wait_and_probe(path)
 
 
 class OwnQueue:
@@ -62,6 +68,21 @@ class OwnQueue:
             self.command("jobs", "deploy", __name__)
         else:
             self._runner = subprocess.Popen([sys.executable, "-c", RUNNER, self._directory], cwd=HERE)
+
+    def drain_waiting(self, path: str, count: int) -> None:
+        """Enqueue jobs that overlap, and give them two processes."""
+        self.client.jobs.enqueue_many(waiting, [(path,)] * count)
+        self.command("jobs", "deploy", __name__, "--workers", "default=2")
+
+    @contextmanager
+    def purging(self, count: int) -> Iterator[Callable[[], bool]]:
+        """Have another program purge the cancelled jobs. Provide a function that says whether it is still at work."""
+        with subprocess.Popen([sys.executable, "-c", PURGE, self._directory], stdout=subprocess.PIPE) as purger:
+            assert purger.stdout is not None
+            purger.stdout.readline()
+            yield lambda: purger.poll() is None
+            if (purged := int(purger.stdout.read())) != count:
+                raise RuntimeError(f"{purged} of {count} jobs were purged")
 
     def idle_pids(self) -> list[int]:
         assert self._runner is not None

@@ -1,8 +1,8 @@
-"""Durable jobs beside huey on SQLite and Celery on Redis, taking turns.
+"""Durable jobs beside huey on SQLite and Celery and arq on Redis, taking turns.
 
 python benchmarks/jobs.py [--only backlog enqueue] [--systems zcluster] [--rounds 3] [--quick] [--json FILE]
 
-The peers need `pip install huey celery redis hiredis`, and Debian's package redis-server.
+The peers need `pip install huey celery redis hiredis arq`, and Debian's package redis-server.
 """
 
 from __future__ import annotations
@@ -10,25 +10,26 @@ from __future__ import annotations
 import importlib.util
 import os
 import signal
+import statistics
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import job_queue
 import scorecard
 from common import facts, median, processor_seconds, say_header, write
-from job_probe import Starts
+from job_probe import OVERLAP, WAIT_S, Starts
 from job_queue import OwnQueue
 from peers import queues
 from scorecard import Experiment, Figures, Target, rate
 from store_load import throughput
 
-OWN, CROWDED, HUEY, CELERY = SYSTEMS = ("zcluster", "zcluster-200k", "huey", "Celery")
-WAITING = 200_000
+OWN, CROWDED, HUEY, CELERY, ARQ = SYSTEMS = ("zcluster", "zcluster-200k", "huey", "Celery", "arq")
+WAITING, OVERLAPPING, PURGED = 200_000, 5_000, 100_000
 BACKLOG_PER_S = {OWN: 10_000, HUEY: 2_500, CELERY: 800}
 """Enough jobs for one second of a measurement."""
 CALLERS, MORE_CALLERS, THREADS = 64, 1_000, 4
@@ -38,6 +39,7 @@ FAIRNESS = (
     "zcluster has 3 nodes and stores claims and results; Celery has one Redis and stores no results",
     f"{CROWDED}: with {WAITING:,} jobs in the queue, which are due in the backlog's row and delayed in the others",
     "enqueueing: no worker runs",
+    f"overlap: each of the 2 processes has up to {OVERLAP} jobs in flight; arq polls every 10 ms and stores results",
     f"kills: SIGKILL during a job, which then has {PATIENCE_S:.0f} s to start again; peers' workers are restarted",
 )
 
@@ -52,10 +54,16 @@ START = "from enqueue to start on an idle worker, ms"
 IDLE = "CPU use of an idle job runner or worker, %"
 PROCESS_KILLED = "a job runs again after its process is killed, s"
 ALL_KILLED = "a job runs again after everything is killed, from the start command, s"
+OVERLAPPED = f"jobs per second that each wait {WAIT_S * 1000:.0f} ms, {OVERLAP} in a process"
+PUT_P99 = "p99 of another client's `kv.put` before a purge, ms"
+PURGING_P99 = f"the same while {PURGED:,} jobs are purged, ms"
+PURGE = "the time of that purge, s"
 
 TARGETS = (
     Target("backlog, to huey", (BACKLOG, OWN), (BACKLOG, HUEY), 2),
     Target("backlog, to Celery", (BACKLOG, OWN), (BACKLOG, CELERY), 8),
+    Target("jobs that wait, to arq", (OVERLAPPED, OWN), (OVERLAPPED, ARQ), 1),
+    Target("p99 of puts during a purge, to before", (PURGING_P99, OWN), (PUT_P99, OWN), 2, at_most=True),
     Target("enqueues by one caller, to puts", (ONE_CALLER, OWN), (PUTS, OWN), 0.8),
     Target(f"enqueues by {CALLERS} callers, to huey", (MANY_CALLERS, OWN), (MANY_CALLERS, HUEY), 8),
     Target(f"enqueues by {MORE_CALLERS:,} callers, to huey", (MOST_CALLERS, OWN), (MANY_CALLERS, HUEY), 8),
@@ -78,6 +86,8 @@ class Scenario:
 
     seconds: float
     waiting: int
+    overlapping: int = OVERLAPPING
+    purged: int = PURGED
 
     @contextmanager
     def fresh(
@@ -102,6 +112,30 @@ class Scenario:
             starts.reach(count, self.seconds)
             times = sorted(start.at_ns for start in starts.read())[warm_up:]
         return {BACKLOG: (len(times) - 1) * 1e9 / (times[-1] - times[0])}
+
+    def overlap(self, name: str) -> Figures:
+        with ExitStack() as opened:
+            if name == ARQ:
+                from peers.queues import arq_queue
+
+                starts = Starts(Path(opened.enter_context(tempfile.TemporaryDirectory(prefix="zcb-"))))
+                opened.enter_context(arq_queue.draining(starts.path, self.overlapping))
+            else:
+                queue, starts = opened.enter_context(self.fresh(name, deployed=True))
+                queue.drain_waiting(starts.path, self.overlapping)
+            starts.require(self.overlapping)
+            times = sorted(start.at_ns for start in starts.read())
+        return {OVERLAPPED: len(times) / ((times[-1] - times[0]) / 1e9 + WAIT_S)}
+
+    def purge(self, name: str) -> Figures:
+        with self.fresh(name, deployed=True) as (queue, starts):
+            queue.fill(starts.path, self.purged)
+            queue.client.jobs.cancel_all()
+            end = time.monotonic() + 2 * self.seconds
+            before = _p99_of_puts(queue, lambda: time.monotonic() < end)
+            with queue.purging(self.purged) as is_purging:
+                began = time.monotonic()
+                return {PUT_P99: before, PURGING_P99: _p99_of_puts(queue, is_purging), PURGE: time.monotonic() - began}
 
     def enqueue(self, name: str) -> Figures:
         with self.fresh(name) as (queue, starts):
@@ -164,19 +198,32 @@ class Scenario:
             return (starts.read()[1].at_ns - began_ns) / 1e9 if starts.reach(2, PATIENCE_S) else None
 
 
+def _p99_of_puts(queue: OwnQueue, goes_on: Callable[[], bool]) -> float:
+    """Put keys one after the other, and return the 99th percentile of their times in milliseconds."""
+    times = []
+    while goes_on():
+        began = time.perf_counter()
+        queue.client.kv.put("key", bytes(256))
+        times.append(time.perf_counter() - began)
+    return 1000 * statistics.quantiles(times, n=100, method="inclusive")[-1]
+
+
 def main() -> None:
-    names = ("backlog", "enqueue", "idle", "kills")
-    parser = scorecard.parser_for("Durable jobs beside huey and Celery.", names, SYSTEMS)
+    names = ("backlog", "overlap", "purge", "enqueue", "idle", "kills")
+    parser = scorecard.parser_for("Durable jobs beside huey, Celery and arq.", names, SYSTEMS)
     arguments = parser.parse_args()
     rounds = 1 if arguments.quick else arguments.rounds
-    scenario = Scenario(0.5, 5_000) if arguments.quick else Scenario(arguments.seconds, WAITING)
-    with_peers = not {HUEY, CELERY}.isdisjoint(arguments.systems)
+    scenario = Scenario(0.5, 5_000, 1_000, 5_000) if arguments.quick else Scenario(arguments.seconds, WAITING)
+    with_peers = not {HUEY, CELERY, ARQ}.isdisjoint(arguments.systems)
     if with_peers and not all(map(importlib.util.find_spec, queues.PACKAGES)):
         parser.error(f"the peers are not installed: pip install {' '.join(queues.PACKAGES)}")
+    general = (OWN, CROWDED, HUEY, CELERY)
     experiments = {
-        "backlog": Experiment(scenario.backlog, SYSTEMS),
-        "enqueue": Experiment(scenario.enqueue, SYSTEMS),
-        "idle": Experiment(scenario.idle, SYSTEMS),
+        "backlog": Experiment(scenario.backlog, general),
+        "overlap": Experiment(scenario.overlap, (OWN, ARQ)),
+        "purge": Experiment(scenario.purge, (OWN,), once=True),
+        "enqueue": Experiment(scenario.enqueue, general),
+        "idle": Experiment(scenario.idle, general),
         "kills": Experiment(scenario.kills, (OWN, HUEY, CELERY), once=True),
     }
     peers = queues.versions() if with_peers else ""

@@ -164,6 +164,8 @@ def map_reduce(measured: dict[str, Any]) -> Rows:
 
 def jobs(measured: dict[str, Any]) -> Rows:
     titles = {"zcluster-200k": "with 200,000 waiting", "huey": "huey on SQLite", "Celery": "Celery on Redis"}
+    if any("arq" in rounds for rounds in measured.values()):
+        titles["arq"] = "arq on Redis"
     return by_system(measured, {"zcluster": "zcluster", **titles})
 
 

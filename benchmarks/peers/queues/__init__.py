@@ -1,7 +1,7 @@
 """Two job queues for Python: huey on SQLite and Celery on Redis. Both sync every write and have two worker processes.
 
 Each has the settings that make it safest (retries, late acknowledgement), and otherwise its defaults. They need
-`pip install huey celery redis hiredis`. `python -m peers.queues NAME ADDRESS` runs the workers.
+`pip install huey celery redis hiredis arq`. `python -m peers.queues NAME ADDRESS` runs the workers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from job_probe import probe
 from peers import redis
 
 WORKERS = 2
-PACKAGES = ("huey", "celery", "redis", "hiredis")
+PACKAGES = ("huey", "celery", "redis", "hiredis", "arq")
 BENCHMARKS = Path(__file__).resolve().parents[2]
 
 
@@ -108,4 +108,4 @@ def _storage(name: str, directory: Path) -> Iterator[str]:
 
 
 def versions() -> str:
-    return f"huey {version('huey')}, Celery {version('celery')}, {redis.version()}"
+    return f"huey {version('huey')}, Celery {version('celery')}, arq {version('arq')}, {redis.version()}"
