@@ -55,8 +55,7 @@ def deploy(
         max_jobs: replace a process after this many runs; 0 means never.
         grace: the seconds that running jobs get when the job runner or their worker is stopped.
     Returns: the new job runner as in a status, with `functions`, `retiring` (the pids of the job runners that it
-        replaces), `threads` (those that the import has started) and `serving` (whether it has taken over; without a
-        majority that happens later).
+        replaces), `warnings` and `serving` (whether it has taken over; without a majority that happens later).
     Raises: InvalidInput (no job could start), Timeout, Conflict, NotSupported, NotRunning. Nothing has changed then.
     """
     if env_file is not None:

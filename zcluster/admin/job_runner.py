@@ -1,8 +1,7 @@
 """`python -m zcluster.admin.job_runner CLUSTER_DIRECTORY NAME DEPLOYMENT`: the process of a deployed job runner.
 
-The process enters the deployment's directory and environment, imports its module, and forks a copy of itself from which
-the jobs' processes descend. It sets one up as a trial, reports the outcome to the supervisor (see `supervisor.deploy`)
-and runs jobs until it gets a signal:
+The process enters the deployment's directory and environment, loads its module (`job_program`), reports the outcome to
+the supervisor (see `supervisor.deploy`) and runs jobs until it gets a signal:
 
     SIGUSR1           retire: hand the queues over, and exit when the running jobs have ended
     SIGTERM, SIGINT   the same, but after the grace period the running jobs are interrupted and put back, uncharged
@@ -12,7 +11,6 @@ and runs jobs until it gets a signal:
 
 from __future__ import annotations
 
-import io
 import logging
 import os
 import signal
@@ -20,7 +18,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from queue import SimpleQueue
@@ -29,16 +27,15 @@ from typing import Final
 
 import msgspec
 
+from zcluster.admin.job_program import JobProgram, load, log_to_stderr
 from zcluster.api import new_client
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.entry import check_arguments
 from zcluster.errors import Error, InvalidInput
 from zcluster.escaping import escape_lines
-from zcluster.jobs.definition import load_module
 from zcluster.jobs.launch import Fork
-from zcluster.jobs.logs import use_default_handler
 from zcluster.jobs.processes import NotReady
-from zcluster.jobs.runner import Code, JobRunner, require_workers
+from zcluster.jobs.runner import JobRunner, require_workers
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
 from zcluster.system.inputs import read_env_file
@@ -47,8 +44,6 @@ from zcluster.transport.liveness import exit_with_owner
 EXIT_S: Final = 3
 """The time that the module's own threads and exit handlers get at the end."""
 POLL_S: Final = 0.02
-_FORK_AWARE_THREADS: Final = ("zcluster", "owner-watch", "sentry", "Otel")
-"""The beginnings of the names of threads that a fork does not need, or starts again by itself."""
 
 LOGGER: Final = logging.getLogger("zcluster.jobs")
 
@@ -82,64 +77,6 @@ def use_env_file(path: Path) -> None:
     sys.path[:0] = [os.path.abspath(entry) for entry in variables.get("PYTHONPATH", "").split(os.pathsep) if entry]
 
 
-def import_jobs(source: str) -> tuple[ModuleType, list[str]]:
-    """Import a module, looking in the working directory first. Return it and the names of its jobs.
-
-    Raises: InvalidInput, WrongType, Conflict.
-    """
-    sys.path.insert(0, os.getcwd())
-    module = load_module(source)
-    return module, sorted(Code([module]).functions)
-
-
-def threads_left_behind() -> tuple[str, ...]:
-    """Return the names of the threads that the module has started, and that the jobs' processes will not have."""
-    others = (thread.name for thread in threading.enumerate() if thread is not threading.main_thread())
-    return tuple(name for name in others if not name.startswith(_FORK_AWARE_THREADS))
-
-
-def fork_program(
-    spec: ClusterSpec, module: ModuleType, workers: Mapping[str, int], max_jobs: int, grace_s: float = 0
-) -> Fork:
-    """Fork the program as it is now, and check that its jobs can start. Raises: InvalidInput, Conflict, Timeout."""
-    code = Code([module])
-    if unknown := sorted(workers.keys() - code.queues):
-        raise InvalidInput(
-            f"workers are reserved for the queue {unknown[0]!r}, but the queues of {module.__name__} are "
-            f"{', '.join(sorted(code.queues))}; correct the name, or end the reservation with --workers {unknown[0]}=0"
-        )
-    _close_django_connections()
-    fork = Fork(code.functions, workers, max_jobs, grace_s)
-    try:
-        fork.check_start(spec)
-    except BaseException as error:
-        fork.close()
-        if isinstance(error, NotReady):
-            raise InvalidInput(f"the jobs of {module.__name__} cannot start: {error}") from error
-        raise
-    return fork
-
-
-def _close_django_connections() -> None:
-    """Close what the import has opened, or all processes would talk to the database over the same sockets."""
-    if (conf := sys.modules.get("django.conf")) is None or not conf.settings.configured:  # Sentry merely imports it
-        return
-    db, cache = sys.modules.get("django.db"), sys.modules.get("django.core.cache")
-    for connection in () if db is None else db.connections.all(initialized_only=True):
-        connection.close()
-        if connection.alias in getattr(connection, "_connection_pools", ()):
-            connection.close_pool()
-    if cache is not None:
-        cache.caches.close_all()
-
-
-def log_to_stderr() -> None:
-    """Show log records with a time that `zcluster logs` can sort by, unless the module has set up logging itself."""
-    use_default_handler()
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(line_buffering=True)
-
-
 def import_traceback(error: BaseException) -> str:
     """Return the traceback of the user's code behind a failed start, without the frames of the import machinery."""
     cause = error.__cause__ if isinstance(error, Error) else error
@@ -168,7 +105,8 @@ def _pass_on_python(paths: Iterable[str]) -> None:
             os.environ[name] = os.pathsep.join(dict.fromkeys(filter(None, [*entries, *inherited])))
 
 
-def _load(deployment: Deployment) -> tuple[ModuleType, list[str]]:
+def _load(spec: ClusterSpec, deployment: Deployment) -> JobProgram:
+    require_workers(spec)
     try:
         os.chdir(deployment.directory)
     except OSError as error:
@@ -178,7 +116,7 @@ def _load(deployment: Deployment) -> tuple[ModuleType, list[str]]:
     _pass_on_python(deployment.paths)
     if deployment.env_file is not None:
         use_env_file(Path(deployment.env_file))
-    return import_jobs(deployment.module)
+    return load(spec, deployment.module, deployment.workers, deployment.max_jobs, deployment.grace_s)
 
 
 def _wait_until_deployed(directory: Path, number: int) -> None:
@@ -205,11 +143,7 @@ def main(arguments: list[str]) -> int:
     deployment = msgspec.json.decode(arguments[2], type=Deployment)
     exit_with_owner()
     try:
-        require_workers(spec := load_spec(directory))
-        module, functions = _load(deployment)
-        log_to_stderr()
-        threads = threads_left_behind()
-        fork = fork_program(spec, module, deployment.workers, deployment.max_jobs, deployment.grace_s)
+        module, functions, fork, warnings = _load(load_spec(directory), deployment)
     except Exception as error:
         message = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
         report = Report(error=escape_lines(message), traceback=escape_lines(import_traceback(error)))
@@ -218,10 +152,12 @@ def main(arguments: list[str]) -> int:
         deployments.write_report(directory, name, report)
         return 1
     with closing(fork):
-        deployments.write_report(directory, name, Report(functions=tuple(functions), threads=threads))
+        deployments.write_report(directory, name, Report(functions=tuple(functions), warnings=tuple(warnings)))
         if not deployment.deployed_ms:
             _wait_until_deployed(directory, deployment.number)
         LOGGER.info("%s runs %s from %s", name, module.__name__, deployment.directory)
+        for warning in warnings:
+            LOGGER.warning("%s", escape_lines(warning))
         _serve(directory, module, fork)
     return 0
 

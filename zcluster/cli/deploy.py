@@ -28,7 +28,7 @@ NOTE_CHARACTERS_MAX: Final = 100
 RESERVED_MAX: Final = 256
 GRACE_S_MAX: Final = 86_400
 DEPLOY_FIELDS: Final = (
-    *("module", "functions", "retiring", "serving", "threads", "workers", "max_jobs", "grace_s"),
+    *("module", "functions", "retiring", "serving", "warnings", "workers", "max_jobs", "grace_s"),
     *("name", "pid", "state", "directory", "env_file", "deployed_ms"),
 )
 
@@ -60,14 +60,6 @@ workers_option = click.option(
 max_jobs_option = click.option(
     "--max-jobs", type=click.IntRange(0, 2**31), metavar="N", help="Replace a process after N jobs (default 0: never)."
 )
-
-
-def _warn_of_threads(app: App, threads: Sequence[str]) -> None:
-    if threads:
-        names = escape(shorten(", ".join(threads), NOTE_CHARACTERS_MAX))
-        app.say(
-            f"Jobs lack the threads that the import has started; if they need them, use on_start: {names}"
-        )
 
 
 def _functions_text(functions: Sequence[str]) -> str:
@@ -141,7 +133,8 @@ def deploy(
             app.say("That file is in the previous deploy's directory; before you delete it, deploy with --env-file")
     if settings := _settings_text(runner):
         app.say(escape(f"Settings: {settings}"))
-    _warn_of_threads(app, runner["threads"])
+    for warning in runner["warnings"]:
+        app.say(escape(warning))
     if not runner["serving"]:
         app.say(f"Its job runner has not taken over yet; see: {app.command} status")
 
@@ -188,7 +181,7 @@ def run(
     Ctrl-C or SIGTERM lets the running jobs finish. A second one interrupts them, and they run again later. With --json,
     one object is printed whenever the job runner starts, and the jobs' output goes to standard error.
     """
-    from zcluster.admin import job_runner
+    from zcluster.admin import job_program, job_runner
     from zcluster.admin.reload import Reloader
     from zcluster.cli.tasks import choose_cluster
     from zcluster.errors import Error, InvalidInput
@@ -204,12 +197,10 @@ def run(
             if env_file is not None:
                 job_runner.use_env_file(env_file)
             choose_cluster(os.environ, app, cluster)
-            imported, functions = job_runner.import_jobs(module)
-            if not app.quiet:
-                job_runner.log_to_stderr()
-            _warn_of_threads(app, job_runner.threads_left_behind())
             reserved = {queue: count for queue, count in workers.items() if count}
-            fork = job_runner.fork_program(cluster.spec, imported, reserved, max_jobs or 0)
+            imported, functions, fork, warnings = job_program.load(
+                cluster.spec, module, reserved, max_jobs or 0, logs=not app.quiet
+            )
         except Error as error:
             text = f"{error}\n{job_runner.import_traceback(error)}".rstrip()
             if reloader is None:
@@ -217,6 +208,8 @@ def run(
             app.say(f"{escape_lines(text)}\nWaiting for a source file to change")
             reloader.add_error(error)
             reloader.restart(reloader.wait())
+        for warning in warnings:
+            app.say(escape(warning))
         ignored = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN  # by nohup
         signals = job_runner.Signals([signal.SIGINT, signal.SIGTERM, *([] if ignored else [signal.SIGHUP])])
         with closing(fork), cluster.connect() as client, JobRunner(client, [imported], (), False, fork) as runner:

@@ -13,7 +13,7 @@ import mmap
 import os
 import pickle
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache, lru_cache, partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -49,15 +49,15 @@ Report = tuple[Outcome, int | None]
 """The outcome of a run, and the nanoseconds that the function took."""
 decode_report: Final = msgspec.msgpack.Decoder(Report).decode
 
-inherited: Final[dict[str, Function]] = {}
-"""The job functions of a program whose processes are forks of it, by name."""
+load_functions: Callable[[], Mapping[str, Function]] = dict
+"""Returns the job functions by name, in a process that descends from a `launch.Fork`."""
 
 
 class Target(NamedTuple):
     """Everything that the runs of one function in one queue have in common.
 
     Attributes:
-        function: the job function; or the module and name under which a hook provides it; or its name in `inherited`.
+        function: the job function; or the module and name under which a hook provides it; or only its name, in a fork.
         store: a pickled client.
         directory: the cluster's, for marks of `presence`; empty if there are none.
         memory_bytes_max: of a worker's process; 0 means no limit.
@@ -143,7 +143,7 @@ class JobTask:
     def __init__(self, target: Target) -> None:
         function = target.function
         if isinstance(function, str):
-            function = inherited[function]
+            function = load_functions()[function]
         elif isinstance(function, tuple):
             module, name = function
             function = hooked_jobs(importlib.import_module(module))[name]

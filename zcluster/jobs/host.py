@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from zcluster.jobs import event_loop, hooks, records, stacks
+from zcluster.jobs import event_loop, execute, hooks, records, stacks
 from zcluster.jobs.execute import JobTask, job_task
 from zcluster.tasks import interrupt, peers
 from zcluster.tasks.worker import runner_protocol as rp
@@ -76,6 +76,7 @@ def serve(targets: Mapping[str, tuple[Any, ...]], overlap: int, address: str) ->
 
 def check_start(address: str) -> None:
     """Set a fork of the program up as for a job, and connect to the job runner."""
+    execute.load_functions()
     hooks.start_process(hooks.defined()[0])
     with peers.connect(address) as connection:
         connection.recv(1)

@@ -1,7 +1,7 @@
 """Where the runs of a job runner go: to the cluster's workers as tasks, or to its own `processes`.
 
     client.jobs.run        the processes are those of the program's tasks, and get its functions as tasks do
-    jobs deploy, jobs run  they are forks of the program, made by a `Fork` right after it has imported its module
+    jobs deploy, jobs run  they are forks of the program, through a `Fork`
 
 On Dask and Ray every run is a task, and `overlap` has no effect.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
@@ -39,7 +39,7 @@ class Fork:
     """A copy of this program, from which the processes of its jobs are forked. Create it before any client.
 
     Args:
-        functions: the job functions, by name.
+        load: returns the job functions by name. Each process calls it once, before the hooks of `on_start`.
         workers: queue -> the number of processes that are reserved for it.
         max_jobs: a process is replaced after this many runs; 0 means never.
         grace_s: the time that a worker which is being stopped gives a running job.
@@ -47,7 +47,11 @@ class Fork:
     """
 
     def __init__(
-        self, functions: Mapping[str, Function], workers: Mapping[str, int], max_jobs: int = 0, grace_s: float = 0
+        self,
+        load: Callable[[], Mapping[str, Function]],
+        workers: Mapping[str, int],
+        max_jobs: int = 0,
+        grace_s: float = 0,
     ) -> None:
         from zcluster.tasks.shipping.unchanging import UnchangingProgram
         from zcluster.tasks.worker.fork_server import ForkServer
@@ -55,7 +59,7 @@ class Fork:
         self.workers = workers
         self.max_jobs = max_jobs
         self.grace_s = grace_s
-        execute.inherited.update(functions)
+        execute.load_functions = cache(load)
         self.program = UnchangingProgram(max_jobs or None)
         self._server = ForkServer(self.program)
 

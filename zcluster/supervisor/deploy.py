@@ -117,9 +117,7 @@ class Deployer:
         if not self._requests.progress(candidate.client, []):
             raise Conflict("the command was interrupted")
         if report is None and time.monotonic_ns() - child.started > candidate.timeout_s * SECOND:
-            raise Timeout(
-                f"importing {module} and its on_start took more than {candidate.timeout_s:g} s. {see}"
-            )
+            raise Timeout(f"importing {module} and its on_start took more than {candidate.timeout_s:g} s. {see}")
         return report
 
     def _commit(self, candidate: Candidate, report: Report) -> dict[str, Any]:
@@ -129,7 +127,7 @@ class Deployer:
         retiring = self._replace(replaced, [new])
         self._note("deployed", candidate.child, module=new.module)
         described = self._fleet.describe_job_runner(candidate.child)
-        return described | {"functions": report.functions, "threads": report.threads, "retiring": retiring}
+        return described | {"functions": report.functions, "warnings": report.warnings, "retiring": retiring}
 
     def _replace(self, old: list[Deployment], new: Iterable[Deployment]) -> list[int]:
         """Save the changed deployments and apply them. Returns: the pids of the job runners that retire."""

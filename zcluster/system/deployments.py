@@ -55,7 +55,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of a job runner's start: the names of its jobs, or an error."""
 
     functions: tuple[str, ...] = ()
-    threads: tuple[str, ...] = ()  # the names of those that the import has started, which a fork lacks
+    warnings: tuple[str, ...] = ()
     error: str = ""
     traceback: str = ""
 

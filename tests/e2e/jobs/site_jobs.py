@@ -1,0 +1,139 @@
+"""The module that `test_processes` deploys. Its jobs and hooks leave notes in the working directory."""
+
+import asyncio
+import contextvars
+import os
+import sys
+import threading
+import time
+from pathlib import Path
+
+import psutil
+
+import zcluster
+from zcluster.jobs import around, on_start
+
+VERSION = "v1"
+IMPORTED_BY = os.getpid()
+set_up, leaked = [], []
+label = contextvars.ContextVar("label")
+
+
+def note(name, text=""):
+    with open(name, "a") as file:
+        file.write(f"{text or os.getpid()}\n")
+
+
+@on_start
+async def open_pool():
+    if Path("broken").exists():
+        raise ConnectionError("no database")
+    set_up.append(asyncio.get_running_loop())
+    note("started")
+    yield
+    note("ended")
+
+
+@around
+def outer(run):
+    token = label.set(run.function)
+    try:
+        yield
+    except ValueError:
+        note("suppressed", run.id)
+    finally:
+        label.reset(token)
+
+
+@around
+async def inner(run):
+    label.set(f"{label.get()} inner")
+    yield
+
+
+@zcluster.job
+def describe():
+    version = list(sys.version_info[:2])
+    return {"pid": os.getpid(), "importer": IMPORTED_BY, "label": label.get(), "code": VERSION, "python": version}
+
+
+@zcluster.job
+async def loop_and_label():
+    return [set_up == [asyncio.get_running_loop()], label.get()]
+
+
+@zcluster.job
+def refuse():
+    raise ValueError("refused")
+
+
+@zcluster.job
+def allocate(mebibytes, limit):
+    leaked.append(b"x" * (mebibytes << 20))
+    while psutil.Process().memory_info().rss > limit:  # until the worker notices
+        time.sleep(0.01)
+    return os.getpid()
+
+
+@zcluster.job(queue="mail")
+def mail():
+    return os.getpid()
+
+
+def wait_for(name):
+    note(f"{name}.runs")
+    while not Path(name).exists():
+        time.sleep(0.01)
+
+
+async def await_file(name):
+    note(f"{name}.runs")
+    try:
+        while not Path(name).exists():
+            await asyncio.sleep(0.01)
+    finally:
+        note(f"{name}.finally")
+
+
+@zcluster.job
+def hold(name):
+    wait_for(name)
+
+
+@zcluster.job(timeout=0.3)
+def hang():
+    wait_for("never")
+
+
+@zcluster.job(timeout=0.3)
+async def hang_async():
+    await await_file("never")
+
+
+@zcluster.job(timeout=0.3, overlap=2)
+async def hang_overlapping():
+    await await_file("never")
+
+
+@zcluster.job(timeout=0.3, overlap=2)
+def hang_on_a_thread():
+    wait_for("never")
+
+
+@zcluster.job(timeout=0.3, queue="mail")
+def hang_reserved():
+    wait_for("never")
+
+
+@zcluster.job(overlap=3)
+async def coroutine(name, crash=False):
+    await await_file(name)
+    if crash:
+        os._exit(3)
+    return [os.getpid(), zcluster.current_job().id]
+
+
+@zcluster.job(overlap=3)
+def threaded(name):
+    wait_for(name)
+    return [threading.get_ident(), label.get()]

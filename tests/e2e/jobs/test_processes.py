@@ -1,0 +1,251 @@
+"""The processes of deployed jobs: their set-up, hooks, timeouts, overlap, reservations and replacement."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.cli.commands import COMMAND, z, z_json
+from tests.e2e.supervisor.conftest import started_below
+from tests.polling import until
+from zcluster.admin import lifecycle
+from zcluster.admin.cluster import Cluster
+from zcluster.api import Client
+from zcluster.jobs.client import Job
+from zcluster.jobs.info import JobInfo
+
+pytestmark = pytest.mark.slow
+
+WAIT_S = 120
+SOURCE = Path(__file__).with_name("site_jobs.py")
+MEMORY_BYTES = 200 << 20
+SCRIPT = """
+import asyncio, zcluster
+from zcluster.jobs import around, on_start
+
+@on_start
+def make_barrier():
+    global barrier
+    barrier = asyncio.Barrier(2)
+    yield
+    print("ended")
+
+@around
+def announce(run):
+    print("around")
+    yield
+
+@zcluster.job(queue="script", overlap=2)
+async def meet():
+    return await barrier.wait()
+
+with zcluster.connect() as client, client.jobs.run():
+    results = [job.result() for job in client.jobs.enqueue_many(meet, [(), ()])]
+print(*sorted(results))
+"""
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("site")
+    shutil.copy(SOURCE, directory / "app.py")
+    return directory
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory, site: Path) -> Iterator[Cluster]:
+    home = tmp_path_factory.mktemp("home")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("ZCLUSTER_HOME", str(home))
+        settings = {"nodes": 1, "workers": 1, "attempts_max": 2, "worker_memory_bytes": MEMORY_BYTES}
+        started, _ = lifecycle.up("default", settings, WAIT_S)
+        patch.chdir(site)
+        z("jobs", "deploy", "app", "--workers", "mail=1", "--grace", "100s")
+    yield started
+    started.down(purge=True)
+    assert started_below(home) == []
+
+
+@pytest.fixture
+def client(cluster: Cluster, site: Path, private_home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    monkeypatch.setenv("ZCLUSTER_HOME", str(cluster.directory.parent))
+    monkeypatch.chdir(site)
+    with cluster.connect() as connected:
+        yield connected
+
+
+def notes(name: str) -> list[str]:
+    return Path(name).read_text().split() if Path(name).exists() else []
+
+
+def start(client: Client, function: str, name: str, count: int) -> list[Job[object]]:
+    """Enqueue jobs that wait for the file `name`, and return once all of them run."""
+    jobs = client.jobs.enqueue_many(f"app:{function}", [(name,)] * count)
+    until(lambda: len(notes(f"{name}.runs")) == count)
+    return jobs
+
+
+def runner_pid() -> int:
+    return next(row["pid"] for row in z_json("jobs")["job_runners"] if row["module"] == "app" and row["deployed"])
+
+
+def test_a_job_has_the_import_and_the_hooks_of_the_deployed_program(client: Client) -> None:
+    Path("app.py").write_text("raise SystemExit")
+    try:
+        seen = client.jobs.enqueue("app:describe").result(WAIT_S)
+    finally:
+        shutil.copy(SOURCE, "app.py")
+    assert seen["importer"] == runner_pid() != seen["pid"]
+    assert seen["label"] == "app:describe inner"
+    for _ in range(2):
+        assert client.jobs.enqueue("app:loop_and_label").result(WAIT_S) == [True, "app:loop_and_label inner"]
+    assert notes("started").count(str(seen["pid"])) == 1
+
+
+def test_a_hook_cannot_suppress_a_failure_and_the_router_counts_it(client: Client, cluster: Cluster) -> None:
+    info = client.jobs.enqueue("app:refuse").wait(WAIT_S)
+    assert (info.state, info.error) == ("failed", "ValueError: refused") and info.id in notes("suppressed")
+    shown = json.dumps(z_json("tasks"))
+    assert "app:refuse" in shown and "run_job" not in shown
+
+
+def test_a_deploy_whose_jobs_cannot_start_changes_nothing(client: Client) -> None:
+    before = runner_pid()
+    Path("broken").touch()
+    try:
+        refused = z_json("jobs", "deploy", "app", code=2)["error"]["message"]
+    finally:
+        Path("broken").unlink()
+    assert "no database" in refused and "in open_pool" in refused and "hooks.py" not in refused
+    assert "QUEUE=N" in z("jobs", "deploy", "app", "--workers", "mail", code=2).stderr
+    assert runner_pid() == before
+
+
+@pytest.mark.parametrize("function", ["hang", "hang_async", "hang_overlapping", "hang_on_a_thread", "hang_reserved"])
+def test_a_timeout_says_where_the_job_hung(client: Client, function: str) -> None:
+    info = client.jobs.enqueue(f"app:{function}").wait(WAIT_S)
+    assert info.error == "TaskTimeout: the task was ended after its timeout of 0.3 s"
+    assert info.traceback.splitlines()[1].endswith(f"in {function}")
+    assert "in wait_for" in info.traceback or "in await_file" in info.traceback
+
+
+def test_a_reserved_queue_and_overlapping_jobs_go_on_while_the_workers_are_busy(client: Client) -> None:
+    (busy,) = start(client, "hold", "busy", 1)
+    assert client.jobs.enqueue("app:mail").result(WAIT_S)
+    jobs = start(client, "coroutine", "three", 3)
+    fourth = client.jobs.enqueue("app:coroutine", "three")
+    assert jobs[0].cancel(running=True)
+    until(lambda: len(notes("three.runs")) == 4)
+    assert len(notes("three.finally")) == 1
+    Path("three").touch()
+    (pid,) = set(notes("three.runs"))
+    assert all(job.result(WAIT_S) == [int(pid), job.id] for job in (*jobs[1:], fourth))
+    Path("busy").touch()
+    busy.result(WAIT_S)
+
+
+def test_threads_that_lose_their_process_for_another_run_are_not_charged(client: Client) -> None:
+    cancelled, *others = start(client, "threaded", "threads", 3)
+    assert len(set(notes("threads.runs"))) == 1
+    cancelled.cancel(running=True)
+    until(lambda: len(notes("threads.runs")) == 5)
+    Path("threads").touch()
+    results = [job.result(WAIT_S) for job in others]
+    assert results[0][0] != results[1][0] and results[0][1] == "app:threaded inner"
+
+
+def test_only_the_overlapping_job_that_kills_its_process_fails(client: Client) -> None:
+    innocent = start(client, "coroutine", "innocent", 2)
+    guilty = client.jobs.enqueue("app:coroutine", "app.py", True)
+    until(lambda: len(notes("innocent.runs")) > 2 or len(notes("app.py.runs")) > 1)
+    Path("innocent").touch()
+    assert "exit code 3" in guilty.wait(WAIT_S).error
+    assert [job.wait(WAIT_S).state for job in innocent] == ["done", "done"]
+
+
+def test_a_leak_fails_no_later_job_but_a_job_that_is_too_large_fails(client: Client) -> None:
+    client.jobs.enqueue("app:hang").wait(WAIT_S)  # the next job gets a new process
+
+    def allocate(mebibytes: int) -> JobInfo:
+        return client.jobs.enqueue("app:allocate", mebibytes, MEMORY_BYTES).wait(WAIT_S)
+
+    first, second = allocate(90), allocate(90)  # the second exceeds the limit, and then fits into a new process
+    assert (second.state, second.attempt) == ("done", 2) and first.result != second.result
+    small = [allocate(20) for _ in range(10)]
+    assert {(info.state, info.attempt) for info in small} == {("done", 1)}
+    assert allocate(250).error.startswith("OverMemory")
+
+
+@pytest.mark.deep(keep=["jobs"])
+@pytest.mark.parametrize("target", ["jobs", "n1"])
+def test_running_jobs_get_the_grace_period(client: Client, cluster: Cluster, target: str) -> None:
+    name = f"grace-{target}"
+    (job,) = start(client, "hold", name, 1)
+    with ThreadPoolExecutor(1) as thread:
+        restart = thread.submit(cluster.restart, target, timeout=1)
+        with pytest.raises(TimeoutError):
+            restart.result(3.5)  # beyond the default period and the command's own limit
+        Path(name).touch()
+        restart.result(WAIT_S)
+    assert job.wait(WAIT_S).attempt == 1
+    until(lambda: notes(f"{name}.runs")[0] in notes("ended"))
+
+
+def test_processes_are_replaced_after_max_jobs_and_a_deploy_keeps_its_options(client: Client) -> None:
+    deployed = z_json("jobs", "deploy", "app", "--max-jobs", "2")
+    assert (deployed["workers"], deployed["max_jobs"], deployed["grace_s"]) == ({"mail": 1}, 2, 100)
+    on_workers = [client.jobs.enqueue("app:describe").result(WAIT_S)["pid"] for _ in range(3)]
+    reserved = [client.jobs.enqueue("app:mail").result(WAIT_S) for _ in range(3)]
+    for first, second, third in (on_workers, reserved):
+        assert first == second != third
+        until(lambda pid=first: str(pid) in notes("ended"))
+
+
+def test_processes_share_no_connection_of_the_import(client: Client, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        Path("connected.py").write_text(
+            f"import os, socket, zcluster\npid, db = os.getpid(), socket.create_connection({server.getsockname()})\n"
+            "@zcluster.job(queue='connected')\ndef is_own(): return pid == os.getpid()\n"
+            "def hidden():\n    @zcluster.job(every=60, name='forgotten')\n    def job(): pass\n    return [job]\n"
+            "kept = hidden()\n"
+        )
+        schedule, connection = z_json("jobs", "deploy", "connected")["warnings"]
+        assert schedule.startswith("forgotten has a schedule") and f":{server.getsockname()[1]}" in connection
+        assert client.jobs.enqueue("connected:is_own").result(WAIT_S) is True
+    z("jobs", "undeploy", "connected")
+
+
+def test_a_job_runner_in_a_script_has_hooks_and_overlap(client: Client, tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text(SCRIPT)
+    printed = subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path, text=True, timeout=WAIT_S)
+    assert printed.split() == ["around", "around", "ended", "0", "1"]
+
+
+def test_reload_follows_an_edit_and_survives_a_syntax_error(client: Client, tmp_path: Path) -> None:
+    source, log = tmp_path / "edited.py", tmp_path / "log"
+    text = "import zcluster\n@zcluster.job(queue='edited')\ndef answer(): return {}\n"
+    source.write_text(text.format(1))
+    with log.open("w") as output:
+        command = subprocess.Popen([*COMMAND, "jobs", "run", "edited", "--reload"], cwd=tmp_path, stderr=output)
+    try:
+        jobs = client.jobs.options(queue="edited")
+        assert jobs.enqueue("edited:answer").result(WAIT_S) == 1
+        source.write_text(text.format("("))
+        until(lambda: "Waiting for a source file" in log.read_text())
+        source.write_text(text.format(2))
+        assert jobs.enqueue("edited:answer").result(WAIT_S) == 2
+        command.send_signal(signal.SIGINT)
+        assert command.wait(WAIT_S) == 0
+    finally:
+        command.kill()
+        command.wait()
