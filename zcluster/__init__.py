@@ -66,6 +66,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster.jobs.run import current_job
     from zcluster.machines.kv.operations import Versioned
     from zcluster.mapreduce.lines import lines
+    from zcluster.mapreduce.rows import rows
     from zcluster.tasks.client.backend import TaskFuture
     from zcluster.tasks.client.progress import progress
     from zcluster.tasks.worker.startup import worker_number
@@ -126,6 +127,7 @@ __all__ = [
     "lines",
     "objects",
     "progress",
+    "rows",
     "worker_number",
 ]
 
@@ -149,6 +151,7 @@ _MODULES = {
     "job": "zcluster.jobs.definition",
     "lines": "zcluster.mapreduce.lines",
     "progress": "zcluster.tasks.client.progress",
+    "rows": "zcluster.mapreduce.rows",
     "worker_number": "zcluster.tasks.worker.startup",
 }
 """The module of each public name. All other public names are in `zcluster.errors`."""

@@ -244,7 +244,7 @@ class Client:
         Args:
             mapper: takes an item, and yields (key, value) pairs.
             reducer: takes a key and the sequence of its values in the order of the inputs, and returns a value.
-            inputs: any iterable, or `zcluster.lines(...)`, which the workers read themselves.
+            inputs: any iterable, or `zcluster.lines(...)` or `zcluster.rows(...)`, which the workers read themselves.
             combine: like `reducer`, but replaces some of a key's values by one before the shuffle, any number of times.
             partitions: the number of reduce tasks and of part files. By default at least two for each worker.
             output: a new directory for the results as text, which appears when it is complete.

@@ -346,3 +346,18 @@ def test_a_program_that_is_killed_leaves_nothing(cluster, place: Path, tmp_path:
         until(lambda: not os.listdir(place))
         until(lambda: not psutil.pid_exists(runner))
         until(lambda: all(start_ticks(guard.pid) is None for guard in watching))
+
+
+def test_rows_of_a_divided_file_arrive_once_and_an_error_names_the_line(client: zcluster.Client, place: Path) -> None:
+    path = place / "orders.csv"
+    path.write_text("shop;note;units\n" + "".join(f'{number % 2};"a;b;c\nd;e;f";{number}\n' for number in range(500)))
+
+    def units(row):
+        yield row["shop"], int(row["units"])
+
+    expected = {"0": sum(range(0, 500, 2)), "1": sum(range(1, 500, 2))}
+    assert dict(client.map_reduce(units, total, zcluster.rows(path), scratch=place)) == expected
+    path.write_text(path.read_text() + "1;;many\n")
+    with pytest.raises(ValueError, match="many") as error:
+        client.map_reduce(units, total, zcluster.rows(path), scratch=place)
+    assert error.value.__notes__ == [f"while mapping {path}, line 1002"]

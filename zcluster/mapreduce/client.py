@@ -13,6 +13,7 @@ from zcluster.mapreduce.driver import SPLITS_PER_WORKER, Run, Where, split_size
 from zcluster.mapreduce.functions import FunctionJob, Mapper, Reduced, Reducer
 from zcluster.mapreduce.lines import Lines
 from zcluster.mapreduce.result import MapReduceResult
+from zcluster.mapreduce.rows import Rows
 from zcluster.tasks.client.pool import TaskPool
 
 PARTITIONS_PER_WORKER: Final = 2
@@ -41,7 +42,7 @@ def map_reduce(
     _check_inputs(inputs)
     workers = max(1, pool.backend.count_workers())
     if partitions is None:
-        by_size = inputs.size // PARTITION_BYTES if isinstance(inputs, Lines) else 0
+        by_size = inputs.size // PARTITION_BYTES if isinstance(inputs, Lines | Rows) else 0
         partitions = max(PARTITIONS_PER_WORKER * workers, min(by_size, DEFAULT_PARTITIONS_MAX))
     elif isinstance(partitions, bool) or not isinstance(partitions, int):
         raise WrongType(f"partitions must be a whole number or None, not {partitions!r}")
@@ -51,9 +52,9 @@ def map_reduce(
     job = FunctionJob(mapper, reducer, combine)
     reduced: list[Reduced] = []
     with Run(pool, partitions, output, scratch, progress) as run:
-        if isinstance(inputs, Lines):
-            splits = inputs.splits(split_size(inputs.size, workers))
-            run.map(job, splits, sum(split.size for split in splits), lambda mapped: None)
+        if isinstance(inputs, Lines | Rows):
+            size = inputs.size
+            run.map(job, inputs.splits(split_size(size, workers)), size, lambda mapped: None)
         else:
             batches = Batches(inputs, SPLITS_PER_WORKER * workers)
             run.map(job, batches, batches.total, lambda mapped: batches.record(mapped.size, mapped.seconds))
@@ -79,7 +80,7 @@ def _check_inputs(inputs: object) -> None:
     if isinstance(inputs, str | bytes | os.PathLike):
         raise WrongType(
             f"inputs must be an iterable of items, not {short_repr(inputs)}; for the lines of files use "
-            "zcluster.lines(path)"
+            "zcluster.lines(path), and for CSV or JSON Lines zcluster.rows(path)"
         )
     if not isinstance(inputs, Iterable) and not hasattr(inputs, "__getitem__"):
         raise WrongType(f"inputs must be an iterable of items, not {short_repr(inputs)}")

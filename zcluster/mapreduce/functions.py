@@ -74,7 +74,7 @@ class FunctionJob(Job):
         else:
             for block in split.blocks():
                 task.check()
-                buffer.map_items(block.lines, block.locate)
+                buffer.map_items(block.items, block.locate)
         buffer.combine()
         buffer.spill()
         return Mapped(split.size, time.monotonic() - began)

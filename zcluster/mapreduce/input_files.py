@@ -143,6 +143,12 @@ class InputFile(NamedTuple):
     compression: str
     start: bytes
 
+    @property
+    def suffix(self) -> str:
+        """The last suffix of its name other than that of a compression, in lower case."""
+        stem, suffix = os.path.splitext(self.path.lower())
+        return os.path.splitext(stem)[1] if suffix in SUFFIXES else suffix
+
     def chunks(self, start: int, end: int) -> Iterator[bytes]:
         """Yield the bytes from `start` to `end`, or all decompressed bytes of a compressed file.
 

@@ -15,8 +15,8 @@ import codecs
 import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
-from typing import Final, NamedTuple
+from itertools import chain, pairwise
+from typing import Any, Final, NamedTuple, Protocol
 
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.formatting import plural
@@ -104,41 +104,55 @@ class Lines:
         return f"<lines of {self.paths[0] if len(self.paths) == 1 else plural(len(self.paths), 'file')}>"
 
     def __iter__(self) -> Iterator[str]:
-        files = map(snapshot, self.paths)
-        ranges = (FileRange(file, 0, file.size, self._encoding, self._errors, self._caller) for file in files)
-        return chain.from_iterable(block.lines for each in ranges for block in each.blocks())
+        return chain.from_iterable(block.lines for each in self.files() for block in each.blocks())
 
     @property
     def size(self) -> int:
         """The estimated number of bytes to read, in the unit of `splits`. Raises: InvalidInput."""
-        return sum(each.size for each in self.ranges(1 << 62))
+        return sum(each.size for each in self.files())
+
+    def files(self) -> Iterator[FileRange]:
+        """Take a snapshot of each file, and yield it as one range."""
+        for file in map(snapshot, self.paths):
+            yield FileRange(file, 0, file.size, self._encoding, self._errors, self._caller)
 
     def ranges(self, size: int) -> Iterator[FileRange]:
-        """Take a snapshot of each file, and cut it into equal ranges of at most `size` bytes where that is possible."""
-        for file in map(snapshot, self.paths):
-            encoding, _ = _choose_encoding(file.start, self._encoding)
-            count = 1 if file.compression or not _cuts_at_line_feeds(encoding) else max(1, -(-file.size // size))
-            for number in range(count):
-                start, end = file.size * number // count, file.size * (number + 1) // count
-                yield FileRange(file, start, end, self._encoding, self._errors, self._caller)
+        return (each for file in self.files() for each in file.cut(size))
 
     def splits(self, size: int) -> list[Split]:
         """Divide the lines into splits of about `size` bytes: large files are cut, and small ones share a split."""
-        groups: list[list[FileRange]] = []
-        room = 0
-        for each in self.ranges(size):
-            if each.size > room:
-                groups.append([])
-                room = size
-            groups[-1].append(each)
-            room -= each.size
-        return [Split(tuple(group)) for group in groups]
+        return list(group_ranges(self.ranges(size), size))
+
+
+class Range(Protocol):
+    """A part of a file. Its blocks have the mapper's `items`, and can `locate` one of them."""
+
+    @property
+    def size(self) -> int: ...
+
+    def describe(self) -> str: ...
+
+    def blocks(self) -> Iterator[Any]: ...
+
+
+def group_ranges(ranges: Iterable[Range], size: int) -> Iterator[Split]:
+    """Join neighbouring ranges into splits of at most `size` bytes. A larger range is a split of its own."""
+    group: list[Range] = []
+    room = size
+    for each in ranges:
+        if group and each.size > room:
+            yield Split(tuple(group))
+            group, room = [], size
+        group.append(each)
+        room -= each.size
+    if group:
+        yield Split(tuple(group))
 
 
 class Split(NamedTuple):
     """The input of one task."""
 
-    ranges: tuple[FileRange, ...]
+    ranges: tuple[Range, ...]
 
     @property
     def size(self) -> int:
@@ -148,7 +162,7 @@ class Split(NamedTuple):
         others = len(self.ranges) - 1
         return self.ranges[0].describe() + (f" and {plural(others, 'other file')}" if others else "")
 
-    def blocks(self) -> Iterator[Block]:
+    def blocks(self) -> Iterator[Any]:
         """Raises: InvalidInput, which names the file, and the line if it does not decode."""
         return chain.from_iterable(each.blocks() for each in self.ranges)
 
@@ -159,6 +173,10 @@ class Block(NamedTuple):
     lines: list[str]
     source: FileRange
     first: int
+
+    @property
+    def items(self) -> list[str]:
+        return self.lines
 
     def locate(self, index: int) -> str:
         """Name the file and the line number of `lines[index]`. This may read the file, so it is for errors only."""
@@ -181,7 +199,22 @@ class FileRange(NamedTuple):
 
     @property
     def size(self) -> int:
-        return (self.end - self.start) * (COMPRESSION_RATIO if self.file.compression else 1) + OPEN_COST_BYTES
+        """The sizes of a file's ranges add up to that of the whole file, however it is cut."""
+        open_cost = 0 if self.start else OPEN_COST_BYTES
+        return (self.end - self.start) * (COMPRESSION_RATIO if self.file.compression else 1) + open_cost
+
+    def cut(self, size: int) -> list[FileRange]:
+        """Cut a whole file into equal ranges of at most `size` bytes, if it can be divided."""
+        encoding, _ = _choose_encoding(self.file.start, self.encoding)
+        count = 1 if self.file.compression or not _cuts_at_line_feeds(encoding) else max(1, -(-self.end // size))
+        borders = (self.end * number // count for number in range(count + 1))
+        return [self._replace(start=start, end=end) for start, end in pairwise(borders)]
+
+    def has_own_byte(self, character: str) -> bool:
+        """Whether a divisible file writes a character as one byte that is never a part of another character."""
+        encoding, _ = _choose_encoding(self.file.start, self.encoding)
+        is_single_byte = len(bytes(range(256)).decode(encoding, "replace")) == 256
+        return character.isascii() and (encoding == "utf-8" or is_single_byte or character in "\t ,;")
 
     def describe(self) -> str:
         whole = self.end - self.start == self.file.size
@@ -218,6 +251,16 @@ class FileRange(NamedTuple):
                 yield data
         except _DecodingFailed as failure:
             raise self._undecodable(failure, count) from failure.__cause__
+
+    def raw_blocks(self, skip: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the lines of a whole, divisible file after the first `skip`, in unchanged blocks with their offsets."""
+        _, offset = _choose_encoding(self.file.start, self.encoding)
+        for block in _regroup(self.file.chunks(offset, self.end)):
+            skipped = block.splitlines(keepends=True)[:skip] if skip else []
+            skip, length = skip - len(skipped), sum(map(len, skipped))
+            if length < len(block):
+                yield offset + length, block[length:]
+            offset += len(block)
 
     def locate(self, index: int) -> str:
         """Name the file and the line number of this range's line `index`."""
@@ -320,6 +363,12 @@ def _to_utf8(chunks: Iterable[bytes], encoding: str, errors: str) -> Iterator[by
 
 def whole_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Regroup chunks into blocks of whole lines, and end every line in LF."""
+    for block in map(_with_line_feeds, _regroup(chunks)):
+        yield block if block.endswith(b"\n") else block + b"\n"
+
+
+def _regroup(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Regroup chunks into blocks that end where a line does."""
     pending: list[bytes] = []
     for chunk in chunks:
         cut = chunk.rfind(b"\n") + 1
@@ -327,10 +376,10 @@ def whole_lines(chunks: Iterable[bytes]) -> Iterator[bytes]:
         if cut:
             pending.append(chunk[:cut])
             block, pending = b"".join(pending), []
-            yield _with_line_feeds(block)
+            yield block
         pending.append(chunk[cut:])
-    if rest := _with_line_feeds(b"".join(pending)):
-        yield rest if rest.endswith(b"\n") else rest + b"\n"
+    if rest := b"".join(pending):
+        yield rest
 
 
 def _with_line_feeds(data: bytes) -> bytes:

@@ -15,7 +15,7 @@ from typing import Final
 from zcluster.errors import InvalidInput
 from zcluster.mapreduce.input_files import HIDDEN, find_files, local_path
 
-_TOKEN: Final = re.compile(r"\\.|\[[!^]?+\]?+(?:\\.|[^\]/])*+\]|.", re.DOTALL)
+_TOKEN: Final = re.compile(r"\\.|\[[!^]?+\]?+(?:\\.|[^\]\\/])*\]|.", re.DOTALL)
 """An escaped character, a set in brackets, or any other character."""
 
 

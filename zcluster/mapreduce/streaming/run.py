@@ -116,7 +116,7 @@ class Plan:
 
     def _split_size(self, workers: int) -> int:
         number = self._properties.number
-        total = sum(each.file.size for each in self._lines.ranges(1 << 62))
+        total = sum(each.file.size for each in self._lines.files())
         size = max(SPLIT_BYTES_MIN, split_size(total, workers))
         if maps := number(names.MAPS, 0):
             size = -(-total // maps)

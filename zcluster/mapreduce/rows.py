@@ -1,0 +1,212 @@
+"""`zcluster.rows`: the records of CSV, TSV and JSON Lines files, and their division into splits.
+
+    Rows --splits()--> Split --has--> RowRange --blocks()--> RowBlock --has--> dictionaries
+
+A file that one task reads whole has its header read by that task. For a larger one, the program reads the header and
+finds the ends of records, while the first tasks already run. `delimited` has the rules of CSV and TSV.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice, pairwise
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from zcluster.errors import InvalidInput, WrongType
+from zcluster.formatting import plural
+from zcluster.mapreduce.batches import short_repr
+from zcluster.mapreduce.delimited import BLANK, Options, Table, read_records, read_table, record_ends
+from zcluster.mapreduce.lines import FileRange, Lines, PathName, Split, choose_files, group_ranges
+
+BLOCK_CHARACTERS: Final = 256 << 10
+JSON_SUFFIXES: Final = (".jsonl", ".ndjson", ".json")
+_JSON_START: Final = re.compile(r'\s*(?:\[\s*)?(?:\{\s*["}]|[\[{]\s*$)')
+
+Row = dict[str, Any]
+
+
+def rows(
+    *paths: PathName | Iterable[PathName],
+    delimiter: str | None = None,
+    columns: Sequence[str] | None = None,
+    skip: int | None = None,
+    quoted: bool | None = None,
+    drop_totals: bool | None = None,
+    encoding: str = "utf-8",
+    errors: str = "strict",
+) -> Rows:
+    """Return the records of CSV, TSV and JSON Lines files as dictionaries, for `map_reduce` or to iterate over.
+
+    The keys of a CSV or TSV record come from its file's header, and its values are strings. Empty rows are left out.
+    Reading a row or header that is malformed or ambiguous raises InvalidInput, which names the file and the line.
+
+    Args:
+        paths, encoding, errors: as for `lines`.
+        delimiter: one character. By default each file shows whether it is a comma, a semicolon, a tab or a bar.
+        columns: the names of the columns, for files without a header.
+        skip: the number of lines above the header, or above the first record if there is no header. With it, even
+            with 0, the header may contain numbers and dates.
+        quoted: False if double quotes are ordinary characters, as in many TSV files. True if they certainly are not.
+        drop_totals: whether to leave out a file's last row if its first field is a word such as "Total".
+    Raises: InvalidInput (a path or pattern matches no file, or an argument has a wrong value), WrongType.
+    """
+    if delimiter is not None and (not isinstance(delimiter, str) or len(delimiter) != 1 or delimiter in '"\r\n'):
+        raise InvalidInput(f"delimiter must be one character other than a quote or a line end, not {delimiter!r}")
+    if skip is not None and (type(skip) is not int or skip < 0):
+        raise InvalidInput(f"skip must be a number of lines, not {skip!r}")
+    for name, value in (("quoted", quoted), ("drop_totals", drop_totals)):
+        if value is not None and not isinstance(value, bool):
+            raise WrongType(f"{name} must be True, False or None, not {value!r}")
+    options = Options(delimiter, None if columns is None else _checked_columns(columns), skip, quoted, drop_totals)
+    return Rows(choose_files("rows()", paths, encoding, errors), options)
+
+
+def _checked_columns(columns: object) -> tuple[str, ...]:
+    names = tuple(columns) if isinstance(columns, Iterable) and not isinstance(columns, str | set | frozenset) else None
+    if names is None or not all(isinstance(name, str) for name in names):
+        raise WrongType(f"columns must be a list of strings, not {short_repr(columns)}")
+    if not names or len(set(names)) < len(names):
+        raise InvalidInput(f"columns must have one name for each column, all different, not {short_repr(columns)}")
+    return names
+
+
+class Rows:
+    """The records of some files; see `rows`. Each iteration reads the files again.
+
+    Attributes:
+        paths: the absolute paths of the files.
+    """
+
+    def __init__(self, lines: Lines, options: Options) -> None:
+        self.paths = lines.paths
+        self._lines = lines
+        self._options = options
+
+    def __repr__(self) -> str:
+        return f"<rows of {self.paths[0] if len(self.paths) == 1 else plural(len(self.paths), 'file')}>"
+
+    def __iter__(self) -> Iterator[Row]:
+        ranges = (RowRange(file, self._options) for file in self._lines.files())
+        return chain.from_iterable(block.items for each in ranges for block in each.blocks())
+
+    @property
+    def size(self) -> int:
+        """The estimated number of bytes to read, in the unit of `splits`. Raises: InvalidInput."""
+        return self._lines.size
+
+    def splits(self, size: int) -> Iterator[Split]:
+        """Take a snapshot of each file now, and divide the records into splits of about `size` bytes on demand."""
+        files = list(self._lines.files())
+        return group_ranges((each for file in files for each in self._cut(file, size)), size)
+
+    def _cut(self, file: FileRange, size: int) -> Iterator[RowRange]:
+        options, parts = self._options, file.cut(size)
+        if len(parts) > 1 and _is_json(file, options):
+            body_offset = next(file.raw_blocks(options.skip or 0), (file.end, b""))[0]
+            table, ends = None, iter([part.start for part in parts if part.start > body_offset])
+        elif len(parts) > 1 and (table := read_table(file, options)) and file.has_own_byte(table.dialect.delimiter):
+            ends = record_ends(file, table, -(-file.end // len(parts)))
+        else:
+            yield RowRange(file, options)
+            return
+        for start, end in pairwise(chain([0], ends, [file.end])):
+            yield RowRange(file._replace(start=start, end=end), options, table, is_json=table is None)
+
+
+class RowRange(NamedTuple):
+    """The records in a range of lines. Without `table` or `is_json` it is a whole file that has not been examined."""
+
+    source: FileRange
+    options: Options
+    table: Table | None = None
+    is_json: bool = False
+
+    @property
+    def size(self) -> int:
+        return self.source.size
+
+    def describe(self) -> str:
+        return self.source.describe()
+
+    def blocks(self) -> Iterator[RowBlock]:
+        """Raises: InvalidInput, which names the file and the line."""
+        source, options = self.source, self.options
+        if self.is_json or (self.table is None and _is_json(source, options)):
+            return _json_blocks(source, 0 if source.start else options.skip or 0)
+        table = self.table or read_table(source, options)
+        return iter(()) if table is None else _delimited_blocks(source, table, options.drop_totals)
+
+
+class RowBlock(NamedTuple):
+    """Consecutive records of a range, and for each the index of its first line in the range."""
+
+    items: list[Row]
+    line_indexes: list[int]
+    source: FileRange
+
+    def locate(self, index: int) -> str:
+        """Name the file and the line of `items[index]`. This may read the file, so it is for errors only."""
+        return self.source.locate(self.line_indexes[index])
+
+
+def _delimited_blocks(source: FileRange, table: Table, drop_totals: bool | None) -> Iterator[RowBlock]:
+    block, room = RowBlock([], [], source), BLOCK_CHARACTERS
+    for index, row in read_records(source, table, drop_totals):
+        block.items.append(row)
+        block.line_indexes.append(index)
+        room -= len("".join(row.values())) + 8 * len(row)
+        if room < 0:
+            yield block
+            block, room = RowBlock([], [], source), BLOCK_CHARACTERS
+    yield block
+
+
+# -- JSON Lines -------------------------------------------------------------------------------------------------------
+def _is_json(file: FileRange, options: Options) -> bool:
+    """Whether the name or the first line of a whole file says that it is JSON."""
+    if options.delimiter is not None or options.columns is not None:
+        return False
+    if file.file.suffix in JSON_SUFFIXES:
+        return True
+    lines = islice(chain.from_iterable(block.lines for block in file.blocks()), options.skip, None)
+    return bool(_JSON_START.match(next((line for line in lines if line.strip(BLANK)), "")))
+
+
+def _json_blocks(source: FileRange, skip: int) -> Iterator[RowBlock]:
+    decode = msgspec.json.Decoder(dict).decode
+    for lines in source.blocks():
+        block = RowBlock([], [], source)
+        for index, line in enumerate(lines.lines, lines.first):
+            if index < skip:
+                continue
+            try:
+                row = decode(line)
+            except (ValueError, RecursionError):
+                if not line.strip(BLANK + "\ufeff"):
+                    continue
+                row = _parse_leniently(line.removeprefix("\ufeff"), source, index)
+            block.items.append(row)
+            block.line_indexes.append(index)
+        yield block
+
+
+def _parse_leniently(line: str, source: FileRange, index: int) -> Row:
+    """Accept what Python's `json` writes beyond the standard, such as NaN. Raises: InvalidInput."""
+    try:
+        value = json.loads(line)
+    except json.JSONDecodeError as error:
+        problem = f"is not valid JSON ({error.msg}: column {error.colno})"
+    except (ValueError, RecursionError) as error:
+        problem = f"cannot be loaded ({error})"
+    else:
+        if isinstance(value, dict):
+            return value
+        problem = "is not a JSON object"
+    raise InvalidInput(
+        f"{source.locate(index)} {problem}: {short_repr(line)}. JSON Lines has one whole object on each line; "
+        "`jq -c '.[]'` converts an array, and `jq -c .` converts indented objects"
+    )
