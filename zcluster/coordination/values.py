@@ -23,6 +23,8 @@ from zcluster.errors import Unpicklable
 
 _SCRIPT_MODULES: Final = ("__main__", "__mp_main__")
 """The second is the script's name in a process that multiprocessing has spawned."""
+_MODULES: Final = {"__mp_main__": "__main__", "pathlib._local": "pathlib"}
+"""Where to find the classes of modules that not every program has. Python 3.13 pickles paths as `pathlib._local`."""
 _MAKE_CLASS: Final = "_make_skeleton_class"
 _MAKE_ENUM: Final = "_make_skeleton_enum"
 _FILL_CLASS: Final = "_class_setstate"
@@ -91,7 +93,7 @@ class _Unpickler(pickle.Unpickler):
         self._own_classes: list[type] = []
 
     def find_class(self, module: str, name: str) -> Any:
-        target = super().find_class("__main__" if module in _SCRIPT_MODULES else module, name)
+        target = super().find_class(_MODULES.get(module, module), name)
         if target is given_class and (given := self._given) is not None:
             return lambda: given
         if module.partition(".")[0] == "cloudpickle" and name in _REPLACEMENTS:

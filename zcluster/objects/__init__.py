@@ -6,15 +6,19 @@ copy of its own. Replicas therefore run no user code. A snapshot in the store le
     definition   what a class declares: `@reads`, `version`, `migrate`, `previous_class`
     digest       a checksum of a state that is the same in every process
     formats      the records and the head of a snapshot, as they are stored
+    interrupts   telling a method's own exceptions from signals and from this program's shortages
+    methods      running one method, and copying its result
+    reading      keeping reads from changing a large state
     fold         one copy: applying records, and noticing that copies differ              no I/O
     storage      the object's stream and keys: snapshots, trimming and deletion
     versions     loading a copy, and moving the object to a newer class
+    rebuilding   replaying from the snapshot again: to verify a new snapshot, to repair, and to withdraw a call
     caller       the calls of one program's threads
     handle       `Replicated`, the proxy with the class's methods
 """
 
 from zcluster.errors import Diverged
 from zcluster.objects.definition import reads
-from zcluster.objects.handle import Replicated, delete, snapshot
+from zcluster.objects.handle import Replicated, delete, repair, snapshot
 
-__all__ = ["Diverged", "Replicated", "delete", "reads", "snapshot"]
+__all__ = ["Diverged", "Replicated", "delete", "reads", "repair", "snapshot"]

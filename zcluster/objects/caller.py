@@ -6,6 +6,9 @@
 One lock guards the copy, and is not held while a call waits for its append or its fetch. Whichever thread applies a
 record leaves its outcome for the thread that made the call. The answer to an append includes the few records
 that the copy has missed, so a write normally takes one request.
+
+A thread takes the copy out while it works on it, and puts it back only if the work has ended in an expected way. So
+an exception at any point loses the copy, and the next call loads a new one. Calls run within `interrupts.watched`.
 """
 
 from __future__ import annotations
@@ -13,20 +16,22 @@ from __future__ import annotations
 import copy
 import itertools
 import threading
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
 
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import random_number
-from zcluster.coordination.steps import is_outage
-from zcluster.errors import Closed, Compacted, Error, NoQuorum, NotSupported, Timeout, Unknown
-from zcluster.objects import versions
+from zcluster.errors import Compacted, Conflict, Diverged, Error, NoQuorum, NotSupported, Timeout, Unknown
+from zcluster.objects import interrupts, rebuilding, versions
 from zcluster.objects.definition import Definition
-from zcluster.objects.fold import Fold, Outcome, running
-from zcluster.objects.formats import Call, Head, dump_arguments, encode_record
+from zcluster.objects.digest import digest_of
+from zcluster.objects.fold import Fold, Outcome, Place
+from zcluster.objects.formats import Head, dump_arguments, encode_record
+from zcluster.objects.methods import Look, Result
 from zcluster.objects.storage import Storage
 from zcluster.transport import liveness
 
+T = TypeVar("T")
 SNAPSHOT_COST_MIN = 256 << 10
 """A snapshot is due when the records since the last one cost this much, and about as much as the state."""
 
@@ -50,10 +55,11 @@ class Caller:
 
     def open(self) -> int:
         """Load the copy at the first use, and return the id of the object's stream."""
-        if running.method is not None:
+        if interrupts.thread.method is not None:
             raise NotSupported(
-                f"the replicated method {running.method} uses a handle of object {self.storage.name!r}, and every copy "
-                "would repeat that at another time. Call the method's own object as `self`, and others from outside"
+                f"the replicated method {interrupts.thread.method} uses a handle of object {self.storage.name!r}, and "
+                "every copy would repeat that at another time. Call the method's own object as `self`, and others from "
+                "outside"
             )
         if self._forks != liveness.forks:
             self._reset()
@@ -65,26 +71,38 @@ class Caller:
 
     def _copy(self) -> Fold:
         """Needs the lock. Raises: Conflict, if this program's class is outdated."""
-        if self._fold is None or self._fold.is_torn:
+        interrupts.check()
+        if self._fold is not None and self._fold.is_retired:
+            assert self._head is not None
+            rebuilding.finish(self.storage, self.definition, self._head.stream_id, self._fold.progress.offset)
+            self._fold = None
+        if (fold := self._fold) is None:
             stream_id = None if self._head is None else self._head.stream_id
-            self._head, self._fold = versions.load(self.storage, self.definition, stream_id)
-        if self._fold.superseded_by:
-            raise versions.outdated(self.storage.name, self.definition, self._fold.superseded_by)
-        return self._fold
+            head, fold = versions.load(self.storage, self.definition, stream_id)
+            interrupts.check()
+            self._head, self._fold = head, fold
+        if fold.superseded_by:
+            raise versions.outdated(self.storage.name, self.definition, fold.superseded_by)
+        return fold
+
+    def _use(self, fold: Fold, work: Callable[..., T], *arguments: Any) -> T:
+        """Return `work(*arguments)`, which may damage the copy if it raises. Needs the lock."""
+        self._fold = None
+        try:
+            result = work(*arguments)
+        except Error as error:
+            if error is fold.refusal:
+                interrupts.check()
+                self._fold = fold
+            raise
+        interrupts.check()
+        self._fold = fold
+        return result
 
     # -- calls --------------------------------------------------------------------------------------------------------
-    def read(self, name: str, look: Callable[[Any], Any]) -> Any:
+    def read(self, name: str, look: Look, arguments: Sequence[Any] = ()) -> Any:
         """Return `look(state)` for a state that includes every call that ended before this one began."""
-        stream_id = self.open()
-        end = None
-        while True:
-            with self._lock:
-                fold = self._copy()
-                start = fold.progress.offset
-                if end is not None and start >= end:
-                    return fold.read(name, look).result()
-            page_end = self._fetch(stream_id, start, is_there=end is not None)
-            end = page_end if end is None else end
+        return self._when_current(lambda fold: self._use(fold, fold.read, name, look, arguments)).get()
 
     def write(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Append a call, and return its result or raise its exception."""
@@ -103,22 +121,25 @@ class Caller:
         finally:
             self._outcomes.pop(call_id, None)
         self._maybe_snapshot(outcome)
-        return outcome.result()
+        return outcome.result.get()
 
     def _prepare(self, call_id: int, method: str, arguments: bytes) -> tuple[bytes, int]:
         """Return a call's record, and the copy's offset.
 
         The first call of a method catches up, so that its trial and its checksum concern the current state. Otherwise
-        programs that make one call each would only ever compare the snapshot. A stuck copy raises its error again.
+        programs that make one call each would only ever compare the snapshot. A copy that was stuck or lost catches
+        up too, so that an error comes again before another call is stored.
         """
-        if method not in self._called or self._is_stuck():
+        with self._lock:
+            is_ready = method in self._called and self._fold is not None and not self._fold.is_stuck
+        if not is_ready:
+            self._called.discard(method)
             self.catch_up()
             self._called.add(method)
         with self._lock:
             fold = self._copy()
-            fold.rehearse(method, arguments)
-            call = Call(self.definition.version, call_id, method, arguments, fold.unpublished, self.storage.origin)
-            return encode_record(call), fold.progress.offset
+            self._use(fold, fold.rehearse, method, arguments)
+            return encode_record(fold.new_call(call_id, method, arguments, self.storage.origin)), fold.progress.offset
 
     def _await_outcome(self, stream_id: int, call_id: int, records: list[tuple[int, bytes]]) -> Outcome:
         """Apply the stream up to a call that has been appended. `records` ends with the call's own."""
@@ -128,17 +149,28 @@ class Caller:
                 self._fetch(stream_id, start, is_there=True)
         except Error as error:
             if self._outcomes[call_id] is None:  # otherwise the error concerns a later record
-                if is_outage(error) or isinstance(error, Closed):
+                if isinstance(error, Conflict) and self._is_behind_upgrade(offset):
+                    raise
+                if not isinstance(error, Diverged):
                     raise self._unknown(offset, str(error)) from error
-                if self._is_stuck():
-                    error.add_note(f"The call itself is stored at offset {offset}, and counts once this is resolved.")
+                error.add_note(f"The call itself is stored at offset {offset}, and counts once this is resolved.")
                 raise
+        except BaseException as error:
+            error.add_note(f"This program's call is stored at offset {offset}; read the object before you repeat it.")
+            raise
         if (outcome := self._outcomes[call_id]) is None:
             raise self._unknown(offset, "a snapshot has overtaken it")
         return outcome
 
-    def _is_stuck(self) -> bool:
-        return (fold := self._fold) is not None and fold.is_stuck
+    def _is_behind_upgrade(self, offset: int) -> bool:
+        """Whether the call at this offset is certainly void, because a newer version had begun."""
+        if (fold := self._fold) is not None and fold.superseded_by:
+            return fold.progress.offset < offset
+        try:
+            head = self._current_head()
+        except Error:
+            return False
+        return head.version > self.definition.version and head.progress.offset <= offset
 
     def _unknown(self, offset: int, reason: str) -> Unknown:
         return Unknown(
@@ -148,16 +180,66 @@ class Caller:
 
     # -- catching up --------------------------------------------------------------------------------------------------
     def catch_up(self) -> None:
-        self.read("", lambda state: None)
+        self._when_current(lambda fold: None)
+
+    def _when_current(self, work: Callable[[Fold], T]) -> T:
+        """Return `work(copy)`, under the lock, once the copy has every call that ended before now."""
+        stream_id = self.open()
+        end = None
+        while True:
+            with self._lock:
+                fold = self._copy()
+                start = fold.progress.offset
+                if end is not None and start >= end:
+                    return work(fold)
+            page_end = self._fetch(stream_id, start, is_there=end is not None)
+            end = page_end if end is None else end
 
     def _apply(self, records: Iterable[tuple[int, bytes]]) -> int:
         """Apply those of these offsets and records that follow on, and return the copy's offset."""
         with self._lock:
             fold = self._copy()
-            for offset, record in records:
-                if offset == fold.progress.offset:
-                    fold.apply(record, self._outcomes)
-            return self._copy().progress.offset  # raises if an Upgrade has stopped the copy
+            try:
+                self._use(fold, self._apply_to, fold, records)
+            except BaseException as error:
+                failure = error  # handled outside this block, or each later exception would have it as its context
+            else:
+                return self._copy().progress.offset  # raises if an Upgrade has stopped the copy
+            if not self._get_past(fold, failure):
+                raise failure
+            return self._copy().progress.offset
+
+    def _apply_to(self, fold: Fold, records: Iterable[tuple[int, bytes]]) -> None:
+        for offset, record in records:
+            if offset == fold.progress.offset:
+                fold.apply(record, self._outcomes)
+
+    def _get_past(self, fold: Fold, error: BaseException) -> bool:
+        """Try to get past the record at which a copy has raised `error`. If so, a new copy will be loaded."""
+        if error is fold.refusal:
+            if isinstance(error, Diverged) or self._current_head().progress.offset <= fold.progress.offset:
+                return False
+            self._fold = None
+            return True
+        if (place := fold.applying) is None:
+            return False
+        if interrupts.shortage(error) is not None and place.call.id in self._outcomes and self._withdraw(place):
+            error.add_note(f"The call of {place.call.method} cannot finish, so it was withdrawn and has no effect.")
+            self._outcomes[place.call.id] = Outcome(Result(None, error))
+            return True
+        error.add_note(
+            f"This ended the call of {place.call.method} at offset {place.offset} of object {self.storage.name!r} in "
+            "this program alone. The next use applies it again, which fails if it can never finish. "
+            f"{fold.way_past(place.offset)}."
+        )
+        return False
+
+    def _withdraw(self, place: Place) -> bool:
+        try:
+            return rebuilding.withdraw(self.storage, self.definition, self.open(), place.offset)
+        except Error as error:
+            LOGGER.warning("object %r: the call at offset %d may remain: %s", self.storage.name, place.offset, error)
+            return False
 
     def _fetch(self, stream_id: int, start: int, *, is_there: bool) -> int | None:
         """Apply one page of records, and return the stream's end. Return None if a snapshot took their place."""
@@ -187,7 +269,9 @@ class Caller:
             self._head = head = self._current_head()
             if call.cost_after - head.progress.cost >= _interval(head) // 2:
                 self._store(head)
-        except Error as error:  # the call itself has succeeded
+        except Exception as error:  # the call itself has succeeded
+            if interrupts.interruption(error) is not None:
+                raise
             LOGGER.warning("object %r: no snapshot was stored, so its stream grows: %s", self.storage.name, error)
 
     def snapshot(self) -> None:
@@ -203,14 +287,25 @@ class Caller:
         return head
 
     def _store(self, old: Head) -> bool:
-        """Replace the snapshot `old`, unless it is ahead of this copy. Return False if another program was faster."""
+        """Replace the snapshot `old`, unless it is ahead of this copy. Return False if another program was faster.
+
+        A snapshot outlives its calls, so a second replay must confirm it. Raises: Diverged.
+        """
         with self._lock:
             fold = self._copy()
             progress = copy.copy(fold.progress)
             if old.version > self.definition.version or old.progress.offset > progress.offset:
                 return True
-            state = self.storage.dump(fold.state)
-        head = self.storage.store(old, old.stream_id, self.definition, state, progress)
+            digest = digest_of(fold.state)
+        second = rebuilding.replayed(self.storage, self.definition, old, progress.offset)
+        if second is None:
+            return False
+        if digest_of(second.state) != digest:
+            interrupts.check()
+            with self._lock:
+                self._fold = None
+            raise second.diverged(progress.offset, [])
+        head = self.storage.store(old, old.stream_id, self.definition, self.storage.dump(second.state), progress)
         self._head = head or old
         return head is not None
 

@@ -52,6 +52,7 @@ class Definition:
         self.name = cls.__qualname__
         self.version = _version(cls)
         self.methods: dict[str, bool] = {}
+        self._is_plain: dict[str, bool] = {}
         for name in dir(cls):
             is_public = not name.startswith("_") or name in READING_OPERATORS + WRITING_OPERATORS
             if not is_public or name == "migrate":
@@ -66,6 +67,15 @@ class Definition:
             raise WrongType(f"{self.name}.{name} is async, but a replicated method runs in one step; use plain `def`")
         if inspect.isgeneratorfunction(method) and not self.methods[name]:
             raise WrongType(f"{self.name}.{name} is a generator; mark it with @reads, or return a list")
+
+    def is_plain_attribute(self, name: str) -> bool:
+        """Whether getting this attribute of an instance runs none of the class's code."""
+        if (is_plain := self._is_plain.get(name)) is None:
+            declared = inspect.getattr_static(self.cls, name, None)
+            has_hook = hasattr(self.cls, "__getattr__") or inspect.isfunction(self.cls.__getattribute__)
+            is_stored = inspect.ismemberdescriptor(declared) or not hasattr(type(declared), "__get__")
+            is_plain = self._is_plain[name] = is_stored and not has_hook and name not in self.methods
+        return is_plain
 
     def new(self) -> Any:
         """Make the initial state. Raises: WrongType, and whatever the class's `__init__` raises."""

@@ -2,19 +2,29 @@
 
 A pickle will not do: its bytes depend on the order of sets, and on which equal strings happen to be one object. This
 walk follows the pickle protocol too, so it covers what a snapshot stores. Digests are stored, and so is their weight's
-effect on where copies compare them: a change here makes existing objects raise Diverged.
+effect on where copies compare them: a change here makes existing objects raise Diverged. The few standard types whose
+pickle differs between versions of Python have a fixed form here, which format 1 did not have.
 """
 
 from __future__ import annotations
 
 import copyreg
 import marshal
+import typing
 from collections.abc import Iterable
+from enum import Enum, Flag
 from hashlib import blake2b
-from types import BuiltinFunctionType, FunctionType
+from ipaddress import IPv6Address
+from pathlib import PurePath
+from types import BuiltinFunctionType, FunctionType, UnionType
 from typing import Any, Final, NamedTuple
 
 ATOMS: Final = frozenset({type(None), bool, int, float, complex, str, bytes})
+BYTES_PER_WEIGHT: Final = 16
+WEIGHT_PER_CALL: Final = 8
+"""The share of a large state's checksum that one call pays for."""
+_RANGE_ITERATOR: Final = type(iter(range(0)))
+_UNIONS: Final = (UnionType, type(typing.Optional[int]))  # noqa: UP045
 _MARSHAL_VERSION: Final = 2
 """The last version that writes equal values alike, without back references."""
 _NODE_WEIGHT: Final = 16
@@ -38,6 +48,8 @@ class Walk:
 
     Attributes:
         has_sentinel: The value holds a bare `object()`, which no copy can equal.
+        has_fixed_form: It holds a type whose digest was another in format 1.
+        is_partial: Some of it was left out.
     """
 
     def __init__(self, unnamed: type | None = None) -> None:
@@ -45,12 +57,13 @@ class Walk:
         self._unnamed = unnamed
         self._seen: dict[int, tuple[Digest, object]] = {}  # holds each value, so that its id is not used again
         self._depth = 0
-        self.has_sentinel = False
+        self.has_sentinel = self.has_fixed_form = self.is_partial = False
 
     def digest(self, value: Any) -> Digest:
         if (seen := self._seen.get(id(value))) is not None:
             return seen[0]
         if self._depth >= _DEPTH_MAX:
+            self.is_partial = True
             return _CUT
         self._seen[id(value)] = _CUT, value  # ends a cycle
         self._depth += 1
@@ -70,13 +83,19 @@ class Walk:
         if kind is list or kind is tuple:
             return self._combine(kind.__name__, value)
         if isinstance(value, set | frozenset):
-            return self._combine("set", _members(value), ordered=False)
+            members = _members(value)
+            self.is_partial |= members is not value
+            return self._combine("set", members, ordered=False)
         if kind in ATOMS:
             return self._combine("atom", [value])
         if isinstance(value, type | FunctionType | BuiltinFunctionType):
             return self._combine("name", ["" if value is self._unnamed else value.__name__])
         self.has_sentinel |= kind is object
-        return self._combine("object", _parts(value))
+        if (parts := _fixed_form(value)) is not None:
+            self.has_fixed_form = True
+        elif (parts := _parts(value)) is None:
+            self.is_partial, parts = True, [kind]
+        return self._combine("object", parts)
 
     def _combine(self, tag: str, values: Iterable[Any], *, ordered: bool = True) -> Digest:
         items, weight = list(values), _NODE_WEIGHT
@@ -89,7 +108,7 @@ class Walk:
         if not ordered:
             items = sorted(marshal.dumps(item, _MARSHAL_VERSION) for item in items)
         data = marshal.dumps((tag, items), _MARSHAL_VERSION)
-        return Digest(blake2b(data, digest_size=8).digest(), min(weight + len(data) // 16, _WEIGHT_MAX))
+        return Digest(blake2b(data, digest_size=8).digest(), min(weight + len(data) // BYTES_PER_WEIGHT, _WEIGHT_MAX))
 
 
 def _members(members: set[Any] | frozenset[Any]) -> Iterable[Any]:
@@ -99,13 +118,45 @@ def _members(members: set[Any] | frozenset[Any]) -> Iterable[Any]:
     return [type(member) if type(member) in by_address else member for member in members] if by_address else members
 
 
-def _parts(value: object) -> list[Any]:
-    """The values from which pickle would rebuild an object, or only its class if it cannot be pickled."""
+def _fixed_form(value: Any) -> list[Any] | None:
+    """The parts of a value whose pickle depends on the version of Python."""
+    kind = type(value)
+    if isinstance(value, Enum):
+        return [kind, value._value_ if isinstance(value, Flag) else value._name_]
+    if isinstance(value, PurePath | IPv6Address):
+        return [kind, str(value)]
+    if isinstance(value, AttributeError):
+        return [kind, value.args, vars(value)]
+    if kind is _RANGE_ITERATOR:
+        _, (numbers,), position = value.__reduce__()
+        rest = numbers[position:]
+        return [kind, len(rest), *rest[:2]]
+    return ["union", *value.__args__] if kind in _UNIONS else None
+
+
+def _reduce(value: object) -> Any:
+    reducer = copyreg.dispatch_table.get(type(value))
+    return value.__reduce_ex__(4) if reducer is None else reducer(value)
+
+
+def _cannot_be_pickled(value: object) -> bool:
     try:
-        reducer = copyreg.dispatch_table.get(type(value))
-        reduced: Any = value.__reduce_ex__(4) if reducer is None else reducer(value)
+        _reduce(value)
+    except (MemoryError, RecursionError):
+        raise
     except Exception:
-        return [type(value)]
+        return True
+    return False
+
+
+def _parts(value: object) -> list[Any] | None:
+    """The values from which pickle would rebuild an object, or None if it cannot be pickled."""
+    try:
+        reduced = _reduce(value)
+    except Exception:
+        if _cannot_be_pickled(value):  # an interruption does not come again
+            return None
+        raise
     if isinstance(reduced, str):
         return [reduced]
     make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]

@@ -3,29 +3,29 @@
 All copies compute a checksum of their state at the same offsets: after every call while the state is small, and more
 rarely as it grows, so that the cost per call stays constant. The next call carries the checksum, and every copy
 compares it with its own.
+
+An exception from any method here means that the copy must be discarded, unless it is the copy's `refusal`.
 """
 
 from __future__ import annotations
 
 import copy
-import threading
-from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
+from collections.abc import Sequence
 from contextlib import suppress
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
-
-import msgspec
 
 from zcluster.client.log import LOGGER
 from zcluster.coordination import values
-from zcluster.errors import Conflict, Diverged, Unpicklable
+from zcluster.errors import Conflict, Diverged, Error, Unpicklable
+from zcluster.objects import interrupts
 from zcluster.objects.definition import Definition
-from zcluster.objects.digest import ATOMS, Digest, Walk, digest_of
-from zcluster.objects.formats import Call, Check, Progress, Upgrade, decode_record, dump_state
+from zcluster.objects.digest import ATOMS, WEIGHT_PER_CALL, Digest, Walk, digest_of
+from zcluster.objects.formats import FORMAT, Call, Check, Progress, Repair, Upgrade, decode_record, dump_state
+from zcluster.objects.methods import Look, Result, detached, run_method, run_read
+from zcluster.objects.reading import Spare, changed_by_read
 
 SMALL_WEIGHT: Final = 256
 """A state up to this weight is checked after every call."""
-WEIGHT_PER_CALL: Final = 8
 TRIAL_WEIGHT: Final = 10_000
 """Up to this weight, the first call of each method is examined."""
 CHECKS_KEPT: Final = 1_024
@@ -34,41 +34,36 @@ RULES: Final = (
     "A method's effect must depend only on the state and its arguments: pass times, random numbers and ids in as "
     "arguments, and sort a set before you rely on its order"
 )
-
-
-Result = tuple[Any, Exception | None]
-"""A method's return value, or its exception."""
 ITSELF: Final = object()
 """Stands for the result of a call that returns `self`. A copy would swallow the calls that are chained to it."""
 
 
-class _Running(threading.local):
-    method: str | None = None
-
-
-running: Final = _Running()
-"""The name of the replicated method that this thread is in, unless it only reads."""
-
-
-class Outcome(msgspec.Struct, frozen=True):
+class Outcome(NamedTuple):
     """The result of a call, with the object's `Progress.cost` before and after it."""
 
-    value: Any
-    error: Exception | None
+    result: Result
     cost_before: int = 0
     cost_after: int = 0
 
-    def result(self) -> Any:
-        if self.error is not None:
-            raise self.error
-        return self.value
+
+class Place(NamedTuple):
+    """A call in the stream."""
+
+    offset: int
+    call: Call
 
 
 class _OwnCheck(NamedTuple):
     """A checksum of this copy, with the methods that ran since the one before."""
 
     checksum: bytes
+    has_fixed_form: bool
     methods: set[str]
+
+
+def repair_advice(name: str, definition: Definition, skip: int | None = None) -> str:
+    arguments = f"client, {name!r}, {definition.name}" + ("" if skip is None else f", skip=[{skip}]")
+    return f"zcluster.objects.repair({arguments})"
 
 
 class Fold:
@@ -77,8 +72,10 @@ class Fold:
     Attributes:
         version: Only calls of this version count. It is lower than the definition's during an upgrade.
         superseded_by: The version of the Upgrade record at which this copy has stopped, or 0.
+        is_retired: The copy has stopped at a Repair record, and must be loaded again.
         is_stuck: The next record cannot be applied.
-        is_torn: A method was interrupted, or changed the state in a read. The copy must be loaded again.
+        refusal: The latest error that was raised without harm to the state.
+        applying: The call that is being applied, or was when an exception ended that.
         unpublished: The latest check, until a record has carried it.
         origin: If set, only the checks of calls with this origin count. A call that is the first to reach a restored
             cluster carries the checksum of a history that is gone.
@@ -91,81 +88,119 @@ class Fold:
         self.state = state
         self.progress = copy.copy(progress)
         self.superseded_by = 0
-        self.is_stuck = self.is_torn = False
+        self.is_retired = self.is_stuck = False
+        self.refusal: Error | None = None
+        self.applying: Place | None = None
         self.unpublished: Check | None = None
         self.origin: int | None = None
         self._checks: dict[int, _OwnCheck] = {}
         self._methods: set[str] = set()
         self._agreed_at = progress.offset
         self._examined: set[str] = set()
+        self._spare: Spare | None = None
         self._weight = 0
+        self._small_digest: Digest | None = None  # of the present state, if that is small and the digest covers it all
         self._check()
+
+    def new_call(self, call_id: int, method: str, arguments: bytes, origin: int) -> Call:
+        check = self.unpublished
+        if check is not None and self._checks[check.offset].has_fixed_form:
+            return Call(self.version, call_id, method, arguments, None, origin, FORMAT, check)
+        return Call(self.version, call_id, method, arguments, check, origin, FORMAT)
 
     def apply(self, record: bytes, waiting: dict[int, Outcome | None]) -> None:
         """Apply the record at `progress.offset`. If its id is in `waiting`, put its outcome there.
 
-        Raises: Diverged, Conflict or Unpicklable, and stays at this record.
+        Raises: Diverged, Conflict or Unpicklable as a refusal, and stays at this record; an interruption or a shortage.
         """
-        progress = self.progress
-        cost = progress.cost + len(record) + RECORD_COST
-        try:
-            entry = decode_record(record)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            LOGGER.warning("object %r: the record at offset %d is not a call", self.name, progress.offset)
-            entry = None
+        entry = decode_record(record)
         if type(entry) is Call and entry.version == self.version:
-            value, error = self._call(entry)
+            cost_before = self.progress.cost
+            result = self._call(entry)
+            self.pass_over(record)
             if entry.id in waiting:
-                value, error = (ITSELF, None) if value is self.state else self._detached(value, error, entry.method)
-                waiting[entry.id] = Outcome(value, error, progress.cost, cost)
+                result = Result(ITSELF) if result.value is self.state else detached(result, self.name, entry.method)
+                interrupts.check()
+                waiting[entry.id] = Outcome(result, cost_before, self.progress.cost)
+            self.applying = None
         elif type(entry) is Upgrade and entry.version > self.version:
             self.superseded_by = entry.version
-            return
-        self.is_torn = True
-        progress.offset += 1
-        progress.cost = cost
-        if progress.offset >= progress.check_at:
+        elif type(entry) is Repair:
+            self.is_retired = True
+        else:
+            if entry is None:
+                LOGGER.warning("object %r: the record at offset %d is not a call", self.name, self.progress.offset)
+            self.pass_over(record)
+
+    def pass_over(self, record: bytes) -> None:
+        """Move behind the record at `progress.offset`."""
+        self.progress.offset += 1
+        self.progress.cost += len(record) + RECORD_COST
+        if self.progress.offset >= self.progress.check_at:
             self._check()
-        self.is_torn = False
 
     def _call(self, call: Call) -> Result:
-        try:
-            args, kwargs = self._arguments(call)
-        except Exception:  # set only here, because other threads read the flag without the lock
-            self.is_stuck = True
-            raise
-        self.is_stuck, self.is_torn = False, True
+        self.applying = Place(self.progress.offset, call)
+        args, kwargs = self._arguments(call)
+        self.is_stuck, self._small_digest = False, None
         self._methods.add(call.method)
-        return _run_method(self.state, call.method, args, kwargs)
+        result = run_method(self.state, call.method, args, kwargs)
+        shortage = None if result.error is None else interrupts.shortage(result.error)
+        if shortage is not None and not (call.format == 1 and _was_result_in_format_1(shortage)):
+            raise shortage
+        if self._spare is not None and not self._spare.follow(call, result.error):
+            self._spare = None
+        return result
 
     def _arguments(self, call: Call) -> Any:
         """Check that this copy can apply a call, and load its positional and keyword arguments."""
-        if call.check is not None and self.origin in (call.origin, None):
-            self._compare(call.check)
+        if (check := call.check or call.fixed_check) is not None and self.origin in (call.origin, None):
+            self._compare(check, call.format)
         if call.method not in self.definition.methods:
-            raise self._unknown_method(call.method)
+            raise self._stuck(self._unknown_method(call.method))
         try:
             return values.load(call.arguments)
         except Exception as error:
-            raise Unpicklable(
-                f"object {self.name!r}: this program cannot load the arguments of the call of {call.method} at offset "
-                f"{self.progress.offset} ({error!r}); every program needs the classes that the arguments use"
+            if isinstance(error, MemoryError | RecursionError) or interrupts.interruption(error) is not None:
+                raise
+            raise self._stuck(
+                Unpicklable(
+                    f"object {self.name!r}: this program cannot load the arguments of the call of {call.method} at "
+                    f"offset {self.progress.offset} ({error!r}); every program needs the classes that the arguments "
+                    f"use. {self.way_past(self.progress.offset)}"
+                )
             ) from error
+
+    def _refused(self, error: Error) -> Error:
+        self.refusal = error
+        return error
+
+    def _stuck(self, error: Error) -> Error:
+        self.is_stuck, self.applying = True, None
+        return self._refused(error)
 
     def _unknown_method(self, method: str) -> Conflict:
         return Conflict(
             f"another program has called {method} on object {self.name!r}, and this program's {self.definition.name} "
-            "has no such method; run the same class everywhere"
+            f"has no such method; run the same class everywhere. {self.way_past(self.progress.offset)}"
+        )
+
+    def way_past(self, offset: int) -> str:
+        return (
+            "To get past this call, run zcluster.objects.snapshot(handle) in a program that can apply it, or drop it "
+            f"with {repair_advice(self.name, self.definition, offset)}"
         )
 
     # -- checksums ----------------------------------------------------------------------------------------------------
-    def _digest(self) -> Digest:
-        return digest_of(self.state)
+    def _digest(self, walk: Walk) -> Digest:
+        return walk.digest(self.state)
 
     def _check(self) -> None:
-        checksum, self._weight = self._digest()
+        walk = Walk(type(self.state))
+        checksum, self._weight = digest = self._digest(walk)
+        self._small_digest = digest if self._weight <= SMALL_WEIGHT and not walk.is_partial else None
         offset = self.progress.offset
-        self._checks[offset] = _OwnCheck(checksum, self._methods)
+        self._checks[offset] = _OwnCheck(checksum, walk.has_fixed_form, self._methods)
         self._methods = set()
         self.unpublished = Check(offset, checksum)
         if len(self._checks) > CHECKS_KEPT:
@@ -173,79 +208,98 @@ class Fold:
         if offset >= self.progress.check_at:
             self.progress.check_at = offset + (1 if self._weight <= SMALL_WEIGHT else self._weight // WEIGHT_PER_CALL)
 
-    def _compare(self, check: Check) -> None:
-        if (own := self._checks.get(check.offset)) is None:
+    def _compare(self, check: Check, call_format: int) -> None:
+        if (own := self._checks.get(check.offset)) is None or (call_format == 1 and own.has_fixed_form):
             return
         if own.checksum != check.checksum:
             since = (own.methods for offset, own in self._checks.items() if self._agreed_at < offset <= check.offset)
-            raise self._diverged(check.offset, sorted(set().union(*since)))
+            raise self._stuck(self.diverged(check.offset, sorted(set().union(*since))))
         self._agreed_at = max(self._agreed_at, check.offset)
         if check == self.unpublished:
             self.unpublished = None
 
-    def _diverged(self, offset: int, methods: list[str]) -> Diverged:
+    def diverged(self, offset: int, methods: list[str]) -> Diverged:
         cls = self.definition.name
-        suspects = " or ".join(f"{cls}.{method}" for method in methods) or f"a @reads method of {cls}"
+        suspects = " or ".join(f"{cls}.{method}" for method in methods) or f"a method of {cls}"
         return Diverged(
             f"the copies of object {self.name!r} differ after the same {offset} records. Probably {suspects} is "
-            f"not deterministic, or programs run different code as version {self.version}. {RULES}. To go on, "
-            "correct the class, raise its `version`, and name the old class as its `previous_class`"
+            f"not deterministic, or programs run different code as version {self.version}. {RULES}. To go on, call "
+            f"{repair_advice(self.name, self.definition)}: it applies all calls to the last snapshot again, and every "
+            "program continues from that state. Then correct the class"
         )
 
     # -- calls that do not go through the stream ----------------------------------------------------------------------
     def rehearse(self, method: str, arguments: bytes) -> None:
-        """Before a method's first call is appended, run it on two spare copies, and refuse it if they differ.
+        """Before a method's first call is appended, run it on two trial copies, and refuse it if they differ.
 
         This keeps the commonest mistakes out of the stream, where they would stay. Raises: Diverged, Unpicklable.
         """
         if method in self._examined or self._weight > TRIAL_WEIGHT:
             return
         cls, name = self.definition.cls, f"{self.definition.name}.{method}"
-        data = values.dump(self.state, f"the state of object {self.name!r}", without=cls)
+        try:
+            data = dump_state(self.state, "the state")
+        except Unpicklable as error:  # an earlier call is to blame, and this one may be the remedy
+            if (interruption := interrupts.interruption(error)) is not None:
+                raise interruption from None
+            self._examined.add(method)
+            return
         class_data = Walk().digest(self.definition.class_data())
         first, second, second_arguments = values.load(data, cls), values.load(data, cls), values.load(arguments)
         _reorder_sets((second, second_arguments))
-        _, error = _run_method(first, method, *values.load(arguments))
-        _run_method(second, method, *second_arguments)
+        trials = run_method(first, method, *values.load(arguments)), run_method(second, method, *second_arguments)
+        errors = [trial.error for trial in trials if trial.error is not None]
+        for failure in errors:
+            if (shortage := interrupts.shortage(failure)) is not None:
+                raise shortage
         if Walk().digest(self.definition.class_data()) != class_data:
-            raise Diverged(
-                f"{name} changes an attribute of the class, which is not replicated, so the call was not made; "
-                "create that attribute in __init__"
+            raise self._refused(
+                Diverged(
+                    f"{name} changes an attribute of the class, which is not replicated, so the call was not made; "
+                    "create that attribute in __init__"
+                )
             )
         if digest_of(first) != digest_of(second):
-            raise Diverged(f"{name} is not deterministic: two trial runs differed, so the call was not made. {RULES}")
+            raise self._refused(
+                Diverged(f"{name} is not deterministic: two trial runs differed, so the call was not made. {RULES}")
+            )
         dump_state(first, f"the call was not made, because the state after {name}")
-        if error is None:
+        if not errors:
             self._examined.add(method)
 
-    def read(self, name: str, look: Callable[[Any], Any]) -> Outcome:
+    def read(self, name: str, look: Look, arguments: Sequence[Any]) -> Result:
         """Return `look(state)`, which runs the method or gets the attribute `name`. Raises: Diverged."""
-        examine = self._weight <= (SMALL_WEIGHT if name in self._examined else TRIAL_WEIGHT)
-        before = self._digest() if examine else None
-        outcome = Outcome(*self._detached(*_invoke(look, self.state, (self.state,), {}), name))
-        if examine and self._digest() != before:
-            self.is_torn = True
-            raise Diverged(
-                f"{self.definition.name}.{name} counts as a read but changed the state, so the change was discarded. "
-                "Do that in a method without @reads; a lookup in a defaultdict and a cached_property are changes too"
-            )
-        self._examined.add(name)
-        return outcome
+        if self.definition.is_plain_attribute(name):
+            return detached(run_read(look, self.state), self.name, name)
+        # A method could hand parts of the state to any other argument, and the program could change them later.
+        is_small = self._small_digest is not None and ATOMS.issuperset(map(type, arguments))
+        if not is_small and (spare := self._current_spare()) is not None:
+            try:
+                return detached(spare.read(name, look, arguments, self.state), self.name, name)
+            except Diverged as error:
+                self._spare = None
+                raise self._refused(error) from None
+            except Unpicklable:
+                self._spare = None
+        before = self._small_digest or digest_of(self.state)
+        result = detached(run_read(look, self.state), self.name, name)
+        if digest_of(self.state) != before:
+            raise changed_by_read(self.definition, [name])
+        return result
 
-    def _detached(self, value: Any, error: Exception | None, method: str) -> Result:
-        """Copy a result, so that neither the caller nor later calls can change what the other sees."""
-        if error is not None:
-            with suppress(Exception):  # many exceptions cannot be copied whole
-                error.args = copy.deepcopy(error.args)
-                vars(error).update(copy.deepcopy(vars(error)))
-        if type(value) in ATOMS:
-            return value, error
-        try:
-            return copy.deepcopy(value), None
-        except Exception as cause:
-            return None, Unpicklable(
-                f"object {self.name!r}: {method} has run, but its result cannot be copied: {cause}"
-            )
+    def _current_spare(self) -> Spare | None:
+        if self._spare is None or not self._spare.catch_up():
+            self._spare = None
+            with suppress(Unpicklable):
+                self._spare = Spare(self.definition, self.state, self._weight)
+        return self._spare
+
+
+def _was_result_in_format_1(shortage: BaseException) -> bool:
+    """Whether the writers of format 1 took this for the method's own exception, and built later calls on that."""
+    if isinstance(shortage, RecursionError):
+        return interrupts.excess_frames() == 0
+    return not isinstance(shortage, MemoryError | KeyboardInterrupt)
 
 
 def _reorder_sets(value: object) -> None:
@@ -261,31 +315,3 @@ def _reorder_sets(value: object) -> None:
         if next(iter(members)) is first:
             # The next `pop` begins behind the last one. A member that is added again may land a few slots later.
             members.update([members.pop() for _ in range((len(members) + 1) // 2)])
-
-
-def _run_method(state: object, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
-    running.method = name
-    try:
-        return _invoke(getattr(state, name), state, args, kwargs)
-    finally:
-        running.method = None
-
-
-def _invoke(method: Callable[..., Any], state: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
-    """Run a method to its end. A lazy result may still change the state, so every copy evaluates it."""
-    try:
-        value = method(*args, **kwargs)
-        return value if type(value) in ATOMS or value is state else _materialized(value), None
-    except MemoryError:  # other copies would not have it
-        raise
-    except Exception as error:
-        return None, error
-
-
-def _materialized(value: Any) -> Any:
-    """Replace a view of the state by its present contents."""
-    if isinstance(value, Iterator):
-        return iter(list(value))
-    if isinstance(value, KeysView | ValuesView | ItemsView):
-        return list(value)
-    return dict(value) if isinstance(value, MappingProxyType) else value

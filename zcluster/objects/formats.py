@@ -11,6 +11,9 @@ from zcluster.coordination import values
 from zcluster.errors import Unpicklable
 from zcluster.objects.digest import ATOMS, Walk, digest_of
 
+FORMAT: Final = 2
+"""The format of new calls. Format 1 skips the fields that it does not know, so both can share an object."""
+
 
 class Check(msgspec.Struct, frozen=True, array_like=True):
     """The checksum of the state after all records below `offset`."""
@@ -27,6 +30,8 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=0):
         arguments: The pickled pair of positional and keyword arguments.
         check: The caller's latest check, unless another record has carried it.
         origin: Identifies the cluster from which the caller's copy was loaded. See `Storage.origin`.
+        format: In format 1, the checksum of some types depended on the version of Python (`Walk.has_fixed_form`).
+        fixed_check: Takes the place of `check` for a state with those types, so that format 1 does not compare it.
     """
 
     version: int
@@ -35,12 +40,24 @@ class Call(msgspec.Struct, frozen=True, array_like=True, tag=0):
     arguments: bytes
     check: Check | None = None
     origin: int = 0
+    format: int = 1
+    fixed_check: Check | None = None
 
 
 class Upgrade(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The end of all lower versions. Newer code goes on from a snapshot just behind this record."""
 
     version: int
+
+
+class Repair(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The end of all existing copies. They go on from a snapshot behind this record.
+
+    Attributes:
+        skip: The offsets of calls that the snapshot leaves out.
+    """
+
+    skip: list[int]
 
 
 class Progress(msgspec.Struct):
@@ -80,7 +97,16 @@ class Head(msgspec.Struct, frozen=True):
 
 
 encode_record: Final = msgspec.msgpack.Encoder().encode
-decode_record: Final = msgspec.msgpack.Decoder(Call | Upgrade).decode
+_decode: Final = msgspec.msgpack.Decoder(Call | Upgrade | Repair).decode
+
+
+def decode_record(record: bytes) -> Call | Upgrade | Repair | None:
+    """Return None for a record that was not written by a handle."""
+    try:
+        entry: Call | Upgrade | Repair = _decode(record)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+    return entry
 
 
 def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:

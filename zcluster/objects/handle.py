@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from operator import methodcaller
 from types import ModuleType
 from typing import Any, Final, TypeVar, cast
@@ -16,6 +16,7 @@ from zcluster.client.lookup import random_number
 from zcluster.client.requests import timeout_ns
 from zcluster.coordination.arguments import check_client
 from zcluster.errors import WrongType
+from zcluster.objects import interrupts, rebuilding
 from zcluster.objects.caller import Caller
 from zcluster.objects.definition import Definition
 from zcluster.objects.fold import ITSELF
@@ -47,7 +48,7 @@ def Replicated(client: StreamClient, name: str, cls: type[T], *, timeout: float 
     check_client(client, "Replicated")
     timeout_ns(timeout)
     handle = _new_handle(random_number(), client, name, cls, timeout)
-    handle._caller.open()
+    interrupts.watched(handle._caller.open)
     return cast("T", handle)
 
 
@@ -55,7 +56,27 @@ def snapshot(handle: object) -> None:
     """Store a snapshot of a replicated object at once. Callers also do this by themselves as the stream grows."""
     if not isinstance(handle, _Handle):
         raise WrongType(f"snapshot needs a handle from Replicated(), not {type(handle).__name__}")
-    handle._caller.snapshot()
+    interrupts.watched(handle._caller.snapshot)
+
+
+def repair(client: StreamClient, name: str, cls: type, *, skip: Iterable[int] = (), timeout: float = 10) -> None:
+    """Make a replicated object usable again after its copies have diverged, or after a call that cannot be applied.
+
+    This program applies the calls to the last snapshot again, without comparing checksums, and stores the state. All
+    handles then continue from that state.
+
+    Args:
+        cls: The object's class, in the object's current version.
+        skip: The offsets of calls to leave out, as an error has named them. They have no effect from then on.
+    Raises: Conflict, if the object does not exist or has another class or version. InvalidInput, for an offset that is
+        not that of a call since the last snapshot.
+    """
+    check_client(client, "objects.repair")
+    timeout_ns(timeout)
+    offsets = list(skip) if isinstance(skip, Iterable) else None
+    if offsets is None or any(type(offset) is not int for offset in offsets):
+        raise WrongType(f"skip must be a list of offsets, such as [12], not {skip!r}")
+    interrupts.watched(rebuilding.repair, Storage(client, name, timeout), Definition(cls), set(offsets))
 
 
 def delete(client: StreamClient, name: str, *, timeout: float = 10) -> bool:
@@ -77,7 +98,7 @@ class _Handle:
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(f"{name!r} is private to the copies of a replicated object")
-        return self._caller.read(name, functools.partial(_attribute, name))
+        return interrupts.watched(self._caller.read, name, functools.partial(_attribute, name))
 
     def __setattr__(self, name: str, value: object) -> None:
         raise AttributeError(f"a replicated object changes only by its methods; add one that sets {name!r}")
@@ -115,10 +136,11 @@ def _new_handle(token: int, client: StreamClient, name: str, cls: type, timeout:
 
 def _forwarder(cls: type, method: str, only_reads: bool) -> Callable[..., Any]:
     def read(handle: _Handle, /, *args: Any, **kwargs: Any) -> Any:
-        return handle._caller.read(method, methodcaller(method, *args, **kwargs))
+        look = methodcaller(method, *args, **kwargs)
+        return interrupts.watched(handle._caller.read, method, look, (*args, *kwargs.values()))
 
     def write(handle: _Handle, /, *args: Any, **kwargs: Any) -> Any:
-        result = handle._caller.write(method, args, kwargs)
+        result = interrupts.watched(handle._caller.write, method, args, kwargs)
         return handle if result is ITSELF else result
 
     return functools.update_wrapper(read if only_reads else write, getattr(cls, method), ("__name__", "__doc__"), ())

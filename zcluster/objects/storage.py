@@ -12,6 +12,7 @@ generation, with whatever crashed writers left there. A reader that misses a chu
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -21,6 +22,7 @@ from zcluster.client.lookup import random_number
 from zcluster.coordination.queue import path
 from zcluster.coordination.steps import run
 from zcluster.errors import Conflict, InvalidInput, LimitReached, TooLarge, Unknown
+from zcluster.objects import interrupts
 from zcluster.objects.definition import Definition, attributes
 from zcluster.objects.formats import Head, Progress, dump_state
 from zcluster.streams.arguments import checked_name
@@ -82,6 +84,7 @@ class Storage:
     # -- records ------------------------------------------------------------------------------------------------------
     def append(self, record: bytes, stream_id: int, known: int) -> tuple[int, list[Record]]:
         """Append a record. Return its offset, and perhaps the records from offset `known` up to it."""
+        interrupts.check()
         backend = self._backend
         if len(record) > backend.record_bytes_max:
             raise TooLarge(
@@ -107,6 +110,18 @@ class Storage:
         page = run(None, self._backend.fetch(self._stream, offset, stream_id, wait, self.timeout))
         self._check_cluster()
         return page
+
+    def records(self, offset: int, stream_id: int) -> Iterator[Record]:
+        """The records from `offset` to where the stream ends at this moment, and perhaps a few more."""
+        end = None
+        while end is None or offset < end:
+            page = self.fetch(offset, stream_id)
+            end = page.end if end is None else end
+            yield from page.records
+            offset += len(page.records)
+
+    def trim(self, before: int, stream_id: int) -> None:
+        run(None, self._backend.trim(self._stream, before, stream_id, self.timeout))
 
     def deleted(self) -> Conflict:
         return Conflict(
@@ -155,6 +170,7 @@ class Storage:
         self, old: Head | None, stream_id: int, definition: Definition, state: bytes, at: Progress
     ) -> Head | None:
         """Replace the snapshot `old`, and trim the stream. Return the new head, or None if `old` is not current."""
+        interrupts.check()
         kv, now = self.client.kv, time.time()
         size = min(CHUNK_BYTES, kv.backend.settings.value_bytes_max)
         starts = range(0, len(state), size)
@@ -182,7 +198,7 @@ class Storage:
             kv.delete_prefix(prefix, timeout=self.timeout)
             return None
         if covered := [offset for stored_at, offset in untrimmed if now - stored_at >= KEEP_S]:
-            run(None, self._backend.trim(self._stream, max(covered), stream_id, self.timeout))
+            self.trim(max(covered), stream_id)
         return head
 
     def _put(self, old: Head | None, key: str, value: bytes, *, deletes_old: bool = False) -> bool:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from zcluster.coordination import values
 from zcluster.errors import Compacted, Conflict, Diverged, Unpicklable
 from zcluster.objects.definition import Definition, attributes
-from zcluster.objects.digest import Digest
+from zcluster.objects.digest import Digest, Walk
 from zcluster.objects.fold import Fold
 from zcluster.objects.formats import Check, Head, Upgrade, encode_record
 from zcluster.objects.storage import Snapshot, Storage, new_attributes
@@ -41,8 +41,8 @@ def load(storage: Storage, definition: Definition, stream_id: int | None) -> tup
             _upgrade(storage, definition, snapshot)
         else:
             head = snapshot.head
-            _check_same_class(storage.name, definition, head)
-            state = _state(storage.name, definition, snapshot)
+            check_same_class(storage.name, definition, head)
+            state = state_of(storage.name, definition, snapshot)
             fold = Fold(storage.name, definition, head.version, state, head.progress)
             fold.origin = storage.origin
             return head, fold
@@ -55,7 +55,7 @@ def outdated(name: str, definition: Definition, version: int) -> Conflict:
     )
 
 
-def _check_same_class(name: str, definition: Definition, head: Head) -> None:
+def check_same_class(name: str, definition: Definition, head: Head) -> None:
     if (own := new_attributes(definition)) != head.attributes:
         raise Conflict(
             f"object {name!r} was made by {head.class_name} with the attributes {head.attributes}, but "
@@ -63,7 +63,7 @@ def _check_same_class(name: str, definition: Definition, head: Head) -> None:
         )
 
 
-def _state(name: str, definition: Definition, snapshot: Snapshot) -> Any:
+def state_of(name: str, definition: Definition, snapshot: Snapshot) -> Any:
     try:
         return values.load(snapshot.state, definition.cls)
     except Exception as error:
@@ -72,10 +72,10 @@ def _state(name: str, definition: Definition, snapshot: Snapshot) -> Any:
         ) from error
 
 
-class _TrustedReplay(Fold):
-    """The old calls, replayed by the class that the user has named. Its result counts even if copies had diverged."""
+class TrustedReplay(Fold):
+    """Calls replayed by the class that the user has named. The result counts even if copies had diverged."""
 
-    def _compare(self, check: Check) -> None:
+    def _compare(self, check: Check, call_format: int) -> None:
         pass
 
 
@@ -90,13 +90,13 @@ class _ReplayWithNewClass(Fold):
         _add_new_attributes(state, definition)
         super().__init__(name, definition, head.version, state, head.progress)
 
-    def _digest(self) -> Digest:
+    def _digest(self, walk: Walk) -> Digest:
         added = _take_attributes(self.state, self.added)
-        digest = super()._digest()
+        digest = super()._digest(walk)
         _set_attributes(self.state, added)
         return digest
 
-    def _diverged(self, offset: int, methods: list[str]) -> Diverged:
+    def diverged(self, offset: int, methods: list[str]) -> Diverged:
         return Diverged(self._advice(f"its {', '.join(methods) or 'state'} gives another result"))
 
     def _unknown_method(self, method: str) -> Conflict:
@@ -113,10 +113,10 @@ class _ReplayWithNewClass(Fold):
 def _old_copy(name: str, definition: Definition, snapshot: Snapshot) -> Fold:
     head = snapshot.head
     if (old := definition.declared_previous(head.version)) is not None:
-        return _TrustedReplay(name, old, head.version, _state(name, old, snapshot), head.progress)
+        return TrustedReplay(name, old, head.version, state_of(name, old, snapshot), head.progress)
     if (old := definition.base(head.class_name, head.version)) is not None:
-        return Fold(name, old, head.version, _state(name, old, snapshot), head.progress)
-    return _ReplayWithNewClass(name, definition, _state(name, definition, snapshot), head)
+        return Fold(name, old, head.version, state_of(name, old, snapshot), head.progress)
+    return _ReplayWithNewClass(name, definition, state_of(name, definition, snapshot), head)
 
 
 def _upgrade(storage: Storage, definition: Definition, snapshot: Snapshot) -> None:
@@ -140,14 +140,13 @@ def _upgrade(storage: Storage, definition: Definition, snapshot: Snapshot) -> No
 
 def _replay(storage: Storage, fold: Fold, stream_id: int) -> None:
     """Apply the records that the stream has at the time of this call, or those up to an Upgrade."""
-    end = None
-    while end is None or fold.progress.offset < end:
-        page = storage.fetch(fold.progress.offset, stream_id)
-        end = page.end if end is None else end
-        for record in page.records:
-            fold.apply(record.value, {})
-            if fold.superseded_by:
-                return
+    for record in storage.records(fold.progress.offset, stream_id):
+        fold.apply(record.value, {})
+        if fold.superseded_by:
+            return
+        if fold.is_retired:  # an unfinished repair; its snapshot and this one compete for the head
+            fold.is_retired = False
+            fold.pass_over(record.value)
 
 
 def _migrated(old: Fold, definition: Definition) -> Any:

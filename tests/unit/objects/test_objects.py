@@ -62,11 +62,6 @@ class Tickets:
 
 
 @pytest.fixture
-def store():
-    return memory.Store()
-
-
-@pytest.fixture
 def open_(store):
     """Open the object as a new program would."""
     return lambda cls=Tickets: Replicated(memory.Client(store, memory.SeparateStreams), "o", cls)

@@ -1,0 +1,86 @@
+"""Running one method of the user's class, and copying its result."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
+from contextlib import suppress
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from zcluster.errors import Unpicklable
+from zcluster.objects import interrupts
+from zcluster.objects.digest import ATOMS
+
+Look = Callable[[Any], Any]
+"""A function of the state."""
+
+
+class Result(NamedTuple):
+    """A method's return value, or its exception."""
+
+    value: Any
+    error: BaseException | None = None
+
+    def get(self) -> Any:
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+
+def run_method(state: object, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
+    """Run a method that may change the state. Raises: an interruption. A shortage is returned as the result."""
+    interrupts.thread.method = name
+    try:
+        return _invoke(lambda state: getattr(state, name)(*args, **kwargs), state)
+    finally:
+        interrupts.thread.method = None
+
+
+def run_read(look: Look, state: object) -> Result:
+    """Raises: an interruption or a shortage, either of which may have left a temporary change in the state."""
+    result = _invoke(look, state)
+    if result.error is not None and interrupts.shortage(result.error) is not None:
+        raise result.error
+    return result
+
+
+def _invoke(look: Look, state: object) -> Result:
+    """Run `look` to its end. A lazy result may still change the state, so every copy evaluates it."""
+    try:
+        value = look(state)
+        result = Result(value if type(value) in ATOMS or value is state else _materialized(value))
+    except BaseException as error:  # `sys.exit()` ends the method in every copy, and concerns only its caller
+        result = Result(None, error)
+    interrupts.check()
+    if result.error is not None and (interruption := interrupts.interruption(result.error)) is not None:
+        raise interruption
+    return result
+
+
+def _materialized(value: Any) -> Any:
+    """Replace a view of the state by its present contents."""
+    if isinstance(value, Iterator):
+        return iter(list(value))
+    if isinstance(value, KeysView | ValuesView | ItemsView):
+        return list(value)
+    return dict(value) if isinstance(value, MappingProxyType) else value
+
+
+def detached(result: Result, object_name: str, method: str) -> Result:
+    """Copy a result, so that neither the caller nor later calls can change what the other sees."""
+    value, error = result
+    if error is not None:
+        with suppress(Exception):  # many exceptions cannot be copied whole
+            error.args = copy.deepcopy(error.args)
+            vars(error).update(copy.deepcopy(vars(error)))
+    if type(value) in ATOMS:
+        return result
+    try:
+        return Result(copy.deepcopy(value))
+    except Exception as cause:
+        if interrupts.interruption(cause) is not None:
+            raise
+        return Result(
+            None, Unpicklable(f"object {object_name!r}: {method} has run, but its result cannot be copied: {cause}")
+        )
