@@ -7,8 +7,10 @@ import os
 import shutil
 import socket
 import subprocess
+import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,9 +20,11 @@ NATS = shutil.which("nats-server", path=f"{os.environ.get('PATH', '')}:/usr/sbin
 
 
 class NatsServers:
-    """Use it with `with`. Servers are known by number, from 0. `settings` are further lines of their configuration."""
+    """Use it with `with`. Servers are known by number, from 0. `settings` are further lines of their configuration,
+    and `jetstream` of its block of that name.
+    """
 
-    def __init__(self, directory: Path, count: int = 1, settings: str = "") -> None:
+    def __init__(self, directory: Path, count: int = 1, settings: str = "", jetstream: str = "") -> None:
         ports = free_ports(2 * count)
         self.ports, route_ports = ports[:count], ports[count:]
         self.address = "nats://" + ",".join(f"127.0.0.1:{port}" for port in self.ports)
@@ -31,7 +35,7 @@ class NatsServers:
             cluster = f'cluster {{ name: test, listen: "127.0.0.1:{route_ports[number]}", routes: [{routes}] }}'
             (directory / f"{number}.conf").write_text(
                 f'server_name: "{number}"\nlisten: "127.0.0.1:{port}"\nlog_file: "{number}.log"\n'
-                f'jetstream {{ store_dir: "data-{number}", max_file_store: 64MB }}\n'
+                f'jetstream {{ store_dir: "data-{number}", max_file_store: 64MB\n{jetstream}\n}}\n'
                 f"{cluster if count > 1 else ''}\n{settings}\n"
             )
 
@@ -61,6 +65,29 @@ class NatsServers:
                 return (await client.request(subject, json.dumps(request).encode() if request else b"", 60)).data
 
         return json.loads(asyncio.run(send()))
+
+    @contextmanager
+    def refusing(self, subject: str, code: int | None, times: int) -> Iterator[None]:
+        """Answer the next requests on a subject with an error code, as an overloaded server would. None drops them."""
+        body = json.dumps({"error": {"err_code": code, "description": "refused"}}).encode()
+
+        def answer() -> None:
+            with suppress(OSError):
+                for line in lines:
+                    if line.startswith(b"HMSG") and code is not None:
+                        peer.sendall(b"PUB %b %d\r\n%b\r\n" % (line.split()[3], len(body), body))
+
+        with socket.create_connection(("127.0.0.1", self.ports[0])) as peer, peer.makefile("rb") as lines:
+            peer.sendall(f'CONNECT {{"headers":true}}\r\nSUB {subject} 1\r\nUNSUB 1 {times}\r\nPING\r\n'.encode())
+            while not lines.readline().startswith(b"PONG"):
+                pass
+            thread = threading.Thread(target=answer)
+            thread.start()
+            try:
+                yield
+            finally:
+                peer.shutdown(socket.SHUT_RDWR)
+                thread.join()
 
     def __enter__(self) -> NatsServers:
         try:

@@ -1,16 +1,23 @@
-"""A TCP relay on loopback between a client and an etcd node, which can hold back answers and break connections."""
+"""A TCP relay on loopback between a client and a server, which can slow or hold back answers and break connections."""
 
 from __future__ import annotations
 
+import math
 import socket
 import threading
+import time
 from contextlib import suppress
 
 
 class Relay:
-    """Use it with `with`. While `passing` is clear, answers are held back; `holding` is set once one is."""
+    """Use it with `with`. While `passing` is clear, answers are held back; `holding` is set once one is.
 
-    def __init__(self, port: int) -> None:
+    Answers pass at `bytes_per_s`, and `answered_bytes` counts them.
+    """
+
+    def __init__(self, port: int, bytes_per_s: float = math.inf) -> None:
+        self.answered_bytes = 0
+        self._bytes_per_s = bytes_per_s
         self.passing, self.holding = threading.Event(), threading.Event()
         self.passing.set()
         self._target = ("127.0.0.1", port)
@@ -36,6 +43,9 @@ class Relay:
                 if is_answer and not self.passing.is_set():
                     self.holding.set()
                     self.passing.wait()
+                if is_answer:
+                    self.answered_bytes += len(data)
+                    time.sleep(len(data) / self._bytes_per_s)
                 sink.sendall(data)
 
     def break_connections(self) -> None:

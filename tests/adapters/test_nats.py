@@ -10,6 +10,7 @@ import uuid
 import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -170,6 +171,89 @@ def test_append_whose_answer_is_lost_is_stored_once(cluster: Path, servers: Nats
         with pytest.raises(zcluster.Unknown):
             stream.append(b"perhaps", timeout=0.2)
         relay.passing.set()
+
+
+@pytest.mark.parametrize("timeout", [PATIENCE_S, 0.3])
+def test_slow_link_carries_each_record_once(
+    cluster: Path, client: zcluster.Client, servers: NatsServers, monkeypatch: pytest.MonkeyPatch, timeout: float
+) -> None:
+    """Each record takes longer than a request has for its answer, and than the shorter timeout."""
+    monkeypatch.setattr("zcluster.adapters.nats.connection.ANSWER_S", 0.2)
+    name, values = fresh_stream(client).name, [bytes([number]) * 300_000 for number in range(3)]
+    for value in values:
+        client.stream(name).append(value)
+    with (
+        Relay(servers.ports[0], bytes_per_s=1_000_000) as relay,
+        zcluster.connect(cluster, streams=f"nats://{relay.address}") as slow,
+    ):
+        read: list[bytes] = []
+
+        def has_read_all() -> bool:
+            with suppress(zcluster.Timeout):
+                read.extend(record.value for record in slow.stream(name).fetch(len(read), timeout=timeout).records)
+            return len(read) == len(values)
+
+        until(has_read_all)
+    assert read == values
+    assert relay.answered_bytes < 1_500_000  # each record takes 400,000 in base64
+
+
+def test_request_that_the_server_drops_is_sent_again(
+    client: zcluster.Client, servers: NatsServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zcluster.adapters.nats.connection.ANSWER_S", 0.2)
+    with servers.refusing("zcluster.streams.>", code=None, times=1):
+        assert fresh_stream(client).append(b"once", timeout=PATIENCE_S) == 0
+
+
+@pytest.mark.parametrize(("code", "error"), [(10167, zcluster.Busy), (10158, zcluster.Unknown)])
+def test_append_tries_again_while_the_server_asks_for_that(
+    client: zcluster.Client, servers: NatsServers, monkeypatch: pytest.MonkeyPatch, code: int, error: type[Exception]
+) -> None:
+    monkeypatch.setattr("zcluster.adapters.nats.connection.RETRY_S", PATIENCE_S)  # the last attempt gets its answer
+    stream = fresh_stream(client, 1)
+    config = servers.request(f"$JS.API.STREAM.INFO.zcluster-{stream.name}")["config"]
+    deaf = config | {"subjects": [config["subjects"][0].replace("any", "none")]}
+    assert "error" not in servers.request(f"$JS.API.STREAM.UPDATE.zcluster-{stream.name}", deaf)
+    with servers.refusing("zcluster.streams.>", code, times=1000), pytest.raises(error):
+        stream.append(b"refused", timeout=1)
+    stream.delete()
+    with servers.refusing("zcluster.streams.>", code, times=1):
+        assert stream.append(b"once", timeout=PATIENCE_S) == 0
+    assert stream.info().end == 1
+
+
+def test_retention_works_with_a_capped_duplicate_window(cluster: Path, tmp_path: Path) -> None:
+    with (
+        NatsServers(tmp_path, jetstream='limits { duplicate_window: "30s" }') as servers,
+        zcluster.connect(cluster, streams=servers.address) as client,
+    ):
+        stream = fresh_stream(client, 1)
+        for max_age, window_s in ((3600, 30), (10, 10), (None, 30)):
+            assert stream.configure(max_age=max_age).max_age == max_age
+            config = servers.request(f"$JS.API.STREAM.INFO.zcluster-{stream.name}")["config"]
+            assert config["duplicate_window"] == window_s * 10**9
+
+
+@pytest.mark.parametrize("limit", ["max_file: 10MB", "disk_max_stream_bytes: 1MB"])
+def test_account_that_requires_max_bytes_loses_no_records(cluster: Path, tmp_path: Path, limit: str) -> None:
+    account = f"jetstream {{ max_bytes_required: true, {limit} }}, users: [{{ user: ada, password: word }}]"
+    with (
+        NatsServers(tmp_path, settings=f"accounts {{ A {{ {account} }} }}\nno_auth_user: ada") as servers,
+        zcluster.connect(cluster, streams=servers.address) as client,
+    ):
+        stream = fresh_stream(client)
+        assert [stream.append(bytes(400_000)) for _ in range(2)] == [0, 1]
+        with pytest.raises(zcluster.LimitReached):
+            stream.append(bytes(400_000))
+        assert (stream.info().first, stream.info().max_bytes) == (0, None)
+        assert stream.configure(max_bytes=900_000).max_bytes == 900_000
+        assert stream.append(bytes(400_000)) == 2
+        assert stream.info().first == 1
+        assert stream.configure(max_bytes=None).max_bytes is None
+        with pytest.raises(zcluster.LimitReached):
+            stream.append(bytes(400_000))
+        assert client.stream("other").configure(max_bytes=5000).max_bytes == 5000
 
 
 def test_follower_outlasts_a_restart_of_the_server(client: zcluster.Client, servers: NatsServers) -> None:

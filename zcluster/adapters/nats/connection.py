@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 import nats.errors
@@ -28,7 +28,8 @@ Work = Callable[[], Coroutine[Any, Any, T]]
 CONNECT_S: Final = 10.0
 CLOSE_S: Final = 2.0
 ANSWER_S: Final = 2.0
-"""A request without an answer after this long may be sent again."""
+"""A request has at least this long for its answer before it counts as lost."""
+PONG_S: Final = 60
 RETRY_S: Final = 0.1
 _OPTIONS: Final[dict[str, Any]] = {
     "name": "zcluster",
@@ -55,6 +56,7 @@ class Connection:
         self._client = NatsClient()
         self._reopening = asyncio.Lock()
         self._calls: set[asyncio.Task[Any] | None] = set()
+        self._pings: set[asyncio.Task[None]] = set()
         self._closing = threading.RLock()  # the garbage collector may call `close` at any point
         self._forks = liveness.forks
         self._closed = False
@@ -170,18 +172,54 @@ class Connection:
     async def request(
         self, subject: str, payload: bytes, deadline: float, headers: dict[str, str] | None = None
     ) -> bytes:
-        """Send a request once, and return the reply. Raises: NotDelivered, NoAnswer."""
+        """Send a request once, and return the reply. Raises: NotDelivered, NoAnswer (it is lost, or the time is up)."""
         client = await self._connected()
-        seconds = max(RETRY_S, min(ANSWER_S, deadline - time.monotonic()))
+        seconds = max(RETRY_S, deadline - time.monotonic())
         try:
-            async with asyncio.timeout(seconds):  # also covers a send that a full socket blocks
-                reply = await client.request(subject, payload, timeout=2 * seconds, headers=headers)
+            async with asyncio.timeout(seconds) as limit:  # also covers a send that a full socket blocks
+                with self._expiring_when_lost(client, limit):
+                    reply = await client.request(subject, payload, timeout=2 * seconds, headers=headers)
         except nats.errors.NoRespondersError:
             raise NotDelivered("JetStream is not enabled, or has no leader") from None
         except (TimeoutError, OSError, nats.errors.Error) as error:
             refusal = str(client.last_error)  # the server reports a missing permission apart from the request
             raise NoAnswer(refusal if "permission" in refusal.lower() else str(error) or "no answer") from None
         return bytes(reply.data)
+
+    @contextmanager
+    def _expiring_when_lost(self, client: NatsClient, limit: asyncio.Timeout) -> Iterator[None]:
+        """End the wait for a reply that will not come, but not for one that a slow link holds up.
+
+        A connection keeps its order. So the answer to a first ping shows that the server has the request, and the
+        answer to a later one that all it has sent until then has arrived.
+        """
+        reconnects = client.stats["reconnects"]
+        watchers: list[asyncio.Task[None]] = []
+
+        async def watch() -> None:
+            await self._round_trip(client, reconnects)
+            await asyncio.sleep(ANSWER_S / 2)
+            await self._round_trip(client, reconnects)
+            if not limit.expired():
+                limit.reschedule(self._loop.time())
+
+        timer = self._loop.call_later(ANSWER_S / 2, lambda: watchers.append(asyncio.create_task(watch())))
+        try:
+            yield
+        finally:
+            timer.cancel()
+            for watcher in watchers:
+                watcher.cancel()
+
+    async def _round_trip(self, client: NatsClient, reconnects: int) -> None:
+        """Return when the server has answered a ping, or the connection with this count of reconnects has ended."""
+        pong = None
+        while client.is_connected and client.stats["reconnects"] == reconnects and not (pong and pong.done()):
+            if pong is None:  # never cancelled: older versions of nats-py fail on the answer to a cancelled ping
+                pong = asyncio.create_task(_ping(client))
+                self._pings.add(pong)
+                pong.add_done_callback(self._pings.discard)
+            await asyncio.wait([pong], timeout=RETRY_S)
 
     @asynccontextmanager
     async def signal(self, subject: str) -> AsyncIterator[asyncio.Event]:
@@ -200,6 +238,11 @@ class Connection:
             if subscription is not None:
                 with suppress(nats.errors.Error):
                     await subscription.unsubscribe()
+
+
+async def _ping(client: NatsClient) -> None:
+    with suppress(OSError, nats.errors.Error):
+        await client.flush(PONG_S)
 
 
 async def _disconnect(client: NatsClient) -> None:

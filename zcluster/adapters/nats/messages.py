@@ -5,6 +5,8 @@
     its subjects        `zcluster.streams.zcluster-orders.any`; and the same with the id in place of `any`, for appends
                         that must not reach a later stream of that name
     after each append   the server publishes the headers below `zcluster.appended.zcluster-orders`, which wakes readers
+    its max_bytes       retention if the stream discards old messages. If it refuses new ones instead, the stream has no
+                        such retention, and this is the reservation that its account requires
     a record's key      the header `Zcluster-Key`, percent-encoded
 
 Source: https://docs.nats.io/reference/reference-protocols/nats_api_reference
@@ -21,11 +23,15 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from zcluster.streams.records import NO_STREAM, Record, StreamInfo, milliseconds_of, time_of
+from zcluster.streams.records import NO_STREAM, Record, RetentionChange, StreamInfo, milliseconds_of, time_of
 
 ALL_SUBJECTS: Final = "zcluster.streams.>"
 NANOSECONDS: Final = 1_000_000_000
+AGE_S_MAX: Final = 9e9
+"""JetStream counts nanoseconds in 63 bits."""
 NO_LIMIT: Final = -1
+RESERVATION_BYTES_MAX: Final = 256 << 20
+RESERVATION_BYTES_MIN: Final = 1 << 20
 _PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,200}")
 _KEY: Final = "Zcluster-Key"
 _KEY_LINE: Final = re.compile(rf"\r\n{_KEY}: *=(\S*)\r\n".encode())
@@ -41,11 +47,18 @@ class Code(IntEnum):
     WRONG_LAST_SEQUENCE = 10071
     NOT_CLUSTERED = 10074
     HEADERS_TOO_LARGE = 10097
+    MAX_BYTES_REQUIRED = 10113
+    DUPLICATE_IN_PROCESS = 10158
+    TOO_MANY_REQUESTS = 10167
 
 
-OUTAGES: Final = frozenset({10004, 10008, 10009, 10118})
-"""The codes with which a JetStream cluster says that it has no leader, or that the stream's servers are down."""
-LIMITS: Final = frozenset({10002, 10005, 10023, 10027, 10047, 10077, 10113})
+TRY_AGAIN: Final[dict[int | None, str]] = {
+    **dict.fromkeys((10004, 10008, 10009, 10118), "JetStream has no leader, or the stream's servers are down"),
+    Code.DUPLICATE_IN_PROCESS: "the record is still being replicated",
+    Code.TOO_MANY_REQUESTS: "it has too many requests",
+}
+"""The codes of passing conditions, and what they mean."""
+LIMITS: Final = frozenset({10002, 10005, 10023, 10027, 10047, 10077, 10113, 10122})
 """The codes for too little storage, too few servers and too many streams."""
 
 
@@ -124,7 +137,7 @@ class Description(Reply):
             end=self.state.last_seq,
             size_bytes=self.state.bytes,
             max_age=self.config["max_age"] / NANOSECONDS or None,
-            max_bytes=None if max_bytes == NO_LIMIT else max_bytes,
+            max_bytes=None if max_bytes == NO_LIMIT or self.config.get("discard") == "new" else max_bytes,
         )
 
 
@@ -132,6 +145,28 @@ class Listing(Reply):
     total: int = 0
     streams: list[Description] | None = None
     missing: list[str] | None = None
+
+
+class Limits(msgspec.Struct, frozen=True):
+    """A number below 1 means no limit."""
+
+    max_storage: int = NO_LIMIT
+    storage_max_stream_bytes: int = NO_LIMIT
+
+
+class Tier(msgspec.Struct):
+    limits: Limits = Limits()
+
+
+class Account(Reply):
+    limits: Limits = Limits()
+    tiers: dict[str, Tier] = {}
+
+    def reservation_bytes(self, replicas: int) -> int:
+        """Choose the size of a stream that must have one, so that the account has room for several more."""
+        limits = self.tiers.get(f"R{replicas}", self).limits
+        sizes = (RESERVATION_BYTES_MAX, limits.storage_max_stream_bytes, limits.max_storage // (10 * replicas))
+        return min(size for size in sizes if size > 0)
 
 
 def nats_name(name: str) -> str:
@@ -161,6 +196,21 @@ def new_config(name: str, stream_id: int, replicas: int) -> dict[str, Any]:
         "num_replicas": replicas,
         "republish": {"src": subjects(name), "dest": appended_subjects(name), "headers_only": True},
     }
+
+
+def with_retention(config: dict[str, Any], change: RetentionChange) -> dict[str, Any]:
+    changed = dict(config)
+    if "max_age" in change:
+        changed["max_age"] = round(min(change["max_age"] or 0, AGE_S_MAX) * NANOSECONDS)
+        if changed["max_age"] != config.get("max_age"):
+            changed["duplicate_window"] = 0  # the server chooses the longest that its limits and `max_age` allow
+    if "max_bytes" in change:
+        changed |= {"max_bytes": change["max_bytes"] or NO_LIMIT, "discard": "old"}
+    return changed
+
+
+def with_reservation(config: dict[str, Any], size_bytes: int) -> dict[str, Any]:
+    return config | {"max_bytes": size_bytes, "discard": "new"}
 
 
 def append_headers(message_id: str, key: str | None, expect: int | None) -> dict[str, str]:

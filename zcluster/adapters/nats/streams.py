@@ -10,14 +10,26 @@ import time
 import uuid
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from zcluster.adapters.nats import messages
 from zcluster.adapters.nats.connection import ANSWER_S, RETRY_S, Connection, NoAnswer, NotDelivered
 from zcluster.adapters.nats.messages import NANOSECONDS, Code, Description, Reply, nats_name
-from zcluster.errors import Compacted, Conflict, Error, InvalidInput, LimitReached, NoQuorum, Timeout, TooLarge, Unknown
+from zcluster.errors import (
+    Busy,
+    Compacted,
+    Conflict,
+    Error,
+    InvalidInput,
+    LimitReached,
+    NoQuorum,
+    Timeout,
+    TooLarge,
+    Unknown,
+)
 from zcluster.streams.records import (
     NO_STREAM,
     Page,
@@ -34,17 +46,28 @@ PAGE_BYTES: Final = 1 << 20
 PAGE_RECORDS: Final = 512
 READS_IN_FLIGHT: Final = 32
 """This many of the largest messages still fit into the server's buffer for a client (`max_pending`, 64 MiB)."""
+BATCH_S: Final = 1.0
+"""A reader asks for about as many bytes at once as arrive in this time. More would hold up pings and other calls."""
+BATCH_BYTES_MIN: Final = 64 << 10
+UNCLAIMED_S: Final = 30.0
+"""A read that has outlasted its call goes on for this long, for the next call at the same offset."""
 POLL_S: Final = 1.0
 """A waiting reader looks again after this long, in case the notice of an append was lost."""
-DUPLICATE_WINDOW_S: Final = 120
-AGE_S_MAX: Final = 9e9
-"""JetStream counts nanoseconds in 63 bits."""
+OVERLOAD_PAUSE_S_MAX: Final = 0.5
 REPLICAS: Final = 3
+
+
+class _Position(NamedTuple):
+    name: str
+    stream_id: int
+    offset: int
 
 
 class JetStream:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
+        self._batch_bytes = BATCH_BYTES_MIN
+        self._unclaimed: dict[_Position, asyncio.Task[list[Record]]] = {}
 
     # -- streams ------------------------------------------------------------------------------------------------------
     async def info(self, name: str, deadline: float) -> StreamInfo:
@@ -62,16 +85,13 @@ class JetStream:
                 return sorted(filter(None, (each.info() for each in descriptions)))
 
     async def configure(self, name: str, change: RetentionChange, deadline: float) -> StreamInfo:
-        description = await self._ensure(name, deadline)
-        config = dict(description.config)
-        if "max_age" in change:
-            max_age = change["max_age"]
-            config["max_age"] = round(min(max_age or 0, AGE_S_MAX) * NANOSECONDS)
-            config["duplicate_window"] = round(min(max_age or DUPLICATE_WINDOW_S, DUPLICATE_WINDOW_S) * NANOSECONDS)
-        if "max_bytes" in change:
-            config["max_bytes"] = change["max_bytes"] or messages.NO_LIMIT
-        if config != description.config:
-            description = await self._ask(f"UPDATE.{nats_name(name)}", config, Description, deadline, changes=True)
+        description = await self._ensure(name, deadline, retention=change)
+        verb, before = f"UPDATE.{nats_name(name)}", description.config
+        if (config := messages.with_retention(before, change)) != before:
+            description = await self._ask(verb, config, Description, deadline, changes=True)
+        if description.code == Code.MAX_BYTES_REQUIRED and before["max_bytes"] > 0:
+            config = messages.with_reservation(config, before["max_bytes"])
+            description = await self._ask(verb, config, Description, deadline, changes=True)
         return _info(name, _checked(description))
 
     async def trim(self, name: str, before: int, stream_id: int, deadline: float) -> int:
@@ -96,18 +116,34 @@ class JetStream:
             raise Conflict(f"stream {name!r} has been deleted")
         return description
 
-    async def _ensure(self, name: str, deadline: float, stream_id: int = NO_STREAM) -> Description:
-        """Describe a stream, after creating it if it is missing."""
+    async def _ensure(
+        self, name: str, deadline: float, stream_id: int = NO_STREAM, retention: RetentionChange | None = None
+    ) -> Description:
+        """Describe a stream, after creating it with `retention` if it is missing."""
         chosen = self._connection.address.replicas
         replicas = chosen or REPLICAS
         while not _info(name, description := await self._describe(name, deadline, stream_id)).exists:
             config = messages.new_config(name, time.time_ns() // 1000, replicas)
-            created = await self._ask(f"CREATE.{nats_name(name)}", config, Reply, deadline)
+            created = await self._create(messages.with_retention(config, retention or {}), deadline)
             if created.code == Code.NOT_CLUSTERED and chosen is None:
                 replicas = 1
             elif _checked(created, Code.NAME_IN_USE).error:  # another client is creating it
                 await self._pause(deadline, "the stream is not ready")
         return description
+
+    async def _create(self, config: dict[str, Any], deadline: float) -> Reply:
+        """Create a stream. If its account requires a size, reserve one that the account and the servers have free."""
+        verb = f"CREATE.{config['name']}"
+        created = await self._ask(verb, config, Reply, deadline)
+        if created.code == Code.MAX_BYTES_REQUIRED:
+            account = _checked(await self._call("INFO", None, messages.Account, deadline))
+            size_bytes = account.reservation_bytes(config["num_replicas"])
+            while True:
+                created = await self._ask(verb, messages.with_reservation(config, size_bytes), Reply, deadline)
+                size_bytes //= 16
+                if created.code not in messages.LIMITS or size_bytes < messages.RESERVATION_BYTES_MIN:
+                    break
+        return created
 
     # -- appending ----------------------------------------------------------------------------------------------------
     async def append(
@@ -137,27 +173,35 @@ class JetStream:
     ) -> messages.Acknowledgement:
         """Send a message until it is acknowledged, but only while JetStream would recognize it as a duplicate."""
         unanswered_at: float | None = None
+        code, pause_s = None, RETRY_S / 5
         try:
             while True:
-                sent_at = time.monotonic()
+                sent_at, code = time.monotonic(), None
                 try:
                     data = await self._connection.request(messages.subject(name, stream_id), value, deadline, headers)
                     reply = msgspec.json.decode(data, type=messages.Acknowledgement)
-                    if reply.code not in messages.OUTAGES and (reply.error or reply.seq):
+                    code = reply.code
+                    if code == Code.DUPLICATE_IN_PROCESS:  # an earlier copy is being replicated
+                        unanswered_at = unanswered_at or sent_at
+                    elif code not in messages.TRY_AGAIN and (reply.error or reply.seq):
                         return _checked(reply, Code.WRONG_LAST_SEQUENCE)
                 except NoAnswer:
                     unanswered_at = unanswered_at or sent_at
                 except NotDelivered:
                     pass
+                if code == Code.TOO_MANY_REQUESTS:
+                    pause_s = min(2 * pause_s, OVERLOAD_PAUSE_S_MAX)
+                await self._pause(deadline, messages.TRY_AGAIN.get(code, "the stream has no leader"), pause_s)
+                if code == Code.TOO_MANY_REQUESTS and unanswered_at is None:
+                    continue  # the stream exists, and its server needs no further request
                 window_s = (await self._ensure(name, deadline, stream_id)).config["duplicate_window"] / NANOSECONDS
-                await self._pause(deadline, "the stream has no leader", seconds=RETRY_S / 5)
                 if unanswered_at is not None and time.monotonic() + ANSWER_S > unanswered_at + window_s:
                     raise Timeout("NATS did not answer, and would not recognize the record if it were sent again")
         except Error as error:
             if unanswered_at is not None:
                 raise Unknown(f"the record may or may not have been appended to stream {name!r}: {error}") from None
             if isinstance(error, Timeout):
-                raise NoQuorum(f"{error}; nothing was appended") from None
+                raise (Busy if code == Code.TOO_MANY_REQUESTS else NoQuorum)(f"{error}; nothing was appended") from None
             raise
 
     # -- reading ------------------------------------------------------------------------------------------------------
@@ -189,8 +233,7 @@ class JetStream:
                 raise compacted(name, start, info.first, info.end)
             if offset == info.end:
                 return Page(info.id, offset, [], info.end)
-            records = await self._records(name, offset, info.end, deadline)
-            latest = await self.info(name, deadline)
+            records, latest = await self._read(info, offset, deadline)
             if latest.id == info.id and records:
                 return Page(info.id, offset, records, latest.end)
             if latest.id == info.id and latest.first <= offset:
@@ -198,21 +241,53 @@ class JetStream:
             # The stream was trimmed or deleted during the read. The next round reports that, or starts later.
             await self._pause(deadline, "the stream changes faster than it can be read", seconds=0)
 
-    async def _records(self, name: str, start: int, end: int, deadline: float) -> list[Record]:
+    async def _read(self, info: StreamInfo, offset: int, deadline: float) -> tuple[list[Record], StreamInfo]:
+        """Return records, and the stream's state after they were read.
+
+        A call that runs out of time leaves its read to the next one, so short calls also get over a slow link.
+        """
+        position = _Position(info.name, info.id, offset)
+        reading = self._unclaimed.pop(position, None)
+        if reading is None or (reading.done() and (reading.exception() or not reading.result())):
+            reading = asyncio.create_task(self._records(info, offset, deadline))
+        try:
+            await asyncio.wait([reading], timeout=max(RETRY_S, deadline - time.monotonic()))
+            if not reading.done():
+                raise self._timeout("the records have not arrived")
+            return reading.result(), await self.info(info.name, deadline)
+        except (Timeout, asyncio.CancelledError):
+            self._unclaimed[position] = reading
+            reading.add_done_callback(partial(self._drop_later, position))
+            raise
+
+    def _drop_later(self, position: _Position, reading: asyncio.Task[list[Record]]) -> None:
+        def drop() -> None:
+            if self._unclaimed.get(position) is reading:
+                del self._unclaimed[position]
+
+        is_useful = not reading.cancelled() and reading.exception() is None
+        asyncio.get_running_loop().call_later(UNCLAIMED_S if is_useful else 0, drop)
+
+    async def _records(self, info: StreamInfo, start: int, deadline: float) -> list[Record]:
         """Read a page of consecutive records. It ends before the first offset that is missing."""
         records: list[Record] = []
-        size_bytes, end = 0, min(end, start + PAGE_RECORDS)
-        for first in range(start, end, READS_IN_FLIGHT):
-            offsets = range(first, min(end, first + READS_IN_FLIGHT))
-            reads = [self._next_record(name, offset, deadline) for offset in offsets]
-            for offset, record in zip(offsets, await asyncio.gather(*reads, return_exceptions=True), strict=True):
+        size_bytes, end = 0, min(info.end, start + PAGE_RECORDS)
+        record_bytes = info.size_bytes // (info.end - info.first)
+        while (first := start + len(records)) < end:
+            count = max(1, min(READS_IN_FLIGHT, end - first, self._batch_bytes // max(1, record_bytes)))
+            began, size_before = time.monotonic(), size_bytes
+            reads = [self._next_record(info.name, first + each, deadline + UNCLAIMED_S) for each in range(count)]
+            for offset, record in enumerate(await asyncio.gather(*reads, return_exceptions=True), first):
                 if isinstance(record, BaseException):
                     raise record
                 if record is None or record.offset != offset:
                     return records
                 records.append(record)
                 size_bytes += len(record.value)
-            if size_bytes >= PAGE_BYTES or time.monotonic() + ANSWER_S > deadline:
+            now, batch_bytes = time.monotonic(), size_bytes - size_before
+            record_bytes = batch_bytes // count
+            self._batch_bytes = max(BATCH_BYTES_MIN, int(batch_bytes * BATCH_S / (now - began)))
+            if size_bytes >= PAGE_BYTES or now + ANSWER_S > deadline:
                 break
         return records
 
@@ -253,7 +328,13 @@ class JetStream:
     async def _ask(
         self, verb: str, request: dict[str, Any] | None, kind: type[R], deadline: float, *, changes: bool = False
     ) -> R:
-        """Call JetStream's API for streams, and repeat the call during an outage.
+        """`_call` the part of the API that is about streams."""
+        return await self._call(f"STREAM.{verb}", request, kind, deadline, changes=changes)
+
+    async def _call(
+        self, verb: str, request: dict[str, Any] | None, kind: type[R], deadline: float, *, changes: bool = False
+    ) -> R:
+        """Call JetStream's API, and repeat the call during an outage or an overload.
 
         Args:
             changes: The call changes the stream. It is not repeated if it may have been carried out.
@@ -262,22 +343,25 @@ class JetStream:
         payload = b"" if request is None else msgspec.json.encode(request)
         while True:
             try:
-                data = await self._connection.request(f"$JS.API.STREAM.{verb}", payload, deadline)
+                data = await self._connection.request(f"$JS.API.{verb}", payload, deadline)
             except (NotDelivered, NoAnswer) as error:
                 if changes and isinstance(error, NoAnswer):
                     raise Unknown(f"NATS did not answer ({error}), so the stream may or may not have changed") from None
                 await self._pause(deadline, str(error))
                 continue
             reply = msgspec.json.decode(data, type=kind)
-            if reply.code not in messages.OUTAGES and not (isinstance(reply, Description) and reply.leaderless):
+            if reply.code not in messages.TRY_AGAIN and not (isinstance(reply, Description) and reply.leaderless):
                 return reply
-            await self._pause(deadline, "JetStream has no leader")
+            await self._pause(deadline, messages.TRY_AGAIN.get(reply.code, "JetStream has no leader"))
 
     async def _pause(self, deadline: float, reason: str, seconds: float = RETRY_S) -> None:
         """Wait before another attempt. Raises: Timeout."""
         if time.monotonic() + seconds >= deadline:
-            raise Timeout(f"NATS at {self._connection.address.shown} did not serve in time: {reason}")
+            raise self._timeout(reason)
         await asyncio.sleep(seconds)
+
+    def _timeout(self, reason: str) -> Timeout:
+        return Timeout(f"NATS at {self._connection.address.shown} did not serve in time: {reason}")
 
 
 def _info(name: str, description: Description) -> StreamInfo:
@@ -297,5 +381,5 @@ def _checked(reply: R, *expected: Code) -> R:
     if reply.code in (Code.MESSAGE_TOO_LARGE, Code.HEADERS_TOO_LARGE):
         raise TooLarge(text)
     if reply.code in messages.LIMITS:
-        raise LimitReached(f"{text}. Trim or delete streams, or raise the limits of the servers")
+        raise LimitReached(f"{text}. Trim or delete streams, or raise the limits of the stream or the servers")
     raise (Conflict if reply.code == Code.NO_STREAM else InvalidInput)(text)
