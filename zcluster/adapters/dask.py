@@ -13,6 +13,8 @@ The design follows from how Dask behaves (distributed/client.py, scheduler.py):
   results of tasks, which the scheduler can recompute from the bytes that it keeps.
 * Dask reports the type of a result without being asked. That is how the program knows a large one, which it leaves on
   the worker. Dask computes such a result again if its worker dies.
+* `Client.restart()` cancels the tasks of all clients, which stay usable. Such a task fails like one whose worker was
+  stopped on purpose, so a job runs again without using up an attempt.
 * A running task is a thread of its worker, and cannot be stopped.
 """
 
@@ -37,6 +39,7 @@ from zcluster.adapters.results import CallbackThread, Kept
 from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
 from zcluster.errors import Closed, Error, NotRunning, NotSupported, WorkerDied
 from zcluster.tasks.options import DASK
+from zcluster.tasks.protocol import STOPPED_ON_PURPOSE
 
 CONNECT_S: Final = 10
 GATHER_S: Final = 0.02
@@ -213,9 +216,20 @@ class DaskAdapter(TaskAdapter):
         except KilledWorker as error:
             return WorkerDied(f"every worker that ran the task died: {error}")
         except FutureCancelledError as error:
-            return Closed(f"Dask has given up the task: {error}")
+            return await self._explain_cancellation(error)
         except Exception as error:
             return Error(f"Dask could not run the task: {type(error).__name__}: {error}")
+
+    async def _explain_cancellation(self, error: FutureCancelledError) -> Error:
+        while self._client.status == "connecting":  # Dask tries for CONNECT_S to reach a scheduler that it has lost
+            await asyncio.sleep(GATHER_S)
+        if self._closed or self._client.status != "running":
+            return Closed(f"Dask has given up the task: {error}")
+        if error.reason == "lost dependencies":
+            return WorkerDied("Dask has lost an argument of the task in a restart; scatter or compute it again")
+        return WorkerDied(
+            f"Dask has dropped the task, as it does in a restart ({error.reason}): it {STOPPED_ON_PURPOSE}"
+        )
 
     def cancel(self, started: list[Any], running: bool) -> list[bool]:
         self._send()
