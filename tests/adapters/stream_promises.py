@@ -210,8 +210,10 @@ def group_behind_retention(client: zcluster.Client) -> None:
         stream.trim(2)
         with pytest.raises(zcluster.Compacted):
             group.next(PATIENCE_S)
+        assert group.skip_lost() == 2
+        (batch := group.next(PATIENCE_S)).commit()
         group.seek("start")
-        assert offsets(group.next(PATIENCE_S)) == [2]
+        assert offsets(batch) == offsets(group.next(PATIENCE_S)) == [2]
 
 
 @promise("… `dead_letters`", STREAMS, notes={"nats": "a crash can store a dead letter twice"})

@@ -16,7 +16,7 @@ def codes(cluster: zcluster.LocalCluster) -> tuple[str, list[str]]:
     return status["state"], [problem["code"] for problem in status["problem_details"]]
 
 
-def test_full_streams_are_reported_and_their_limit_can_be_raised(tmp_path: Path) -> None:
+def test_full_streams_are_reported_and_can_be_enlarged_or_drained(tmp_path: Path) -> None:
     options = {"nodes": 1, "workers": 0, "data_dir": tmp_path / "shop"}
     with zcluster.LocalCluster(**options, streams_bytes_max=10_000) as cluster, cluster.connect() as client:
         client.stream("orders").append(bytes(9_000))
@@ -29,3 +29,18 @@ def test_full_streams_are_reported_and_their_limit_can_be_raised(tmp_path: Path)
     with zcluster.LocalCluster(**options, streams_bytes_max=20_000) as cluster, cluster.connect() as client:
         client.stream("orders").append(bytes(900))
         assert codes(cluster) == ("healthy", [])
+        check_draining(client)
+
+
+def check_draining(client: zcluster.Client) -> None:
+    """A full stream drains although its oldest record must go to the dead letters."""
+    orders, bad = client.stream("orders"), b"bad" * 1000
+    orders.delete()
+    orders.configure(until_consumed=True)
+    orders.append_all([("eve", bad), *[bytes(1000)] * 15])
+    with orders.group("billing", attempts=1, dead_letters="dead") as group:
+        while group.lag():
+            if (batch := group.next(60))[0].value != bad:
+                batch.commit()
+    assert [(record.key, record.value) for record in client.stream("dead").read()] == [("eve", bad)]
+    assert (orders.info().first, client.kv.list("zcluster/dead-letters/")) == (16, {})

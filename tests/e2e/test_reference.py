@@ -89,6 +89,7 @@ streams read a --limit 1
 run script.py
 streams
 streams seek a group end
+streams skip-lost a group
 streams configure a
 streams trim a --before 1
 streams delete a

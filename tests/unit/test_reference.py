@@ -62,7 +62,7 @@ def test_commands_with_their_options() -> None:
     documented: dict[str, set[str]] = {}
     for commands, options in rows(section("Commands")):
         for command in code(commands):
-            words = [word for word in command.split() if re.fullmatch("[a-z]+", word)]
+            words = [word for word in command.split() if re.fullmatch("[a-z][a-z-]*", word)]
             documented[" ".join(words)] = {option for option in code(options) if option.startswith("--")}
     actual = dict(verbs(main.root))
     actual["up"] -= {f"--{name.replace('_', '-')}" for name in SETTINGS}

@@ -1,4 +1,4 @@
-"""The `streams` commands: the overview, append, read, configure, trim, seek and delete.
+"""The `streams` commands: the overview, append, read, configure, trim, seek, skip-lost and delete.
 
 STREAM  FIRST  NEXT    RECORDS  SIZE  RETENTION
 orders  0      18,204  18,204   4.1M  1d, 1.0G
@@ -133,7 +133,7 @@ def _group_problems(group: Map, command: str) -> Iterator[str]:
     subject = f"group {group['name']} of {group['stream']}"
     if group["compacted"]:
         yield f"Compacted: retention has removed records that {subject} has not read"
-        yield f"Fix: to go on without them: {command} streams seek {shlex.join([group['stream'], group['name']])} start"
+        yield f"Fix: to go on without them: {command} streams skip-lost {shlex.join([group['stream'], group['name']])}"
     for record in group["blocked"]:
         times, error = plural(record["attempts"], "time"), shorten(record["error"], ERROR_CHARACTERS_MAX)
         yield f"Blocked: {subject} has failed {times} at offset {record['offset']}: {error}"
@@ -484,6 +484,22 @@ def seek(app: App, name: str, group: str, position: Position) -> None:
         offset = stream.group(group).seek(position)
     app.emit({"stream": name, "group": group, "offset": offset, "previous": previous})
     app.show(escape(f"Group {group} of {name} moved from offset {previous} to {offset}"))
+
+
+@streams.command("skip-lost", context_settings=LITERAL)
+@stream_argument
+@click.argument("group")
+@pass_app
+def skip_lost(app: App, name: str, group: str) -> None:
+    """Let a consumer group go on without the records that retention has removed. No committed record comes again."""
+    with app.connect() as client:
+        stream, _ = _existing(app, client, name)
+        _require_group(app, stream, group)
+        app.transient("   counting the lost records …")
+        skipped = stream.group(group).skip_lost()
+    app.clear_transient()
+    app.emit({"stream": name, "group": group, "skipped": skipped})
+    app.show(escape(f"Group {group} of {name} has skipped {plural(skipped, 'lost record')}"))
 
 
 @streams.command("delete", context_settings=LITERAL)

@@ -33,9 +33,11 @@ class StreamBackend(ABC):
 
     Attributes:
         record_bytes_max: The limit on a record's key and value together, which the handles check.
+        refusals: The handles' count of appends that an outage or a full system has stopped.
     """
 
     record_bytes_max: int
+    refusals = 0
 
     def cluster_id(self) -> str:
         """Return a value that changes when another system takes this one's place, and may reuse ids and offsets."""

@@ -32,7 +32,7 @@ ENTRY: Final = struct.Struct("<QQII")
 BLOCKS_PER_SLICE_MAX: Final = 4_096
 """Bounds the time that one page of tiny blocks takes."""
 
-_decode_payload = msgspec.msgpack.Decoder(tuple[list[str | None] | None, list[bytes]]).decode
+decode_payload = msgspec.msgpack.Decoder(tuple[list[str | None] | None, list[bytes]]).decode
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
@@ -176,7 +176,7 @@ def decode_records(index: bytes, payloads: list[bytes], start: int) -> list[Reco
     records: list[Record] = []
     for (offset, time_ms, count, _), payload in zip(ENTRY.iter_unpack(index), payloads, strict=True):
         try:
-            keys, values = _decode_payload(payload)
+            keys, values = decode_payload(payload)
             is_whole = len(values) == count and (keys is None or len(keys) == count)
         except DecodeError:
             is_whole = False

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, Self
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.requests import timeout_ns
 from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
-from zcluster.errors import Closed, Compacted, Error, Timeout
+from zcluster.errors import Busy, Closed, Compacted, Error, NoQuorum, Timeout, Unknown
 from zcluster.streams.arguments import (
     Item,
     checked_expect,
@@ -25,7 +25,7 @@ from zcluster.streams.arguments import (
     checked_transaction,
 )
 from zcluster.streams.backend import StreamBackend
-from zcluster.streams.records import NO_STREAM, Page, Record
+from zcluster.streams.records import NO_STREAM, NewRecords, Page, Record
 
 WAIT_S: Final = 2.0
 """The longest wait of one fetch of a reader, after which it notices that it has been closed."""
@@ -62,14 +62,20 @@ class BaseStream:
         return f"<zcluster.{type(self).__name__} {self.name!r}>"
 
     def _append(self, value: bytes, key: str | None, expect: int | None, timeout: float) -> Steps[int]:
-        backend = self.backend
-        record = checked_record(key, value, backend.record_bytes_max)
-        return (yield from backend.append(self.name, record, checked_expect(expect), timeout)).start
+        record = checked_record(key, value, self.backend.record_bytes_max)
+        return (yield from self._send(record, checked_expect(expect), timeout)).start
 
     def _append_all(self, records: Iterable[Item], expect: int | None, timeout: float) -> Steps[range]:
+        checked = checked_records(records, self.backend.record_bytes_max)
+        return self._send(checked, checked_expect(expect), timeout)
+
+    def _send(self, records: NewRecords, expect: int | None, timeout: float) -> Steps[range]:
         backend = self.backend
-        checked = checked_records(records, backend.record_bytes_max)
-        return backend.append(self.name, checked, checked_expect(expect), timeout)
+        try:
+            return (yield from backend.append(self.name, records, expect, timeout))
+        except (Busy, NoQuorum, Unknown):
+            backend.refusals += 1  # a consumer may catch the error where its group cannot see it
+            raise
 
     def _append_in(self, transaction: object, value: bytes, key: str | None, expect: int | None) -> PipelineResult[int]:
         backend = self.backend

@@ -101,7 +101,8 @@ def test_groups_are_shown_moved_and_deleted(client: Client, cluster: zcluster.Lo
     assert z_json("streams", "trim", "orders", "--before", "4")["removed"] == 4
     assert z_json("streams", "trim", "orders", "--before", "1d")["removed"] == 0
     z("streams", "read", "orders", "--from", "3", code=6)
-    assert "streams seek orders billing start" in z("streams").stdout
+    assert "streams skip-lost orders billing" in z("streams").stdout
+    assert z_json("streams", "skip-lost", "orders", "billing")["skipped"] > 0
     z("streams", "seek", "orders", "biling", "start", code=9)
     assert z_json("streams", "seek", "orders", "billing", "start")["offset"] == 4
     assert [(info.name, info.lag) for info in orders.groups()] == [("billing", 6)]

@@ -139,14 +139,12 @@ def test_a_failed_comparison_commits_nothing(client, orders):
         assert (group.lag(), total.result(), client.kv.get("billed")) == (0, 10, b"10")
 
 
-@pytest.mark.parametrize("is_replaced", [False, True])
-def test_a_member_whose_lease_has_ended_cannot_commit(client, store, orders, is_replaced):
+def test_a_member_whose_lease_has_ended_cannot_commit_once_it_is_replaced(client, store, orders):
     with orders.group("billing") as paused, memory.Client(store).stream("orders").group("billing") as successor:
         late = paused.next()
         store.end(client.kv.backend.held[0].id)
-        if is_replaced:
-            successor.next(WATCHDOG_S)
-        with pytest.raises(LeaseExpired), late.transaction() as step:
+        successor.next(WATCHDOG_S)
+        with pytest.raises(LeaseExpired, match="longer ttl"), late.transaction() as step:
             step.increment("billed")
         assert client.kv.get("billed") is None
 
@@ -206,7 +204,7 @@ def test_without_dead_letters_the_record_is_named_and_other_partitions_go_on(cli
         assert drain(group) == [6, 8]
 
 
-@pytest.mark.parametrize("error", [ValueError, SystemExit, Timeout])
+@pytest.mark.parametrize("error", [ValueError, SystemExit, TimeoutError])
 def test_attempts_count_across_programs_that_end_with_the_exception(orders, error):
     for _ in range(3):
         with pytest.raises(error), orders.group("billing", batch_size=1) as group:
@@ -296,7 +294,7 @@ def test_retention_that_passes_the_group_raises_until_a_seek(orders):
     with orders.group("billing", partitions=2) as group:
         orders.trim(before=6)
         for _ in range(2):
-            with pytest.raises(Compacted, match="seek") as caught:
+            with pytest.raises(Compacted, match="skip_lost") as caught:
                 group.next(WATCHDOG_S)
         assert (caught.value.first, caught.value.end) == (6, 10)
         assert (group.info().compacted, group.lag()) == (True, 4)

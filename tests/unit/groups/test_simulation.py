@@ -17,7 +17,7 @@ from tests.unit.groups import memory
 from zcluster.client.kv import lease
 from zcluster.coordination.steps import Sleep, run
 from zcluster.errors import Conflict, Error, NoQuorum, Timeout, Unknown
-from zcluster.streams.groups import admin
+from zcluster.streams.groups import admin, blame
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import SLOW_S, Member, Options
 from zcluster.streams.records import NewRecords
@@ -38,6 +38,20 @@ class Streams(memory.Streams):
         return result
 
 
+class Host(blame.Host):
+    """The machine of all consumers, or one on which the others cannot be seen."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.consumer = str(world.random.random())
+
+    def is_alive(self, consumer: str) -> bool:
+        return self.world.is_one_machine and any(each.host.consumer == consumer for each in self.world.consumers)
+
+    def time_ms(self) -> int:
+        return round(1000 * self.world.now)
+
+
 class Consumer:
     """A process that runs one member. `leases` are those that it has taken."""
 
@@ -49,7 +63,8 @@ class Consumer:
         self.leases = backend.held
         self.leaving = False
         self.wake_at = world.now
-        self.steps = self._run(world, Member(self.client, KEYS, world.options, lambda: world.now))
+        self.host = Host(world)
+        self.steps = self._run(world, Member(self.client, KEYS, world.options, lambda: world.now, self.host))
         self.step = next(self.steps)
 
     def _run(self, world: World, member: Member):
@@ -89,6 +104,7 @@ class World:
         self.client = memory.Client(self.store, Streams)
         self.options = Options(None, attempts, "dead", batch_size=self.random.choice([1, 4, 50]), ttl=1)
         self.now = 0.0
+        self.is_one_machine = True
         self.fault_rate = self.slow_rate = 0.0
         self.consumers: list[Consumer] = []
         self.timers: list[tuple[float, object]] = []
@@ -201,7 +217,7 @@ def check_history(world: World) -> None:
 @pytest.mark.parametrize("seed", range(SEED, SEED + deep(15)))
 def test_each_record_is_processed_once_and_keys_stay_in_order_under_faults(seed, monkeypatch):
     world = World(seed, monkeypatch, attempts=1_000)  # so that faults alone send no record to the dead letters
-    world.fault_rate, world.slow_rate = 0.1, 0.05
+    world.fault_rate, world.slow_rate, world.is_one_machine = 0.1, 0.05, bool(seed % 2)
     log = world.store.log("input")
 
     def step() -> bool:

@@ -44,7 +44,7 @@ function groupRows(stream, group) {
   const bar = make("div", {class: "progress", "aria-hidden": "true"}, part(Math.max(0, stream.records - group.lag), "done"), part(group.lag, "waiting"));
   const members = `${group.members.length} ${group.members.length === 1 ? "member" : "members"}`;
   const problems = group.blocked.map(record => `Blocked at offset ${count(record.offset)} after ${record.attempts} failed ${record.attempts === 1 ? "attempt" : "attempts"}: ${record.error}`);
-  if (group.compacted) problems.push("Retention has removed records that this group has not read. It waits for a seek.");
+  if (group.compacted) problems.push("Retention has removed records that this group has not read. It waits for skip_lost() or a seek.");
   return [
     make("tr", {class: "group"}, make("th", {scope: "row"}, group.name, make("small", {}, ` ${members}`)),
       make("td", {}, `at ${count(group.offset)}`), make("td", {}, bar), make("td", {}, count(group.lag))),

@@ -8,13 +8,19 @@ own. See docs/consumer-groups.md.
     partition    one held partition: its buffered records, attempts and next position    pure
     balance      which partitions a member takes and gives up                            pure
     info         the summary for users, the command line and the metrics                 pure
+    blame        whether an uncommitted batch is its records' fault
+    letters      dead letters that wait in the store for room in the streams             steps
     admin        creating, repartitioning, seeking, describing and deleting a group      steps
     member       joining, fetching, handing out batches and committing them              steps
     handle       options, and the parts of the handles that never wait
     blocking     Group and Batch
     aio          AsyncGroup and AsyncBatch
 
-Safety rests on one rule. Every write for a partition is a transaction that compares the group's settings, the
-partition's holder and its position with the values that the member knows. A member that is unsure of a write's outcome
-forgets the partition and takes it again under a new holder value, so a delayed write can no longer apply.
+Safety rests on two rules:
+
+  * Every write for a partition is a transaction that compares the group's settings and the partition's position with
+    the values that the member knows. Taking a partition stores a new holder in its position. A member that is unsure of
+    a write's outcome forgets the partition and takes it again, so a delayed write can no longer apply.
+  * A position moves only past records whose fetch it already notes. A cluster that was restored from an earlier backup
+    has neither the records nor the note, and so refuses the write.
 """

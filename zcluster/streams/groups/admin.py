@@ -14,10 +14,20 @@ from typing import Any, Final, Literal
 
 from zcluster.client.lookup import random_number
 from zcluster.coordination.steps import CALL_S, Steps
-from zcluster.errors import Conflict, Error, InvalidInput
+from zcluster.errors import Compacted, Conflict, Error, InvalidInput
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups.info import GroupInfo, describe
-from zcluster.streams.groups.layout import ROOT, GroupState, Keys, Settings, encode, group_states, stream_prefix
+from zcluster.streams.groups.layout import (
+    ROOT,
+    GroupState,
+    Keys,
+    Position,
+    Settings,
+    encode,
+    group_states,
+    split,
+    stream_prefix,
+)
 from zcluster.streams.records import StreamInfo, compacted
 
 SeekTarget = int | datetime | Literal["start", "end"]
@@ -119,6 +129,50 @@ def seek(backend: StreamBackend, keys: Keys, target: SeekTarget, partitions: int
         count = state.settings.partitions if state.belongs_to(stream.id) else partitions or 1
         if (yield from _replace(backend, state, _starting_at(stream, offset, count))):
             return offset
+
+
+def skip_lost(backend: StreamBackend, keys: Keys) -> Steps[int]:
+    """Move the partitions that are behind the stream's start up to it. Return the number of records that they lost."""
+    while True:
+        state = yield from read_state(keys)
+        stream = yield from backend.info(keys.stream, CALL_S)
+        if not state.belongs_to(stream.id) or min(state.offsets) >= stream.first:
+            return 0
+        with suppress(Compacted):  # the stream's start has moved again
+            lost = stream.first - state.done + (yield from _count_committed(backend, state, stream))
+            if (yield from _move_to_start(backend, state, stream.first, lost)):
+                return lost
+
+
+def _count_committed(backend: StreamBackend, state: GroupState, stream: StreamInfo) -> Steps[int]:
+    """Count the committed records that the stream still has. Only reading them shows their partitions."""
+    offset, stop, count = stream.first, min(state.highest, stream.end), 0
+    while offset < stop:
+        records = (yield from backend.fetch(stream.name, offset, stream.id, 0, CALL_S)).records[: stop - offset]
+        waiting = zip(split(records, state.settings), state.offsets, strict=True)
+        count += len(records) - sum(record.offset >= position for own, position in waiting for record in own)
+        offset += len(records)
+    return count
+
+
+def _move_to_start(backend: StreamBackend, state: GroupState, first: int, lost: int) -> Steps[bool]:
+    """Move the partitions one by one. The last one counts the lost records, so an interrupted call can be repeated."""
+    keys = state.keys
+    behind = [number for number, offset in enumerate(state.offsets) if offset < first]
+
+    def move(number: int, kv: Any, seconds: float) -> Any:
+        transaction, old = kv.transaction(), state.positions[number]
+        for key in (keys.settings, keys.position(number)):
+            transaction.compare(key, state.values.get(key))
+        done = old.done + (lost if number == behind[-1] else 0)
+        transaction.put(keys.position(number), encode(Position(old.generation, first, done)))
+        backend.hold(transaction, keys.stream, state.settings.stream_id, keys.group, number, first)
+        return transaction.commit(seconds)
+
+    for number in behind:
+        if not (yield partial(move, number)):
+            return False
+    return True
 
 
 def delete(backend: StreamBackend, keys: Keys) -> Steps[bool]:

@@ -85,6 +85,10 @@ class AsyncGroup(BaseGroup):
         """See Group.seek."""
         return await run_async(self._stream.client.kv, self._own_member().seek(checked_target(target)))
 
+    async def skip_lost(self) -> int:
+        """See Group.skip_lost."""
+        return await run_async(self._stream.client.kv, admin.skip_lost(self._stream.backend, self._keys))
+
     async def info(self) -> GroupInfo:
         """See Group.info."""
         return await run_async(self._stream.client.kv, admin.group_info(self._stream.backend, self._keys))

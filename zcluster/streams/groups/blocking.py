@@ -32,8 +32,8 @@ class Batch(BaseBatch["Group"]):
     def commit(self, timeout: float = 10) -> None:
         """Mark the records as processed. Does nothing if the batch is already committed.
 
-        Raises: LeaseExpired, if this member has lost the partition. Unknown or NoQuorum, as `kv.put` does; it is safe
-            to call again.
+        Raises: LeaseExpired, if another member has taken the partition. Unknown or NoQuorum, as `kv.put` does; it is
+            safe to call again.
         """
         if not self._delivery.committed:
             with self.transaction(timeout):
@@ -90,7 +90,7 @@ class Group(BaseGroup):
         """Return the next batch, waiting at most `timeout` seconds (None: no limit; 0: only what is there).
 
         Raises: Timeout, which leaves the group open. Closed, after `stop` or `close`. Compacted, if the stream has
-            dropped records that the group has not read, or was deleted; call `seek` to go on.
+            dropped records that the group has not read, or was deleted; `skip_lost` or `seek` goes on.
         """
         if (batch := self._next(checked_timeout(timeout))) is None:
             raise self._stopped_error()
@@ -111,12 +111,20 @@ class Group(BaseGroup):
     def seek(self, target: admin.SeekTarget) -> int:
         """Move the whole group to an offset, a time, "start" or "end", and return the offset.
 
-        Running members follow within a second, and the batches that they have in hand cannot be committed. A group that
-        does not exist is created.
+        Committed records from there on come again. Running members follow within a second, and the batches that they
+        have in hand cannot be committed. A group that does not exist is created.
 
         Raises: Compacted, if the stream does not have that offset.
         """
         return run(self._stream.client.kv, self._own_member().seek(checked_target(target)))
+
+    def skip_lost(self) -> int:
+        """Go on after `Compacted`, without the records that the stream has dropped. Return how many they were.
+
+        Only the partitions that have lost records move, so no committed record comes again. The call reads the stream
+        up to the partition that is furthest ahead.
+        """
+        return run(self._stream.client.kv, admin.skip_lost(self._stream.backend, self._keys))
 
     def info(self) -> GroupInfo:
         """Describe the group: its lag, members, partitions, and the records that block it."""

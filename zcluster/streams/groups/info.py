@@ -43,7 +43,7 @@ class GroupInfo(NamedTuple):
         lag: The number of records that the group has not committed. If `compacted`, at most those that are left.
         offset: The group has committed all records below this offset.
         members: The names of the live members: each one's program and process id.
-        compacted: The stream has dropped records that the group has not read. Members raise Compacted until a `seek`.
+        compacted: The stream has dropped records that the group has not read. See `Group.skip_lost`.
     """
 
     name: str

@@ -5,6 +5,7 @@
                                   holder/N       Holder of partition N, bound to that member's lease
                                   member/ID      Presence of a member, bound to its lease
                                   slow/ID        the member's latest SlowBatch, bound to its lease
+                                  returned/N     the latest Holder that has stalled in partition N and run again
                                   joined         the id of the member that joined last
 
 A position counts only if it has the generation of the settings, so one write moves all partitions. Comparing `joined`
@@ -47,18 +48,41 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     earlier: tuple[tuple[int, ...], ...] = ()
 
 
+class Holder(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The member that holds a partition.
+
+    Attributes:
+        member: The id of its lease.
+        serial: Differs each time that this member takes a partition.
+        consumer: See `blame.Host`. Empty if it is unknown.
+    """
+
+    member: int
+    serial: int
+    consumer: str = ""
+
+
 class Position(msgspec.Struct, frozen=True, omit_defaults=True):
     """The progress of one partition.
 
     Attributes:
         offset: All of the partition's records below this offset are committed.
         done: The number of records that the partition has committed in this generation.
-        held: A member has taken the partition and not given it up. Without a holder, that member has died.
+        held: A member has taken the partition and not given it up. Without a holder key, its lease has ended.
         suspect_until: The records below this offset were in a batch that failed.
         tries: How often the record at `offset` was handed out alone.
         running: The last of these tries has no known outcome yet.
         limit: The `attempts` of the member that made the last try.
         error: The reason for the last failure.
+        holder: The member that took the partition last.
+        stalled: An earlier holder whose lease ended while it lived. If it dies before it runs again, that counts.
+        fetched: The holder has fetched the records below this offset.
+        turn: The group's count of batches when this partition had its last one.
+        setbacks: How often the next records were not committed without that counting as an attempt.
+        timed_out: One of these was a timeout, so further timeouts count.
+        retry_ms: The time of day at which the pause after the last failure ends.
+
+    The fields from `holder` on are optional: earlier releases neither write nor keep them.
     """
 
     generation: int
@@ -70,18 +94,18 @@ class Position(msgspec.Struct, frozen=True, omit_defaults=True):
     running: bool = False
     limit: int = 0
     error: str = ""
+    holder: Holder | None = None
+    stalled: Holder | None = None
+    fetched: int = 0
+    turn: int = 0
+    setbacks: int = 0
+    timed_out: bool = False
+    retry_ms: int = 0
 
     @property
     def attempts(self) -> int:
         """The attempts of the record at `offset`, including the one in a batch that failed."""
         return self.tries + (self.offset < self.suspect_until)
-
-
-class Holder(msgspec.Struct, frozen=True):
-    """The member that holds a partition. `serial` differs each time that this member takes a partition."""
-
-    member: int
-    serial: int
 
 
 class Presence(msgspec.Struct, frozen=True):
@@ -133,6 +157,9 @@ class Keys:
 
     def holder(self, partition: int) -> str:
         return f"{self.prefix}holder/{partition}"
+
+    def returned(self, partition: int) -> str:
+        return f"{self.prefix}returned/{partition}"
 
     def member(self, member_id: int) -> str:
         return f"{self.prefix}member/{member_id}"
@@ -215,8 +242,12 @@ class GroupState:
         the highest position is committed, none of them needs to be read again.
         """
         offsets = [position.offset for position in self.positions]
-        highest = max(map(max, (offsets, *self.settings.earlier)))
-        return [highest] * len(offsets) if self.done == highest else offsets
+        return [self.highest] * len(offsets) if self.done == self.highest else offsets
+
+    @cached_property
+    def highest(self) -> int:
+        """The offset from which no record is committed."""
+        return max(map(max, ([position.offset for position in self.positions], *self.settings.earlier)))
 
     def repartitioned(self, partitions: int, generation: int) -> Settings:
         """Return settings with another number of partitions, under which exactly the same records are committed."""

@@ -23,20 +23,21 @@ from zcluster.client.log import LOGGER
 from zcluster.coordination.claims import holder_name
 from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, call_seconds, is_outage
 from zcluster.errors import (
-    Busy,
+    Closed,
     Compacted,
     Conflict,
     Error,
     InvalidInput,
     LeaseExpired,
-    NoQuorum,
+    LimitReached,
     NotSupported,
     Timeout,
     Unknown,
 )
 from zcluster.streams.backend import StreamBackend
-from zcluster.streams.groups import admin
+from zcluster.streams.groups import admin, letters
 from zcluster.streams.groups.balance import Balancer
+from zcluster.streams.groups.blame import Cause, Host, cause_of, reason_of
 from zcluster.streams.groups.layout import (
     GroupState,
     Holder,
@@ -48,17 +49,22 @@ from zcluster.streams.groups.layout import (
     encode,
     split,
 )
-from zcluster.streams.groups.partition import Partition
+from zcluster.streams.groups.partition import Partition, backoff_s, pause_s
 from zcluster.streams.handle import StreamClient
 from zcluster.streams.records import NewRecords, Record, compacted
+from zcluster.wire import TTL_MS_MAX
 
 REFRESH_S: Final = 0.5
 SLOW_S: Final = 1.0
 """Above REFRESH_S, so that a member learns after a slow batch which partitions it has left."""
 PARTITIONS_AT_ONCE: Final = 16
 """Partitions in one transaction; etcd allows 128 operations."""
-ERROR_CHARACTERS_MAX: Final = 300
-NOT_COMMITTED: Final = "the consumer asked for the next batch without committing this one"
+PROBE_S: Final = 1.0
+"""A cluster that takes longer to answer after a failed batch counts as the cause of the failure."""
+ERROR_PAUSE_S_MAX: Final = 1.0
+LETTERS_S: Final = 5.0
+"""The interval at which a member looks for dead letters that another one has parked."""
+TTL_GROWTH_MAX: Final = 8
 
 
 class Options(NamedTuple):
@@ -78,8 +84,10 @@ class Delivery:
     Attributes:
         attempt: 1, plus the failed attempts of its records.
         target: The partition's position once the batch is committed.
+        began_at: The time at which it was handed out.
         slow_at: The time at which the batch counts as slow, or infinity once it has been reported.
         notice: The report, made while the partition's keys were known.
+        refusals: The backend's count when it was handed out.
         error: The last exception in the batch's transaction or commit.
         lost: A commit has shown that the member lost the partition.
     """
@@ -88,8 +96,10 @@ class Delivery:
     records: list[Record]
     attempt: int
     target: Position
+    began_at: float
     slow_at: float
     notice: SlowBatch
+    refusals: int
     error: BaseException | None = None
     committed: bool = False
     lost: bool = False
@@ -102,27 +112,31 @@ class Commit(NamedTuple):
     receipt: PipelineResult[int]
 
 
-def _is_failure(error: BaseException | None) -> bool:
-    """Whether an exception counts against the records, unlike an interrupt, an outage or a full cluster."""
-    if isinstance(error, SystemExit):
-        return bool(error.code)
-    return isinstance(error, Exception) and not isinstance(error, NoQuorum | Unknown | Busy)
-
-
 class Member:
     """Not thread-safe: the handle runs one recipe at a time."""
 
     def __init__(
-        self, client: StreamClient, keys: Keys, options: Options, clock: Callable[[], float] = time.monotonic
+        self,
+        client: StreamClient,
+        keys: Keys,
+        options: Options,
+        clock: Callable[[], float] = time.monotonic,
+        host: Host | None = None,
     ) -> None:
         self._client = client
         self._keys = keys
         self._options = options
         self._clock = clock
+        self._host = host or Host()
+        self._ttl = options.ttl
         self._state: GroupState | None = None  # as last read; None until the group is opened
         self._lease: Any = None
         self._balancer = Balancer()
-        self._held: dict[int, Partition] = {}  # the partition that was served last comes last
+        self._held: dict[int, Partition] = {}
+        self._last_turn = 0
+        self._errors = 0  # raised by next_batch since the last commit
+        self._has_parked = False
+        self._letters_at = -math.inf
         self._serial = 0
         self._has_moved = False
         self._was_slow = False  # since the last refresh
@@ -159,6 +173,7 @@ class Member:
                     return delivery
             except Error as error:
                 if not (is_outage(error) or isinstance(error, Unknown | LeaseExpired)):
+                    yield from self._pause_before(error, deadline)
                     raise
                 if self._clock() >= deadline:
                     raise Timeout(f"no batch of {self._keys} arrived within {timeout:g} s: {error}") from error
@@ -167,6 +182,12 @@ class Member:
                 if self._clock() >= deadline:
                     raise Timeout(f"no batch of {self._keys} arrived within {timeout:g} s; the group is still open")
         return None
+
+    def _pause_before(self, error: Error, deadline: float) -> Steps[None]:
+        """Slow down a consumer that logs each error and asks again at once."""
+        self._errors += 1
+        if not isinstance(error, Closed):
+            yield Sleep(max(0, min(backoff_s(self._errors), ERROR_PAUSE_S_MAX, deadline - self._clock())))
 
     def _turn(self, deadline: float) -> Steps[Delivery | None]:
         if self._has_moved:
@@ -180,7 +201,10 @@ class Member:
         while self._clock() >= self._refresh_at:
             if (yield from self._refresh()):
                 break
-        if (ready := self._ready()) is None or ready.position.tries:  # retries must not starve the other partitions
+        if self._clock() >= self._letters_at:
+            yield from self._deliver_letters()
+        ready = self._ready()
+        if ready is None or ready.position.tries or ready.position.setbacks:  # retries must not starve the others
             yield from self._fetch(deadline)
         while self._lease.alive and (partition := self._ready()) is not None:
             if self._is_from_before_restore(partition):
@@ -192,19 +216,25 @@ class Member:
         return None
 
     def _ready(self) -> Partition | None:
+        """Among the partitions that have a batch, the one whose last turn is longest ago."""
         now = self._clock()
-        return next((held for held in self._held.values() if held.pending and held.retry_at <= now), None)
+        ready = (held for held in self._held.values() if held.pending and held.retry_at <= now)
+        return min(ready, key=lambda held: held.turn, default=None)
 
     def _hand_out(self, partition: Partition) -> Steps[Delivery | None]:
         records = partition.next_records(self._options.batch_size)
+        partition.turn = self._last_turn = self._last_turn + 1
+        yield from self._note_fetches(held for held in self._held.values() if held.pending)
         trying = partition.trying(self._options.batch_size, self._options.attempts)
-        if trying is not None and not (yield from self._store({partition: trying})):
+        if trying is not None:
+            yield from self._store({partition: trying})
+        if not self._holds(partition):
             return None
-        self._held[partition.number] = self._held.pop(partition.number)
         attempt = 1 if trying is None else trying.attempts
         target = partition.committed(len(records))
         notice = SlowBatch(partition.number, partition.holder, partition.stored)
-        self._outstanding = Delivery(partition, records, attempt, target, self._clock() + SLOW_S, notice)
+        now, refusals = self._clock(), self._backend.refusals
+        self._outstanding = Delivery(partition, records, attempt, target, now, now + SLOW_S, notice, refusals)
         return self._outstanding
 
     def _fetch(self, deadline: float) -> Steps[None]:
@@ -237,9 +267,14 @@ class Member:
             raise error
         yield from self._refresh()
         if self._held.get(partition.number) is partition and partition.cursor == offset:
+            advice = (
+                "To go on without the missing records, call group.skip_lost()"
+                if offset < error.first
+                else "The stream has lost its newest records; choose the offset to go on from with group.seek()"
+            )
             raise Compacted(
                 text=f"{self._keys} needs offset {offset}, but the stream begins at {error.first} and "
-                f'ends before {error.end}. To go on without the missing records, call group.seek("start")',
+                f"ends before {error.end}. {advice}",
                 first=error.first,
                 end=error.end,
             ) from None
@@ -278,7 +313,17 @@ class Member:
             yield from self._release_all(expired)
             yield lambda kv, seconds: expired.revoke(timeout=seconds)
         self._forget(self._held.values())
-        self._lease = yield lambda kv, seconds: kv.lease(self._options.ttl, timeout=seconds)
+        self._lease = yield lambda kv, seconds: kv.lease(self._ttl, timeout=seconds)
+
+    def _lengthen_lease(self, delivery: Delivery) -> None:
+        """Ask for a ttl that outlasts a batch which was lost with the lease, or members would take it in turns."""
+        seconds = self._clock() - delivery.began_at
+        if self._lease is None or self._lease.alive or self._is_from_before_restore(delivery.partition):
+            return
+        if (ttl := min(2 * seconds, TTL_GROWTH_MAX * self._ttl, TTL_MS_MAX / 1000)) > self._ttl:
+            message = "%s: a batch of %.1f s has outlasted this member's lease, so its ttl is now %.1f s"
+            LOGGER.warning(message, self._keys, seconds, ttl)
+            self._ttl = ttl
 
     def _refresh(self) -> Steps[bool]:
         """Read the group's keys, and act on them. Return False if they should be read again at once."""
@@ -334,7 +379,7 @@ class Member:
         """Become the holder of these partitions. Return False if another member was faster, or `behind` has ended."""
         for start in range(0, len(numbers), PARTITIONS_AT_ONCE):
             self._serial += 1
-            holder = encode(Holder(self._lease.id, self._serial))
+            holder = Holder(self._lease.id, self._serial, self._host.consumer)
             transaction = self._fenced(())
             for key, value in behind.fence(self._keys).items() if behind else ():
                 transaction.compare(key, value)
@@ -342,29 +387,46 @@ class Member:
             for number in numbers[start : start + PARTITIONS_AT_ONCE]:
                 for key in (self._keys.holder(number), self._keys.position(number)):
                     transaction.compare(key, state.values.get(key))
-                transaction.put(self._keys.holder(number), holder, lease=self._lease)
+                transaction.put(self._keys.holder(number), encode(holder), lease=self._lease)
                 partition = self._partition(state, number, holder)
-                positions[partition] = partition.current()
+                positions[partition] = partition.position
             if not (yield from self._apply(transaction, positions)):
                 return False
             self._held.update({partition.number: partition for partition in positions})
         return True
 
-    def _release(self, partitions: list[Partition]) -> Steps[None]:
-        yield from self._store({partition: partition.released() for partition in partitions}, release=True)
+    def _release(self, partitions: list[Partition]) -> Steps[bool]:
+        released = yield from self._store({partition: partition.released() for partition in partitions}, release=True)
         for partition in partitions:
             self._held.pop(partition.number, None)
+        return released
 
     def _release_all(self, lease: Any) -> Steps[None]:
-        """Release all that the store lists under this lease, so that no record is suspected of killing its member."""
-        state = yield from admin.read_state(self._keys)
-        if self._state is None or not state.belongs_to(self._settings.stream_id):
-            return
-        self._adopt(state)
-        for number, holder in enumerate(state.holders):
-            if holder == lease.id and number not in self._held:
-                self._held[number] = self._partition(state, number, state.values[self._keys.holder(number)])
-        yield from self._release(list(self._held.values()))
+        """Release all that the store lists under this member, so that no record is suspected of killing it."""
+        for _ in range(2):  # if the lease has ended, another member may take a partition meanwhile
+            state = yield from admin.read_state(self._keys)
+            if self._state is None or not state.belongs_to(self._settings.stream_id):
+                return
+            self._adopt(state)
+            for number, position in enumerate(state.positions):
+                is_mine = state.holders[number] == lease.id or (position.held and self._is_me(position.holder))
+                if is_mine and number not in self._held:
+                    self._serial += 1
+                    holder = Holder(lease.id, self._serial, self._host.consumer)
+                    self._held[number] = self._partition(state, number, holder)
+                elif self._is_me(position.stalled):
+                    yield from self._report_return(state, number)
+            if (yield from self._release(list(self._held.values()))):
+                return
+
+    def _report_return(self, state: GroupState, number: int) -> Steps[None]:
+        """Tell later holders of a partition that this member has survived its stall, and may end without blame."""
+        transaction = self._fenced(())
+        transaction.put(self._keys.returned(number), encode(state.positions[number].stalled))
+        yield lambda kv, seconds: transaction.commit(seconds)
+
+    def _is_me(self, holder: Holder | None) -> bool:
+        return holder is not None and holder.consumer == self._host.consumer
 
     def leave(self, error: BaseException | None) -> Steps[None]:
         """Give up all partitions. `error` ended the consumer's work; it may count against the outstanding batch.
@@ -376,10 +438,13 @@ class Member:
             with suppress(Error):
                 if (delivery := self._outstanding) is not None:
                     delivery.error = delivery.error or error
-                    if _is_failure(delivery.error):
-                        yield from self._settle()
+                    if delivery.error is not None and cause_of(delivery.error) is not Cause.INTERRUPT:
+                        with suppress(LimitReached):
+                            yield from self._settle()
                 if lease is not None:
                     yield from self._release_all(lease)
+                if self._has_parked:
+                    yield from self._deliver_letters()
         finally:
             self._outstanding = self._state = None
             self._forget(self._held.values())
@@ -421,10 +486,7 @@ class Member:
             applied = bool((yield lambda kv, seconds: commit.transaction.commit(timeout)))
         if not applied:
             yield from self._explain_refusal(delivery)
-        if self._is_from_before_restore(delivery.partition):
-            message = "%s: a commit has reached a restored cluster; if the backup ends before offset %d, seek back"
-            LOGGER.warning(message, self._keys, delivery.target.offset)
-        delivery.committed = True
+        delivery.committed, self._errors = True, 0
         delivery.partition.move_to(delivery.target, encode(delivery.target))
         if self._outstanding is delivery:
             self._outstanding = None
@@ -432,11 +494,10 @@ class Member:
     def _explain_refusal(self, delivery: Delivery) -> Steps[None]:
         """Raise the reason why a commit was not applied. Return if an earlier one, of unknown outcome, was."""
         partition = delivery.partition
-        values = (yield from admin.read_state(self._keys)).values
-        position = values.get(self._keys.position(partition.number))
-        if values.get(self._keys.holder(partition.number)) == partition.holder and position == encode(delivery.target):
+        state = yield from admin.read_state(self._keys)
+        if state.values.get(self._keys.position(partition.number)) == encode(delivery.target):
             return
-        if self._holds(partition) and self._is_intact(partition, GroupState(self._keys, values)):
+        if self._holds(partition) and state.matches(self._fence([partition])):
             raise Conflict(
                 "a comparison in the batch's transaction does not hold, so nothing was changed and the batch is not "
                 "committed; try another transaction, or batch.commit()"
@@ -445,46 +506,99 @@ class Member:
         raise self._lost(delivery)
 
     def _lost(self, delivery: Delivery) -> LeaseExpired:
+        if not delivery.lost:
+            self._lengthen_lease(delivery)
         delivery.lost = True
         return LeaseExpired(
             f"this member has lost partition {delivery.partition.number} of {self._keys}: its lease ran out, or the "
-            "group was moved, deleted or restored. This commit changed nothing; go on with the next batch"
+            "group was moved, deleted or restored. This commit changed nothing; go on with the next batch. If the "
+            "program holds up the lease, with a long call into C or a blocked event loop, give the group a longer ttl"
         )
 
     def _settle(self) -> Steps[None]:
-        """Count the failure of a batch that was not committed."""
-        delivery, self._outstanding = self._outstanding, None
-        if delivery is None or not self._holds(partition := delivery.partition):
+        """Store the failure or the setback of a batch that was not committed. This also fences a delayed commit."""
+        if (delivery := self._outstanding) is None or not self._holds(partition := delivery.partition):
+            self._outstanding = None
             return
-        error = delivery.error
-        if error is not None and not _is_failure(error):
-            self._forget([partition])  # a commit may still be on its way
-            return
-        reason = NOT_COMMITTED if error is None else _reason(error)
-        LOGGER.warning("%s: the batch at offset %d failed: %r", self._keys, delivery.records[0].offset, reason)
-        yield from self._store({partition: partition.failed(len(delivery.records), reason, self._options.attempts)})
+        cause, reason = cause_of(delivery.error), reason_of(delivery.error)
+        if delivery.error is None and self._backend.refusals != delivery.refusals:
+            cause, reason = Cause.CLUSTER, "an append was refused, and the batch was not committed"
+        if cause in (Cause.HANDLER, Cause.TIMEOUT) and not (yield from self._cluster_answers()):
+            cause = Cause.CLUSTER
+        self._outstanding = None
+        counts = cause is Cause.HANDLER or (cause is Cause.TIMEOUT and partition.position.timed_out)
+        outcome = "failed" if counts else "will come again, and has used no attempt"
+        LOGGER.warning("%s: the batch at offset %d %s: %r", self._keys, delivery.records[0].offset, outcome, reason)
+        if counts:
+            position = partition.failed(len(delivery.records), reason, self._options.attempts)
+        else:
+            position = partition.set_back(timed_out=cause is Cause.TIMEOUT)
+        position = replace(position, retry_ms=self._host.time_ms() + round(1000 * pause_s(position)))
+        try:
+            if not (yield from self._store({partition: position})):
+                self._lengthen_lease(delivery)
+        except LimitReached:
+            self._forget([partition])
+            raise
         if self._options.dead_letters is None or not partition.is_exhausted(self._options.attempts):
-            partition.retry_at = self._clock() + partition.backoff_s()
+            partition.retry_at = self._clock() + pause_s(position)
 
+    def _cluster_answers(self) -> Steps[bool]:
+        """Whether the keys and the streams, which may be in different systems, answer at once."""
+        try:
+            yield lambda kv, seconds: kv.get(self._keys.settings, timeout=PROBE_S)
+            yield from self._backend.info(self._keys.stream, PROBE_S)
+        except Error as error:
+            if not is_outage(error):
+                raise
+            return False
+        return True
+
+    # -- dead letters -------------------------------------------------------------------------------------------------
     def _dead_letter(self, partition: Partition, stream: str) -> Steps[None]:
+        yield from self._note_fetches([partition])
+        if not self._holds(partition):
+            return
         record, failed = partition.pending[0], partition.position
         letter = NewRecords(None if record.key is None else [record.key], [record.value])
+        if (sent := (yield from self._send_letter(partition, stream, letter))) is None:
+            transaction = self._fenced([partition])
+            value_bytes_max = self._client.kv.backend.settings.value_bytes_max
+            letters.park(transaction, stream, letter, self._host.time_ms(), value_bytes_max)
+            self._has_parked, self._letters_at = True, -math.inf
+            sent = yield from self._apply(transaction, {partition: partition.committed(1)})
+        if sent:
+            message = "%s: the record at offset %d %s %r after %d attempts: %r"
+            verb = "waits in the store for room in" if self._has_parked else "went to"
+            LOGGER.warning(message, self._keys, record.offset, verb, stream, failed.attempts, failed.error)
+
+    def _send_letter(self, partition: Partition, stream: str, letter: NewRecords) -> Steps[bool | None]:
+        """Append a letter and commit its record. Return whether that was accepted, or None if it must be parked."""
+        if self._has_parked:  # letters keep their order
+            return None
         transaction = self._fenced([partition])
         try:
             self._backend.append_in(transaction, stream, letter, None)
         except NotSupported:  # a crash between the two writes leaves the letter twice, rather than not at all
             yield from self._backend.append(stream, letter, None, CALL_S)
-        if (yield from self._apply(transaction, {partition: partition.committed(1)})):
-            message = "%s: the record at offset %d went to %r after %d attempts: %r"
-            LOGGER.warning(message, self._keys, record.offset, stream, failed.attempts, failed.error)
+        try:
+            return (yield from self._apply(transaction, {partition: partition.committed(1)}))
+        except LimitReached:
+            if not (yield from self._backend.info(self._keys.stream, CALL_S)).until_consumed:
+                raise  # the commit would free no space
+            return None
+
+    def _deliver_letters(self) -> Steps[None]:
+        if self._options.dead_letters is not None:
+            self._has_parked = not (yield from letters.deliver(self._backend, self._options.dead_letters))
+        self._letters_at = self._clock() + (REFRESH_S if self._has_parked else LETTERS_S)
 
     # -- fenced writes ------------------------------------------------------------------------------------------------
     def _fence(self, partitions: Iterable[Partition]) -> dict[str, bytes | None]:
-        """The values that prove that this member holds these partitions and knows their positions."""
+        """The values that prove that no other member has taken these partitions, even if the lease has ended."""
         assert self._state is not None
         fence = {self._keys.settings: self._state.values.get(self._keys.settings)}
         for partition in partitions:
-            fence[self._keys.holder(partition.number)] = partition.holder
             fence[self._keys.position(partition.number)] = partition.stored
         return fence
 
@@ -495,7 +609,8 @@ class Member:
         return transaction
 
     def _is_intact(self, partition: Partition, state: GroupState) -> bool:
-        return state.matches(self._fence([partition])) and not self._is_from_before_restore(partition)
+        fence = self._fence([partition]) | {self._keys.holder(partition.number): partition.holder}
+        return state.matches(fence) and not self._is_from_before_restore(partition)
 
     def _put_position(self, transaction: Any, partition: Partition, position: Position) -> PipelineResult[int]:
         keys = self._keys
@@ -504,9 +619,16 @@ class Member:
         self._backend.hold(transaction, keys.stream, stream_id, keys.group, partition.number, position.offset)
         return receipt
 
+    def _note_fetches(self, partitions: Iterable[Partition]) -> Steps[None]:
+        """Let the positions note what was fetched, which must happen before they move past it."""
+        yield from self._store({held: held.noted() for held in partitions if held.position.fetched < held.cursor})
+
     def _store(self, positions: dict[Partition, Position], *, release: bool = False) -> Steps[bool]:
         """Store the positions of held partitions, and return whether all were accepted."""
-        partitions, accepted = list(positions), True
+        if unnoted := [held for held, position in positions.items() if position.offset > held.position.fetched]:
+            yield from self._note_fetches(unnoted)
+        partitions = [partition for partition in positions if self._holds(partition)]
+        accepted = len(partitions) == len(positions)
         for start in range(0, len(partitions), PARTITIONS_AT_ONCE):
             some = partitions[start : start + PARTITIONS_AT_ONCE]
             transaction = self._fenced(some)
@@ -516,15 +638,18 @@ class Member:
         return accepted
 
     def _apply(self, transaction: Any, positions: dict[Partition, Position]) -> Steps[bool]:
-        """Commit a fenced transaction with these positions. Forget the partitions unless it certainly succeeded."""
+        """Commit a fenced transaction with these positions. Forget the partitions if their keys may differ now."""
         for partition, position in positions.items():
             self._put_position(transaction, partition, position)
-        succeeded = False
         try:
             succeeded = bool((yield lambda kv, seconds: transaction.commit(seconds)))
-        finally:
-            if not succeeded:
-                self._forget(positions)
+        except LimitReached:
+            raise
+        except BaseException:
+            self._forget(positions)
+            raise
+        if not succeeded:
+            self._forget(positions)
         for partition, position in positions.items() if succeeded else ():
             partition.move_to(position, encode(position))
         return succeeded
@@ -543,18 +668,29 @@ class Member:
                 del self._held[partition.number]
         self._refresh_at = -math.inf
 
-    def _partition(self, state: GroupState, number: int, holder: bytes) -> Partition:
+    def _partition(self, state: GroupState, number: int, holder: Holder) -> Partition:
         """Make the holder's view of a partition that is free, already its own, or waiting behind a slow batch."""
-        position = replace(state.positions[number], offset=state.offsets[number])
-        stored = state.values.get(state.keys.position(number))
-        partition = Partition(number, holder, position, stored, has_holder=state.holders[number] is not None)
+        stalled, died = self._judge_holders(state, number)
+        position = replace(state.positions[number], stalled=stalled)
+        partition = Partition(number, holder, position, state.values.get(state.keys.position(number)), died=died)
+        partition.cursor = state.offsets[number]
         partition.cluster_id = self._backend.cluster_id()
+        partition.retry_at = self._clock() + min((position.retry_ms - self._host.time_ms()) / 1000, pause_s(position))
+        self._last_turn = max(self._last_turn, position.turn)
         return partition
 
-
-def _reason(error: BaseException) -> str:
-    try:
-        text = f"{type(error).__name__}: {error}".removesuffix(": ")
-    except Exception:  # the exception's own __str__ has failed
-        text = type(error).__name__
-    return text[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+    def _judge_holders(self, state: GroupState, number: int) -> tuple[Holder | None, bool]:
+        """Return a partition's earlier holder that is still stalled, and whether one has died with it in hand."""
+        position, died = state.positions[number], False
+        stalled = position.stalled
+        if self._is_me(stalled) or state.values.get(self._keys.returned(number)) == encode(stalled):
+            stalled = None
+        elif stalled is not None and not self._host.is_alive(stalled.consumer):
+            stalled, died = None, True
+        if not position.held or state.holders[number] is not None or self._is_me(position.holder):
+            return stalled, died
+        if position.holder is None or not self._host.is_alive(position.holder.consumer):
+            return stalled, True
+        message = "%s: the member of partition %d lives but has lost its lease at offset %d; a longer ttl may help"
+        LOGGER.warning(message, self._keys, number, position.offset)
+        return stalled or position.holder, died

@@ -4,7 +4,8 @@
     a single record is handed out      -->  the try is stored first, so that it counts if the process dies
     its attempts are used up           -->  it goes to the dead letters, or blocks the partition
 
-A record is never given up without a try of its own, so a bad record takes no other with it.
+A record is never given up without a try of its own, so a bad record takes no other with it. A *setback* is an
+uncommitted batch that is not its records' fault (see `blame`): it comes again whole, after the same kind of pause.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zcluster.streams.groups.layout import Position
+from zcluster.streams.groups.layout import Holder, Position, encode
 from zcluster.streams.records import Page, Record
 
 BACKOFF_S: Final = 0.05
@@ -31,26 +32,26 @@ class Partition:
         stored: The value of its position key, or None if there is none.
         cursor: The offset of the next fetch.
         pending: The partition's uncommitted records below `cursor`.
+        turn: See Position.
         cluster_id: The cluster in which the member took the partition.
         retry_at: The monotonic time before which a failed record is not tried again.
     """
 
-    def __init__(
-        self, number: int, holder: bytes, position: Position, stored: bytes | None, *, has_holder: bool
-    ) -> None:
-        """Prepare taking a partition at `position`. `has_holder`: the member that took it last is still alive."""
+    def __init__(self, number: int, holder: Holder, position: Position, stored: bytes | None, *, died: bool) -> None:
+        """Prepare taking a partition at `position`. `died`: a member has died while it held this position."""
         self.number = number
-        self.holder = holder
+        self.holder = encode(holder)
         self.stored = stored
         self.cursor = position.offset
         self.pending: list[Record] = []
+        self.turn = position.turn
         self.cluster_id = ""
         self.retry_at = 0.0
         # A holder that died outside of the suspects may have been working on the partition's next batch.
-        self._orphaned = position.held and not has_holder and not position.attempts
+        self._orphaned = died and not position.attempts
         if position.running:
-            position = _excused(position) if has_holder else replace(position, running=False, error=DIED)
-        self.position = position
+            position = replace(position, running=False, error=DIED) if died else _excused(position)
+        self.position = replace(position, held=True, holder=holder, fetched=position.offset)
 
     def accept(self, page: Page, records: list[Record]) -> None:
         """Buffer the partition's `records` of a page, unless the buffer is in use or the page does not fit on."""
@@ -83,7 +84,11 @@ class Partition:
     # -- positions ----------------------------------------------------------------------------------------------------
     def current(self) -> Position:
         """The position past the records of other partitions."""
-        return replace(self.position, offset=self._offset_after(0), held=True)
+        return replace(self.noted(), offset=self._offset_after(0), turn=self.turn)
+
+    def noted(self) -> Position:
+        """The position that notes the fetched records, and moves past none."""
+        return replace(self.position, fetched=self.cursor)
 
     def trying(self, batch_size: int, attempts: int) -> Position | None:
         """The position to store before the next records are handed out, or None if they are not under suspicion."""
@@ -98,7 +103,8 @@ class Partition:
         """The position after the next `count` records."""
         old, offset = self.position, self._offset_after(count)
         suspect_until = old.suspect_until if offset < old.suspect_until else 0
-        return Position(old.generation, offset, old.done + count, held=True, suspect_until=suspect_until)
+        position = Position(old.generation, offset, old.done + count, held=True, suspect_until=suspect_until)
+        return replace(position, holder=old.holder, fetched=self.cursor, turn=self.turn)
 
     def failed(self, count: int, error: str, attempts: int) -> Position:
         """The position after a failure of the next `count` records."""
@@ -109,17 +115,31 @@ class Partition:
             return replace(position, tries=1)
         return replace(position, suspect_until=self.pending[count - 1].offset + 1)
 
+    def set_back(self, *, timed_out: bool) -> Position:
+        """The position after a setback."""
+        old = self.current()
+        position = replace(old, setbacks=old.setbacks + 1, timed_out=old.timed_out or timed_out)
+        return _excused(position) if position.running else position
+
     def released(self) -> Position:
         """The position for the next holder. An unfinished try does not count, but an inherited suspicion stays."""
         position = replace(self.current(), held=self._orphaned)
+        if self._orphaned and position.holder is not None:  # the next holder must not find this member alive
+            position = replace(position, holder=replace(position.holder, consumer=""))
         return _excused(position) if position.running else position
-
-    def backoff_s(self) -> float:
-        """The pause after a failure. It doubles with each attempt."""
-        return min(BACKOFF_S * (1 << min(self.position.attempts, 16)), BACKOFF_S_MAX)
 
     def _offset_after(self, count: int) -> int:
         return self.pending[count].offset if count < len(self.pending) else self.cursor
+
+
+def backoff_s(failures: int) -> float:
+    """The pause after this many failures in a row."""
+    return min(BACKOFF_S * (1 << min(failures, 16)), BACKOFF_S_MAX)
+
+
+def pause_s(position: Position) -> float:
+    """The pause after the position's last failure or setback."""
+    return backoff_s(position.attempts + position.setbacks)
 
 
 def _excused(position: Position) -> Position:

@@ -1,0 +1,60 @@
+"""Dead letters that wait in the store, because the streams are full.
+
+A stream with `until_consumed` frees its space only once the bad record is committed, and the commit needs space for the
+dead letter. So the commit parks the letter in keys, and a member appends it when there is room:
+
+    zcluster/dead-letters/STREAM/TIME-RANDOM/PART     the pieces of the letter's payload (see `streams.blocks`)
+
+STREAM is the stream of dead letters. The keys belong to no group, so they outlast the deletion of the one that failed.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+from urllib.parse import quote
+
+from zcluster.client.lookup import random_number
+from zcluster.coordination.steps import Steps
+from zcluster.errors import LimitReached
+from zcluster.streams.backend import StreamBackend
+from zcluster.streams.blocks import decode_payload, encode_payload
+from zcluster.streams.records import NewRecords
+
+ROOT: Final = "zcluster/dead-letters/"
+
+
+def _prefix(stream: str) -> str:
+    return f"{ROOT}{quote(stream, safe='')}/"
+
+
+def park(transaction: Any, stream: str, letter: NewRecords, time_ms: int, value_bytes_max: int) -> None:
+    """Add the writes that park a letter for `stream` to a transaction."""
+    prefix, payload = f"{_prefix(stream)}{time_ms:015d}-{random_number():x}/", encode_payload(letter)
+    for part, start in enumerate(range(0, len(payload), value_bytes_max)):
+        transaction.put(f"{prefix}{part:05d}", payload[start : start + value_bytes_max])
+
+
+def deliver(backend: StreamBackend, stream: str) -> Steps[bool]:
+    """Append the parked letters, oldest first and each exactly once. Return False if there is no room for all."""
+    while first := (yield partial(_list, _prefix(stream), 1)):
+        if parts := (yield partial(_list, min(first).rpartition("/")[0] + "/", None)):
+            try:
+                yield partial(_move, backend, stream, parts)
+            except LimitReached:
+                return False
+    return True
+
+
+def _list(prefix: str, limit: int | None, kv: Any, seconds: float) -> Any:
+    return kv.list(prefix, limit=limit, timeout=seconds)
+
+
+def _move(backend: StreamBackend, stream: str, parts: dict[str, bytes], kv: Any, seconds: float) -> Any:
+    transaction = kv.transaction()
+    last = max(parts)
+    transaction.compare(last, parts[last])
+    backend.append_in(transaction, stream, NewRecords(*decode_payload(b"".join(parts.values()))), None)
+    for key in parts:
+        transaction.delete(key)
+    return transaction.commit(seconds)
