@@ -141,7 +141,7 @@ def read_table(source: FileRange, options: Options) -> Table | None:
         )
     else:
         names, header_line, body_start, body = options.columns, None, above, sample.rows
-    if len(body) > 1 and all(len(row) == len(names) + 1 and not row[-1] for row in body):
+    if len(body) > 1 and all(len(row) == len(names) + 1 and _is_blank(row[-1:]) for row in body):
         names = (*names, None)  # a delimiter ends each row
     return Table(sample.dialect, names, header_line, body_start)
 

@@ -168,10 +168,10 @@ def _delimited_blocks(source: FileRange, table: Table, drop_totals: bool | None)
 # -- JSON Lines -------------------------------------------------------------------------------------------------------
 def _is_json(file: FileRange, options: Options) -> bool:
     """Whether the name or the first line of a whole file says that it is JSON."""
-    if options.delimiter is not None or options.columns is not None:
-        return False
     if file.file.suffix in JSON_SUFFIXES:
         return True
+    if options.delimiter is not None or options.columns is not None:
+        return False
     lines = islice(chain.from_iterable(block.lines for block in file.blocks()), options.skip, None)
     return bool(_JSON_START.match(next((line for line in lines if line.strip(BLANK)), "")))
 

@@ -58,7 +58,7 @@ FORMS = {
     "empty rows": "\n;;\n" + with_delimiter(";").replace("3\n", '3\n\n ; ;\n"";"";""\n  \n') + ";;\n\x1a",
     "Excel's hint": "sep=:\n" + with_delimiter(":"),
     "empty columns": CLEAN.replace("s\n", "s,,\n").replace("3\n", "3,,\n"),
-    "a comma after each record": CLEAN.replace("3\n", "3,\n").replace("4\n", "4,\n"),
+    "a comma after each record": CLEAN.replace("3\n", "3,\n").replace("4\n", "4, \t\n"),
     "padded names": CLEAN.replace("city,note", " city ,note "),
     "JSON Lines": JSON_LINES,
     "untidy JSON Lines": ("\n" + JSON_LINES.replace("}\n", "} \r\n\r\n\ufeff")).encode("utf-8-sig"),
@@ -180,6 +180,7 @@ def test_a_large_file_is_divided_evenly(rows_of, record):
 def test_each_file_has_its_own_header_and_format(rows_of, tmp_path):
     rows_of("a,b\n1,2\n", "1.csv"), rows_of("b;a\n4;3\n", "2.csv"), rows_of('{"a": 5}', "3.jsonl")
     assert read(zcluster.rows(tmp_path)) == [{"a": "1", "b": "2"}, {"a": "3", "b": "4"}, {"a": 5}]
+    assert read(zcluster.rows(tmp_path / "[23].*", delimiter=";")) == [{"a": "3", "b": "4"}, {"a": 5}]
 
 
 def test_a_long_field_is_read_without_changing_the_limit_of_the_csv_module(rows_of):
