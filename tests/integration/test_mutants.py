@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import random
+import re
 import subprocess
 import sys
 import tomllib
@@ -10,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.depth import SEED, deep
+from tests.depth import DEPTH, SEED, deep
 
 ROOT = Path(__file__).parent.parent.parent
 MUTANTS = [
@@ -35,8 +37,11 @@ def test_each_changes_one_place_of_the_code_as_it_is() -> None:
 
 @pytest.mark.slow
 def test_a_sample_is_caught() -> None:
-    turn = str(SEED)
+    """The default run draws among the mutants that a single unit test catches, and a deep run among all."""
+    cheap = [mutant for mutant in MUTANTS if all(re.match(r"tests/unit/.*::", test) for test in mutant["tests"])]
+    names = sorted(mutant["name"] for mutant in (cheap if DEPTH == 1 else MUTANTS))
+    sample = random.Random(SEED).sample(names, deep(2))
     environment = os.environ | {"ZCLUSTER_MUTANTS_PYTHON": sys.executable}
-    command = [sys.executable, str(ROOT / "bin" / "mutants"), "--sample", str(deep(1)), "--turn", turn]
+    command = [sys.executable, str(ROOT / "bin" / "mutants"), *sample]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WATCHDOG_S, check=False)
-    assert done.returncode == 0, f"turn {turn}:\n{done.stdout}{done.stderr}"
+    assert done.returncode == 0, f"{sample}:\n{done.stdout}{done.stderr}"
