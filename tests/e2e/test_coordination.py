@@ -150,13 +150,20 @@ def test_turns_go_on_across_a_partition() -> None:
         assert next(leaders) == "second"
 
 
-def test_locks_end_with_their_client_and_with_their_task() -> None:
+@pytest.fixture(scope="module")
+def shared() -> Iterator[zcluster.LocalCluster]:
+    """For the tests that break nothing."""
+    with zcluster.LocalCluster(nodes=1, workers=1) as cluster:
+        yield cluster
+
+
+def test_locks_end_with_their_client_and_with_their_task(shared: zcluster.LocalCluster) -> None:
     def forget_to_release(client: zcluster.Client) -> int:
         return Lock(client, "task", ttl=3600).acquire()
 
-    with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as other:
+    with shared.connect() as other:
         lost: list[str] = []
-        with ThreadPoolExecutor(1) as thread, ThreadPoolExecutor(1) as waiter, cluster.connect() as client:
+        with ThreadPoolExecutor(1) as thread, ThreadPoolExecutor(1) as waiter, shared.connect() as client:
             own, foreign = Lock(client, "own", ttl=3600), Lock(client, "foreign", ttl=3600)
             own.acquire()
             own.on_lost(lambda: lost.append("own"))
@@ -173,10 +180,10 @@ def test_locks_end_with_their_client_and_with_their_task() -> None:
         assert Lock(other, "task").acquire(WATCHDOG_S) > token
 
 
-def test_watch_ends_with_its_reader_and_with_ctrl_c() -> None:
-    with zcluster.LocalCluster(nodes=1, workers=0) as cluster, cluster.connect() as client:
+def test_watch_ends_with_its_reader_and_with_ctrl_c(shared: zcluster.LocalCluster) -> None:
+    with shared.connect() as client:
         since = client.kv.put("a", b"1")
-        watch = [*COMMAND, "-c", str(cluster.directory), "watch", "--json", "--since", str(since - 1)]
+        watch = [*COMMAND, "-c", str(shared.directory), "watch", "--json", "--since", str(since - 1)]
         with program(*watch) as watching:
             assert json.loads(line(watching))["key"] == "a"
             watching.send_signal(signal.SIGINT)

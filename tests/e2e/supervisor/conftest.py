@@ -18,14 +18,20 @@ STAND_IN = str(Path(__file__).with_name("stand_in.py"))
 COMMANDS = {role: (STAND_IN, role) for role in ("replica", "worker", "router")}
 
 
+def use_stand_ins(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Make new clusters consist of stand-ins and live below `directory`. Return their home."""
+    path = directory / "home"
+    path.mkdir()
+    monkeypatch.setenv("ZCLUSTER_HOME", str(path))
+    monkeypatch.setenv("ZCLUSTER_SOCKETS", str(directory))
+    monkeypatch.setattr(control, "COMMANDS", COMMANDS)
+    return path
+
+
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """$ZCLUSTER_HOME; afterwards every process that was started for a cluster below it is gone."""
-    path = tmp_path / "home"
-    path.mkdir()
-    monkeypatch.setenv("ZCLUSTER_HOME", str(path))
-    monkeypatch.setenv("ZCLUSTER_SOCKETS", str(tmp_path))
-    monkeypatch.setattr(control, "COMMANDS", COMMANDS)
+    path = use_stand_ins(tmp_path, monkeypatch)
     yield path
     for pid in started_below(path):
         system.kill_pid(pid)
@@ -47,6 +53,16 @@ def started_below(path: Path) -> list[int]:
 def cluster(home: Path) -> Iterator[Cluster]:
     """Three nodes, one worker each, ready."""
     started, _ = up("default", {})
+    yield started
+    started.down(2)
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """The same, for all tests of a module that break nothing."""
+    with pytest.MonkeyPatch.context() as patch:
+        use_stand_ins(tmp_path_factory.mktemp("shared"), patch)
+        started, _ = up("default", {})
     yield started
     started.down(2)
 

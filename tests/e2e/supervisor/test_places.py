@@ -21,6 +21,7 @@ from zcluster.admin.lifecycle import clusters, down, up
 from zcluster.admin.local import LocalCluster
 from zcluster.errors import Conflict, Error, NotRunning
 from zcluster.system import control, run_files
+from zcluster.system import process as system
 
 pytestmark = pytest.mark.slow
 
@@ -90,7 +91,19 @@ def test_renamed_cluster_has_its_new_name(cluster: Cluster, home: Path) -> None:
     renamed.down(2)
 
 
-def test_removed_sockets_restart_processes(cluster: Cluster, home: Path) -> None:
+@pytest.fixture
+def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the supervisors that the test starts check their files five times a second, not twice a minute."""
+    program = "import sys, zcluster.supervisor.main as main; main.LOOK_S = 0.2; sys.exit(main.main(sys.argv[1:]))"
+    spawn = system.spawn
+
+    def spawn_impatient(name, role, arguments, **options):
+        return spawn(name, role, ["-c", program, *arguments[2:]] if role == "supervisor" else arguments, **options)
+
+    monkeypatch.setattr(system, "spawn", spawn_impatient)
+
+
+def test_removed_sockets_restart_processes(frequent_checks: None, cluster: Cluster, home: Path) -> None:
     """The directory of the sockets stays where a cleaner of old files finds it just changed."""
     supervisor = cluster.control.supervisor()
     assert supervisor is not None

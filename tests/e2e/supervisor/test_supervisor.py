@@ -114,9 +114,9 @@ def test_ignored_sigterm_becomes_sigkill(cluster: Cluster, home: Path) -> None:
     assert cluster.status()["nodes"][0]["down_reason"] == "stopped"
 
 
-def test_arguments_of_children(cluster: Cluster) -> None:
-    seen = json.loads((cluster.directory / "data" / "n2.w1.seen").read_text())
-    directory = str(cluster.directory)
+def test_arguments_of_children(shared: Cluster) -> None:
+    seen = json.loads((shared.directory / "data" / "n2.w1.seen").read_text())
+    directory = str(shared.directory)
     assert seen["arguments"] == ["worker", directory, "n2.w1"]
     assert seen["targets"] == ["/dev/null", f"{directory}/logs/n2.w1.log", f"{directory}/logs/n2.w1.log"]
     assert len([d for d in seen["descriptors"] if d > 2]) == 1, "only the one that lists the directory"
@@ -125,7 +125,7 @@ def test_arguments_of_children(cluster: Cluster) -> None:
     assert environment["ZCLUSTER_DIRECTORY"] == directory
     assert environment["ZCLUSTER_PROCESS"] == "n2.w1"
     assert "ZCLUSTER_OWNER" not in environment
-    assert json.loads((cluster.directory / "data" / "n2.seen").read_text())["arguments"][3:] == ["--create"]
+    assert json.loads((shared.directory / "data" / "n2.seen").read_text())["arguments"][3:] == ["--create"]
 
 
 # -- faults -----------------------------------------------------------------------------------------------------------
@@ -219,17 +219,17 @@ def _identities(cluster: Cluster, node: str) -> list[system.Identity]:
     return [identity for identity in found if identity is not None]
 
 
-def test_selectors(cluster: Cluster) -> None:
-    assert cluster.resolve("leader") == ["n1"]
-    assert cluster.resolve("followers") == ["n2", "n3"]
-    assert cluster.resolve("n3,n2,n3") == ["n3", "n2"]
-    assert cluster.resolve("n1.w1,router,all") == ["n1.w1", "router", "n1", "n2", "n3"]
-    assert cluster.resolve("random")[0] in cluster.nodes
+def test_selectors(shared: Cluster) -> None:
+    assert shared.resolve("leader") == ["n1"]
+    assert shared.resolve("followers") == ["n2", "n3"]
+    assert shared.resolve("n3,n2,n3") == ["n3", "n2"]
+    assert shared.resolve("n1.w1,router,all") == ["n1.w1", "router", "n1", "n2", "n3"]
+    assert shared.resolve("random")[0] in shared.nodes
     with pytest.raises(InvalidInput, match="n1, n2, n3, leader"):
-        cluster.resolve("n9")
+        shared.resolve("n9")
     with pytest.raises(InvalidInput, match="unknown signal"):
-        cluster.kill("n1", "BOOM")
-    assert cluster.checkpoint() == {"n1": 7, "n2": 7, "n3": 7}
+        shared.kill("n1", "BOOM")
+    assert shared.checkpoint() == {"n1": 7, "n2": 7, "n3": 7}
 
 
 def test_stop_and_restart(cluster: Cluster) -> None:
@@ -367,25 +367,25 @@ def test_stale_run_file_with_reused_pid(home: Path) -> None:
 
 
 @pytest.mark.shows(mistake="a second bind on an ipc path steals it")
-def test_second_supervisor_is_refused(cluster: Cluster) -> None:
+def test_second_supervisor_is_refused(shared: Cluster) -> None:
     with pytest.raises(Conflict, match="another supervisor"):
-        spawn_supervisor(cluster.directory)
-    command = [sys.executable, "-m", "zcluster.supervisor.main", str(cluster.directory)]
+        spawn_supervisor(shared.directory)
+    command = [sys.executable, "-m", "zcluster.supervisor.main", str(shared.directory)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 6
     assert "another supervisor" in done.stderr
-    assert cluster.status()["state"] == "healthy"
+    assert shared.status()["state"] == "healthy"
 
 
-def test_garbage_requests(cluster: Cluster) -> None:
-    control = Control(cluster.directory)
+def test_garbage_requests(shared: Cluster) -> None:
+    control = Control(shared.directory)
     with pytest.raises(InvalidInput, match="does not know the request"):
         control.call("dance")
     with pytest.raises(InvalidInput, match="no process"):
         control.call("kill", targets=["n9"])
     with pytest.raises(Exception, match="TypeError"):
         control.call("kill", nonsense=1)
-    assert control.call("ping")["cluster_id"] == cluster.spec.cluster_id
+    assert control.call("ping")["cluster_id"] == shared.spec.cluster_id
 
 
 def test_idle_supervisor_sleeps(cluster: Cluster) -> None:
