@@ -13,7 +13,7 @@ from threading import get_native_id
 import pytest
 from hypothesis import HealthCheck, settings
 
-pytest_plugins = ["tests.costs", "tests.depth", "tests.skips"]
+pytest_plugins = ["tests.costs", "tests.depth", "tests.quick", "tests.skips"]
 
 # A shell's background jobs ignore SIGINT, and nohup ignores SIGHUP. The processes that tests signal would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)

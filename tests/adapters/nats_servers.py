@@ -16,7 +16,8 @@ from typing import Any
 
 from tests.adapters.etcd_nodes import READY_TRIES, free_ports
 
-NATS = shutil.which("nats-server", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
+# Debian installs it in /usr/sbin, which is only on root's PATH.
+NATS = shutil.which("nats-server", path=":".join(f"{place}:{place}/../sbin" for place in os.get_exec_path()))
 
 
 class NatsServers:

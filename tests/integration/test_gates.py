@@ -20,6 +20,7 @@ from types import ModuleType
 import pytest
 
 import zcluster
+from tests.quick import CHOSEN
 
 ROOT = Path(__file__).resolve().parents[2]
 SIZES = ROOT / "bin" / "checks" / "sizes.py"
@@ -112,32 +113,79 @@ def test_help_of_the_tests_needs_no_set_up_and_lists_every_setting(tmp_path: Pat
     assert settings <= set(re.findall(r"^    (ZCLUSTER_TEST_[A-Z]+)=", done.stdout, re.MULTILINE))
 
 
-CI_STEPS = ("setup-venv", "check-packages", "docs", "differential", "test")
+CI_STEPS = ("test", "check-packages", "docs", "differential", "test--all")
 
 
 @pytest.mark.parametrize("failing", [(), *((step,) for step in CI_STEPS), CI_STEPS], ids=" ".join)
-def test_ci_runs_the_tests_last_and_fails_with_any(tmp_path: Path, failing: tuple[str, ...]) -> None:
+def test_ci_runs_the_newcomers_tests_first_and_fails_with_any_step(tmp_path: Path, failing: tuple[str, ...]) -> None:
     for name in (".ci", "bin"):
         (tmp_path / name).mkdir()
     shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci" / "run")
-    install = tmp_path / ".ci" / "install"  # the real one changes the machine
-    install.write_text("#!/bin/sh\necho /bin/sh\n")  # the shell stands in for Python, and runs the steps
-    install.chmod(0o755)
-    for step in CI_STEPS:
-        (tmp_path / "bin" / step).write_text(f'echo {step} "$@"\nexit {3 if step in failing else 0}\n')
-    tests_code = 3 if "test" in failing else 0
+    stand_ins = {
+        "install": "echo /bin/sh",  # the real one changes the machine. The shell stands in for Python
+        "without-optional": 'echo hidden; exec "$@"',
+    }
+    for name, text in stand_ins.items():
+        (tmp_path / ".ci" / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / ".ci" / name).chmod(0o755)
+    for step in CI_STEPS[:-1]:
+        (tmp_path / "bin" / step).write_text(
+            f'echo {step} "$@" $ZCLUSTER_TEST_SKIPS\n'
+            f'[ "$1" = --all ] && exit {3 if "test--all" in failing else 0}\n'
+            f"exit {3 if step in failing else 0}\n"
+        )
     done = subprocess.run([str(tmp_path / ".ci" / "run")], capture_output=True, text=True, check=False)
-    *earlier, last = done.stdout.splitlines()
-    assert (sorted(earlier), last) == (["check-packages", "differential --quick", "docs"], "test")
-    assert done.returncode == (tests_code or int(bool(failing)))
+    hidden, first, *others, last = done.stdout.splitlines()
+    passed = first.removeprefix("test ")
+    assert (hidden, passed.partition("=")[0], last) == ("hidden", "--passed", f"test --all {passed} fail")
+    assert sorted(others) == ["check-packages", "differential --quick", "docs"]
+    assert done.returncode == (3 if "test--all" in failing else int(bool(failing)))
     done = subprocess.run([str(tmp_path / ".ci" / "run"), "-k", "x"], capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout) == (tests_code, "test -k x\n")
+    assert (done.returncode, done.stdout) == (3 if "test" in failing else 0, "test -k x fail\n")
 
 
 def test_ci_installs_system_packages_in_one_script_only() -> None:
     """A test runs `.ci/run`, with a stand-in for `.ci/install`."""
     assert "apt-get" not in (ROOT / ".ci" / "run").read_text()
-    assert "export ZCLUSTER_TEST_SKIPS=fail\n" in (ROOT / ".ci" / "run").read_text()
+
+
+def test_ci_hides_every_optional_program_from_the_newcomers_tests(tmp_path: Path) -> None:
+    for name in ("etcd", "nats-server", "chromium", "chromedriver", "python3.13"):
+        (tmp_path / name).write_text("#!/bin/sh\necho 3.13\n")
+        (tmp_path / name).chmod(0o755)
+    probe = (
+        "from tests.adapters.conftest import ETCD, NATS; from tests.e2e.browser import BROWSER, DRIVER\n"
+        "from tests.integration.test_gates import load_script\n"
+        "print(sum(map(bool, [ETCD, NATS, BROWSER, DRIVER, load_script('differential').find_python('3.13')])))"
+    )
+    environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    found = [
+        subprocess.check_output([*prefix, sys.executable, "-c", probe], cwd=ROOT, env=environment, text=True)
+        for prefix in ([], [ROOT / ".ci" / "without-optional", sys.executable])
+    ]
+    assert found == ["5\n", "0\n"]
+
+
+def test_a_second_run_has_exactly_the_tests_that_did_not_pass(tmp_path: Path) -> None:
+    (tmp_path / "test_planted.py").write_text(
+        "import pytest\n"
+        "@pytest.fixture\ndef broken_teardown(): yield; assert False\n"
+        "def test_passes(): pass\n"
+        "def test_fails(): assert False\n"
+        "def test_skips(): pytest.skip()\n"
+        "def test_fails_late(broken_teardown): pass\n"
+    )
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-p", "tests.quick", "-p", "no:cacheprovider", "-q", "--passed=passed"]
+    subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, check=False)
+    listed = subprocess.check_output([*command, "--collect-only"], cwd=tmp_path, env=environment, text=True)
+    assert re.findall(r"::(\w+)", listed) == ["test_fails", "test_skips", "test_fails_late"]
+
+
+def test_the_quick_run_has_an_end_to_end_test_for_every_guide() -> None:
+    guides = (ROOT / "docs" / "README.md").read_text().partition("## Guides")[2].partition("\n## ")[0]
+    pages = set(re.findall(r"^\| \[.*?\]\(([\w-]+\.md)\)", guides, re.MULTILINE))
+    assert pages - {"simulator.md"} == set(CHOSEN)  # the simulator starts no process; tests/sim always runs
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,87 @@
+"""A pytest plugin that chooses tests: the quick run of plain `bin/test`, and a run that continues an earlier one.
+
+`--quick` keeps all tests except those of END_TO_END, and of these it keeps CHOSEN.
+`--passed FILE` leaves out the tests that the file lists, and adds each test that passes to it.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+END_TO_END = ("tests/e2e/", "tests/adapters/")
+CHOSEN = {
+    "store.md": [
+        "e2e/test_survival.py::test_kill_cycles_lose_nothing",
+        "e2e/test_shared_state.py::test_watches_tell_every_change_once_while_leaders_die",
+    ],
+    "coordination.md": ["e2e/test_coordination.py::test_holder_that_hangs_loses_its_turn_and_can_do_no_harm"],
+    "streams.md": ["e2e/test_streams.py::test_records_come_back_from_files_and_from_the_tail"],
+    "consumer-groups.md": [
+        "e2e/test_groups_and_objects.py::test_sums_are_exact_and_keys_in_order_while_consumers_and_leaders_are_killed"
+    ],
+    "objects.md": [
+        "e2e/test_groups_and_objects.py::test_an_object_keeps_every_acknowledged_call_while_callers_and_leaders_are_killed"
+    ],
+    "tasks.md": [
+        "e2e/test_task_survival.py::test_killing_a_node_moves_its_tasks",
+        "e2e/test_executor.py::test_a_call_that_kills_its_worker_is_lost_alone",
+    ],
+    "pipelines.md": ["e2e/test_readme.py::test_program_runs[README_2]"],
+    "actors.md": ["e2e/actors/test_hosting.py::test_under_random_kills_every_call_ends_and_none_runs_twice"],
+    "map-reduce.md": ["e2e/test_map_reduce.py::test_words_of_files_are_counted_into_the_result_and_the_output"],
+    "hadoop-streaming.md": ["e2e/cli/test_mapreduce.py::test_keyed_input_is_aggregated_and_compressed"],
+    "jobs.md": ["e2e/cli/test_jobs.py::test_a_job_outlives_its_job_runner_the_supervisor_and_down"],
+    "web.md": ["e2e/test_django.py::test_scenarios_of_the_project"],
+    "command-line.md": [
+        "e2e/cli/test_commands.py::test_demo",
+        "e2e/cli/test_dashboard.py::test_kill_from_the_page",
+        "e2e/test_nothing_left.py::test_when_it_is_at_work[script-9]",
+    ],
+    "faults.md": ["e2e/test_network_faults.py::test_the_smaller_side_waits_and_the_larger_one_serves"],
+    "testing.md": ["e2e/test_pytest_plugin.py::test_program_finds_the_cluster_by_itself"],
+    "checking.md": ["e2e/test_histories.py::test_a_killed_supervisor_and_a_killed_leader_at_once"],
+    "operations.md": [
+        "e2e/test_engines.py::test_a_backup_is_restored_into_the_other_engine",
+        "e2e/supervisor/test_scale.py::test_client_finds_new_nodes",
+        "e2e/test_versions.py::test_stored_data_open_whole_and_go_on[1]",
+    ],
+    "metrics.md": ["e2e/test_metrics.py::test_counts_are_those_of_what_clients_did"],
+    "adapters.md": ["adapters/test_promises.py::test_backend_keeps_promise[dask-submit]"],
+}
+"""For each guide of the manual, the end-to-end tests that show its feature at work. An id covers all its cases."""
+
+_outcomes: dict[str, bool] = {}
+
+
+def pytest_addoption(parser):
+    parser.addoption("--quick", action="store_true", help="of the end-to-end tests, only a few for each feature")
+    parser.addoption("--passed", metavar="FILE", help="leave out the tests listed in FILE, and add those that pass")
+
+
+def _left_out_of_quick_run(items) -> set[str]:
+    chosen = {f"tests/{test}" for tests in CHOSEN.values() for test in tests}
+    names = {item.nodeid: {item.nodeid, item.nodeid.partition("[")[0]} for item in items}
+    if unknown := chosen.difference(*names.values()):
+        raise pytest.UsageError(f"tests/quick.py chooses tests that do not exist: {sorted(unknown)}")
+    return {test for test, aliases in names.items() if test.startswith(END_TO_END) and chosen.isdisjoint(aliases)}
+
+
+def pytest_collection_modifyitems(config, items):
+    left_out = _left_out_of_quick_run(items) if config.option.quick else set()
+    if (passed := config.option.passed) and Path(passed).exists():
+        left_out.update(Path(passed).read_text().splitlines())
+    config.hook.pytest_deselected(items=[item for item in items if item.nodeid in left_out])
+    items[:] = [item for item in items if item.nodeid not in left_out]
+
+
+def pytest_runtest_logreport(report):
+    if report.when == "call" or not report.passed:
+        _outcomes[report.nodeid] = report.passed
+
+
+def pytest_sessionfinish(session):
+    if (passed := session.config.option.passed) and not hasattr(session.config, "workerinput"):
+        with open(passed, "a") as file:
+            file.writelines(f"{test}\n" for test, has_passed in _outcomes.items() if has_passed)
