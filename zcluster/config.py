@@ -32,10 +32,11 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 
 from zcluster import engine_words as words
+from zcluster import platform
 from zcluster.errors import FormatTooNew, InvalidInput, NotRunning, PathTooLong
 
 FORMAT: Final = 1
-IPC_PATH_BYTES_MAX: Final = 107
+IPC_PATH_BYTES_MAX: Final = platform.SOCKET_PATH_BYTES_MAX
 SOCKETS_VARIABLE: Final = "ZCLUSTER_SOCKETS"
 """Names the directory below which sockets lie."""
 Engine = Literal["raft", "paxos"]
@@ -376,7 +377,8 @@ def _socket_directories(cluster_directory: Path) -> list[Path]:
 
 def shared_directories(cluster_directory: Path | str, sockets: Path | str) -> tuple[str, str]:
     """Where a cluster's large arguments and results may lie: in memory, or on its disk. `sockets`: their directory."""
-    return f"/dev/shm/zcluster-{os.getuid()}-{_digest(str(sockets))}", f"{cluster_directory}/run/shared"
+    in_memory = f"{platform.SHARED_MEMORY}/zcluster-{os.getuid()}-{_digest(str(sockets))}"
+    return in_memory, f"{cluster_directory}/run/shared"
 
 
 def old_socket_directories(cluster_directory: Path) -> list[Path]:
@@ -442,7 +444,7 @@ def write_durably(path: Path, content: bytes) -> None:
     with open(temporary, "wb") as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        platform.sync(file.fileno())
     os.replace(temporary, path)
     sync_directory(path.parent)
 
@@ -451,7 +453,7 @@ def sync_directory(directory: Path) -> None:
     """Make the names in a directory durable. Raises: OSError."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        platform.sync(descriptor)
     finally:
         os.close(descriptor)
 

@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple
 from joblib import cpu_count, parallel_config
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, register_parallel_backend
 
+from zcluster import platform
 from zcluster.adapters import is_address
 from zcluster.api import connect
 from zcluster.config import ClusterSpec
@@ -68,7 +69,7 @@ def _call_one(nested: dict[str, Any], function: Any, call: tuple[Any, tuple[Any,
 
 def _reduce_result(array: Any) -> Any:
     file = _memmap_file(array)
-    if file is None or file.path.startswith("/proc/"):  # a deleted file ends with this process's mapping
+    if file is None or platform.ends_with_process(file.path):  # a deleted file ends with this process's mapping
         return arrays.reduce_copy(array)
     return arrays.reduce_mapped(array, file)
 

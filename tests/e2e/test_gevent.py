@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from zcluster.client.green import open_epoll
+from zcluster import platform
 
 
 @pytest.fixture(scope="module")
@@ -31,6 +31,6 @@ def test_store_watches_locks_and_tasks_work_under_gevent(shared: zcluster.LocalC
 
 def test_program_without_epoll_is_told_what_to_use(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "gevent.monkey", raising=False)
-    monkeypatch.delattr(select, "epoll")
+    monkeypatch.delattr(select, "poll" if platform.PORTABLE else "epoll")
     with pytest.raises(zcluster.NotSupported, match=r"eventlet.*Use gevent"):
-        open_epoll()
+        platform.open_poller()

@@ -71,7 +71,7 @@ def test_replacement_of_a_forked_runner_starts_from_the_same_fork(cluster: Local
         cluster,
         """
         import atexit, psutil
-        descriptor = os.memfd_create("only in forks")
+        descriptor = platform.memory_file("only in forks")
         os.write(descriptor, b"inherited")
         atexit.register(print, "the program's handler")
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)

@@ -25,6 +25,7 @@ from typing import Final
 
 import msgspec
 
+from zcluster import platform
 from zcluster.client.channel import Channel
 from zcluster.types import NEVER
 
@@ -127,7 +128,7 @@ class Connection:
         self._unfilled: deque[memoryview] = deque()
         peer.setblocking(False)
         _sockets.add(peer)
-        channel.watch(peer.fileno(), select.EPOLLIN, self._on_ready)
+        channel.watch(peer.fileno(), select.POLLIN, self._on_ready)
 
     def send(self, message: Message, buffers: Sequence[bytes] | None = None) -> bool:
         """Send a message, or queue it. Return False if the peer has gone and none of it was sent."""
@@ -136,28 +137,28 @@ class Connection:
         sent = 0
         if not self.unsent:
             try:
-                sent = self._socket.send(frame, socket.MSG_NOSIGNAL)
+                sent = self._socket.send(frame, platform.SEND_FLAGS)
             except BlockingIOError:
                 pass
             except OSError:
                 return False
             if sent == len(frame) and not buffers:
                 return True
-            self._channel.watch(self._socket.fileno(), select.EPOLLIN | select.EPOLLOUT, self._on_ready)
+            self._channel.watch(self._socket.fileno(), select.POLLIN | select.POLLOUT, self._on_ready)
         self.unsent.extend(memoryview(part) for part in (frame[sent:], *(buffers or ())) if part)
         return True
 
     def _on_ready(self, events: int) -> None:
-        if events & select.EPOLLOUT:
+        if events & select.POLLOUT:
             self._write()
-        if events != select.EPOLLOUT:
+        if events != select.POLLOUT:
             self._read()
 
     def _write(self) -> None:
         unsent = self.unsent
         try:
             while unsent:
-                rest = unsent[0][self._socket.send(unsent[0], socket.MSG_NOSIGNAL) :]
+                rest = unsent[0][self._socket.send(unsent[0], platform.SEND_FLAGS) :]
                 if rest:
                     unsent[0] = rest
                 else:
@@ -166,7 +167,7 @@ class Connection:
             return
         except OSError:  # the peer has gone, but its last messages must still be read
             unsent.clear()
-        self._channel.watch(self._socket.fileno(), select.EPOLLIN, self._on_ready)
+        self._channel.watch(self._socket.fileno(), select.POLLIN, self._on_ready)
 
     def _read(self) -> None:
         """Read once. The descriptor signals again if there is more."""

@@ -14,7 +14,6 @@ from __future__ import annotations
 import atexit
 import itertools
 import os
-import socket
 import sys
 import threading
 from collections import OrderedDict
@@ -41,10 +40,10 @@ from zcluster.actors.pickling import Arguments, add_inputs
 from zcluster.client.channel import Shield
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Closed, Error, LimitReached, Timeout
+from zcluster.platform import peers
 from zcluster.system.ask import ROUTER
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
-from zcluster.tasks import peers
 from zcluster.tasks.actor_records import ActorRecord
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.connection import ROUTER_S
@@ -192,7 +191,7 @@ class Link:
     def _connect(self, record: ActorRecord) -> None:
         """Connect to an incarnation, unless it has died. Raises: LimitReached."""
         try:
-            peer = peers.connect(record.address, socket.SOCK_STREAM)
+            peer = peers.connect(record.address, stream=True)
         except (ConnectionError, PermissionError):
             self._incarnation = record.incarnation
             return

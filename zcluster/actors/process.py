@@ -6,11 +6,10 @@ import atexit
 import gc
 import io
 import os
-import socket
 from contextlib import suppress
 from typing import Any, Final
 
-from zcluster.tasks import peers
+from zcluster.platform import peers
 from zcluster.tasks.actor_records import address_of
 from zcluster.tasks.worker import startup
 from zcluster.transport import liveness
@@ -25,7 +24,7 @@ def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
     startup.actor_id = actor_id
     atexit.register(_flush_files)  # runs after the actor's own handlers
     liveness.pool_task = None  # a lock that the actor takes lasts as long as its process
-    with peers.listen(address_of(actor_id, os.getpid()), socket.SOCK_STREAM) as listener:
+    with peers.listen(address_of(actor_id, os.getpid()), stream=True) as listener:
         os.register_at_fork(after_in_child=listener.close)
         server.serve(cls, lambda: cls(*args, **kwargs), listener, actor_id)
 

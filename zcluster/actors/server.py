@@ -39,7 +39,8 @@ from zcluster.actors.handle import method_names
 from zcluster.actors.pickling import dump_standalone, load_arguments
 from zcluster.actors.stacks import Survey
 from zcluster.errors import CallCycle, Conflict, Unpicklable
-from zcluster.tasks import interrupt, peers
+from zcluster.platform import peers
+from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.protocol import ENDED, PYTHON, RETURNED
 from zcluster.tasks.shipping import payload
@@ -102,7 +103,7 @@ class Server:
         self._wake: Callable[[], object] | None = None  # set while the main thread must be woken for the next call
         listener.setblocking(False)
         with self.channel.lock:
-            self.channel.watch(listener.fileno(), select.EPOLLIN, self._accept)
+            self.channel.watch(listener.fileno(), select.POLLIN, self._accept)
 
     def close(self) -> None:
         """Stop serving, and release the instance so that it is finalized and its files are flushed."""
@@ -322,7 +323,7 @@ class Server:
         """Report the calls that take long as started, and resume accepting connections."""
         if self._is_closed:
             return
-        self.channel.watch(self._listener.fileno(), select.EPOLLIN, self._accept)
+        self.channel.watch(self._listener.fileno(), select.POLLIN, self._accept)
         for call in self._running:
             if not call.announced:
                 self._announce(call)

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster import config
+from zcluster import config, platform
 from zcluster.config import ClusterSpec, NodeSpec, Settings, load_spec, make_settings, save_spec
 from zcluster.errors import Conflict, Error, InvalidInput, NotRunning
 from zcluster.system import process as system
@@ -65,7 +65,7 @@ def create(name: str, settings: Settings, *, directory: Path | None = None, ephe
         ephemeral: it is removed when its cluster ends.
     Raises: Conflict (there is a cluster already, or foreign files), InvalidInput, PathTooLong.
     """
-    system.require_linux()
+    system.require_platform()
     config.check_name(name)
     config.check_accept_quorum(settings)
     path = (directory if directory is not None else config.cluster_directory(name)).absolute()
@@ -358,7 +358,7 @@ def ephemeral_directory() -> Path:
             raise run_files.unwritable(base, error) from None
     else:
         base = Path(tempfile.gettempdir())
-        if base.resolve().is_relative_to("/dev/shm"):
+        if base.resolve().is_relative_to(platform.SHARED_MEMORY):
             base = Path("/var/tmp")
     for left in base.glob(f"{_PRIVATE}*"):
         _remove_leftover(left)

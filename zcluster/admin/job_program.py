@@ -23,6 +23,7 @@ from functools import partial
 from types import ModuleType
 from typing import Final, NamedTuple
 
+from zcluster import platform
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput
 from zcluster.formatting import shorten
@@ -150,7 +151,8 @@ def _threads() -> list[str]:
 
 
 def _descriptors() -> list[int]:
-    return [int(name) for name in os.listdir("/proc/self/fd") if os.path.lexists(f"/proc/self/fd/{name}")]
+    directory = platform.DESCRIPTORS
+    return [int(name) for name in os.listdir(directory) if os.path.lexists(f"{directory}/{name}")]
 
 
 def _describe(descriptor: int, spec: ClusterSpec) -> str:
@@ -158,7 +160,7 @@ def _describe(descriptor: int, spec: ClusterSpec) -> str:
     with suppress(OSError):
         mode = os.fstat(descriptor).st_mode
         if stat.S_ISREG(mode) and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY:
-            return f"the file {os.readlink(f'/proc/self/fd/{descriptor}')}"
+            return f"the file {os.path.realpath(platform.open_file(os.getpid(), descriptor) or os.devnull)}"
         if stat.S_ISSOCK(mode):
             return _describe_socket(descriptor, spec)
     return ""

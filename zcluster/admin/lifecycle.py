@@ -54,7 +54,7 @@ def up(
     Raises: Conflict (other settings), Timeout or Degraded (it is left running, to be looked at), InvalidInput,
         NotRunning (no cluster at that path).
     """
-    system.require_linux()
+    system.require_platform()
     began = time.monotonic()
     directory = find_directory(name).absolute()
     remove_stale_staging(directory.parent)

@@ -100,7 +100,7 @@ class LocalCluster(Cluster):
         restore: str | os.PathLike[str] | None = None,
         **settings: Unpack[OtherSettings],
     ) -> None:
-        system.require_linux()
+        system.require_platform()
         given: dict[str, Any] = {
             "nodes": nodes,
             "workers": workers,

@@ -31,7 +31,7 @@ from typing import IO, Any, BinaryIO, Final
 
 import msgspec
 
-from zcluster import config, events
+from zcluster import config, events, platform
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, staging_directory
@@ -44,11 +44,10 @@ from zcluster.node.first_revision import first_revision
 from zcluster.owned_files import OwnedFile
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
-from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.types import MS
 
-DESCRIPTORS: Final = Path("/proc/self/fd")
+DESCRIPTORS: Final = Path(platform.DESCRIPTORS)
 
 Copying = Callable[[str, int, int], None]
 """Called during long work with its name ("receiving", "checking" or "copying"), the bytes done and the bytes in all."""
@@ -192,7 +191,7 @@ def _take_place(made: Path, directory: Path, aside: Path) -> None:
     note = Aside(aside.name, config.load_spec(directory).cluster_id)
     run_files.write_file(made.parent / ASIDE, msgspec.json.encode(note))
     try:
-        system.exchange(made, directory)
+        platform.exchange(made, directory)
     except OSError as error:
         if error.errno not in (errno.ENOSYS, errno.EINVAL, errno.ENOTSUP):
             raise

@@ -7,7 +7,6 @@ r"""Benchmark workloads: requests to the key-value store, or no-op tasks.
 
 from __future__ import annotations
 
-import os
 import platform
 import random
 from collections.abc import Awaitable, Iterator
@@ -25,6 +24,7 @@ from zcluster.bench.scratch import KEY_BYTES, scratch_prefix
 from zcluster.client.requests import Consistency
 from zcluster.config import Settings
 from zcluster.errors import InvalidInput
+from zcluster.platform import allowed_processors
 
 FILL_BYTES: Final = 1 << 20
 FILL_OVERHEAD_BYTES: Final = 1024
@@ -135,7 +135,7 @@ def run_settings(client: Any, load: Load, **work: Any) -> dict[str, Any]:
 def conditions() -> dict[str, Any]:
     """The machine and the versions a figure depends on."""
     return {
-        "cores": len(os.sched_getaffinity(0)),
+        "cores": allowed_processors(),
         "python": platform.python_version(),
         "libzmq": zmq.zmq_version(),
         "zcluster": zcluster.__version__,

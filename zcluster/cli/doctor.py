@@ -20,6 +20,7 @@ from zcluster.cli.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.main import verb
 from zcluster.cli.signals import on_termination
 from zcluster.formatting import size_text
+from zcluster.platform import WHY_PORTABLE, allowed_processors, boot_id, sync, sync_data
 from zcluster.system.mounts import IN_MEMORY, file_system
 
 if TYPE_CHECKING:
@@ -59,28 +60,27 @@ def check_python() -> Finding:
 
 
 def check_system() -> Finding:
+    from zcluster.errors import Error
+    from zcluster.system.process import require_platform
+
     found = f"{platform.system()} {platform.release()}"
-    if sys.platform.startswith("linux"):
-        return Finding("system", OK, found)
-    return Finding("system", FAIL, f"{found}; zcluster needs Linux (on Windows: use WSL2)")
+    try:
+        require_platform()
+    except Error as error:
+        return Finding("system", FAIL, f"{found}: {error}")
+    if platform.system() == "Darwin":
+        return Finding("system", WARN, f"{found}: zcluster is written for macOS, but has not been tested on it")
+    return Finding("system", OK, found)
 
 
 def check_pidfd() -> Finding:
-    from zcluster.errors import Error
-    from zcluster.system.process import require_pidfds
-
-    try:
-        require_pidfds()
-    except Error as error:
-        return Finding("pidfd", FAIL, str(error))
+    if WHY_PORTABLE:
+        return Finding("pidfd", OK, f"not used: portable mode, which is slower, because {WHY_PORTABLE}")
     return Finding("pidfd", OK, "available: a killed leader is detected immediately")
 
 
 def check_boot_id() -> Finding:
-    try:
-        return Finding("boot id", OK, Path("/proc/sys/kernel/random/boot_id").read_text().strip())
-    except OSError as error:
-        return Finding("boot id", FAIL, f"unreadable ({error.strerror}): is /proc mounted?")
+    return Finding("boot id", OK, boot_id())
 
 
 def check_libraries() -> Finding:
@@ -216,12 +216,12 @@ def check_sync() -> Finding:
         with tempfile.TemporaryFile(dir=existing(home())) as file:
             descriptor = file.fileno()
             os.write(descriptor, bytes(BLOCK_BYTES * SYNCS))
-            os.fsync(descriptor)
+            sync(descriptor)
             times = []
             for i in range(SYNCS):
                 began = time.perf_counter()
                 os.pwrite(descriptor, b"z" * BLOCK_BYTES, i * BLOCK_BYTES)
-                os.fdatasync(descriptor)
+                sync_data(descriptor)
                 times.append((time.perf_counter() - began) * 1000)
     except OSError as error:
         return Finding("sync time", FAIL, f"cannot write to {existing(home())}: {error.strerror}")
@@ -236,7 +236,7 @@ def check_limits() -> Finding:
     import resource
 
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    cores = len(os.sched_getaffinity(0))
+    cores = allowed_processors()
     if soft != resource.RLIM_INFINITY and soft < OPEN_FILES_MIN:
         return Finding("limits", WARN, f"{soft} open files; raise it: ulimit -n 4096")
     files = "unlimited" if soft == resource.RLIM_INFINITY else f"{soft:,}"

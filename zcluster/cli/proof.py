@@ -21,6 +21,7 @@ from zcluster.cli.main import verb
 from zcluster.cli.signals import on_termination
 from zcluster.config import ENGINES
 from zcluster.formatting import plural
+from zcluster.platform import allowed_processors
 
 if TYPE_CHECKING:
     from zcluster.chaos.run import Done
@@ -91,7 +92,7 @@ def sim(
     )
     number = seeds if seeds is not None else None if span is not None else SEEDS if seed is None else 1
     until = float("inf") if span is None else time.monotonic() + span
-    count = processes or len(os.sched_getaffinity(0))
+    count = processes or allowed_processors()
     count = count if number is None else min(count, number)
     progress = _Progress(app, number, until)
     app.transient("   simulating the first seeds …")

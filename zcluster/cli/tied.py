@@ -4,13 +4,12 @@
     └ keeper     holds the lock until the last descendant is gone; has a session of its own, so it survives the front
       └ command      in the front's process group, with the caller's descriptors and signal settings
 
-The keeper is a subreaper: a descendant that detaches itself still becomes its child. If the front dies, the keeper ends
-the tree and then releases the lock. If the keeper dies, the front, also a subreaper, kills the tree at once.
+Both keep track of descendants that detach themselves (`platform.Descendants`). If the front dies, the keeper ends the
+tree and then releases the lock. If the keeper dies, the front kills the tree at once.
 """
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import json
 import os
@@ -22,11 +21,13 @@ import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Final, NoReturn
 
 import psutil
+
+from zcluster import platform
+from zcluster.system.process import inheritable_descriptors
 
 END_S: Final = 5.0
 """From SIGTERM to SIGKILL, if the lock lasts that long."""
@@ -36,10 +37,8 @@ CHECK_S: Final = 0.2
 PASSED_ON: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 _ENDING: Final = (signal.SIGHUP, signal.SIGTERM)
 _IGNORED_BY_PYTHON: Final = (signal.SIGPIPE, signal.SIGXFSZ)
-_PR_SET_PDEATHSIG: Final = 1
-_PR_SET_CHILD_SUBREAPER: Final = 36
-_SI_KERNEL: Final = 0x80
-_FRONT_DIED: Final = signal.SIGRTMIN
+_FRONT_DIED: Final = platform.SPARE_SIGNAL
+_descendants: Final = platform.Descendants()
 
 
 class Signalled(BaseException):
@@ -49,18 +48,13 @@ class Signalled(BaseException):
         self.exit_code = 128 + number
 
 
-def _prctl(option: int, value: int) -> None:
-    ctypes.CDLL(None).prctl(option, value, 0, 0, 0)
-
-
 def caller_environment() -> dict[str, str]:
     """The environment without what Python and bin/zcluster have added to it."""
     environment = dict(os.environ)
     for name in ("ZCLUSTER_COMMAND", "ZCLUSTER_IGNORED_SIGNALS", "LC_CTYPE"):
         environment.pop(name, None)
-    for entry in Path("/proc/self/environ").read_bytes().split(b"\0"):
-        if entry.startswith(b"LC_CTYPE="):  # Python replaces the C locale
-            environment["LC_CTYPE"] = os.fsdecode(entry.partition(b"=")[2])
+    if (locale := platform.environment_of(os.getpid()).get("LC_CTYPE")) is not None:  # Python replaces the C locale
+        environment["LC_CTYPE"] = locale
     return environment
 
 
@@ -72,23 +66,15 @@ def _ignored_by_caller() -> set[int]:
     return ignored
 
 
-def _inherited_descriptors() -> list[int]:
-    inherited = []
-    for name in os.listdir("/proc/self/fd"):
-        with suppress(OSError):
-            if os.get_inheritable(int(name)):
-                inherited.append(int(name))
-    return inherited
-
-
 def _signal_descendants(number: int) -> None:
-    for process in psutil.Process().children(recursive=True):
+    for process in (*_descendants.strays(), *psutil.Process().children(recursive=True)):
         with suppress(psutil.Error):
             process.send_signal(number)
 
 
 def kill_descendants(spared: Collection[psutil.Process] = ()) -> None:
-    """Kill and reap the children of this subreaper until none is left; their own children take their place."""
+    """Kill and reap the descendants of this process until none is left."""
+    _descendants.strays()  # notes them while their parents live
     while children := [child for child in psutil.Process().children() if child not in spared]:
         for child in children:
             with suppress(psutil.Error):
@@ -97,6 +83,11 @@ def kill_descendants(spared: Collection[psutil.Process] = ()) -> None:
         for child in children:
             with suppress(ChildProcessError):
                 os.waitpid(child.pid, 0)
+    while strays := [stray for stray in _descendants.strays() if stray not in spared]:
+        for stray in strays:
+            with suppress(psutil.Error):
+                stray.kill()
+        time.sleep(0.01)
 
 
 def _exit_code(status: int) -> int:
@@ -114,9 +105,9 @@ def run_tied(command: Sequence[str], keep: Callable[[Keeper], int], output: int 
     """
     ignored, front = _ignored_by_caller(), os.getpid()
     awaited = {*PASSED_ON, signal.SIGCHLD} - (ignored - {signal.SIGCHLD})
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.signal(signal.SIGCHLD, lambda *_: None)  # macOS discards a signal without a handler, even a blocked one
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
-    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+    _descendants.adopt()
     others = psutil.Process().children()  # of a shell that has replaced itself with this process
     answer_in, answer_out = os.pipe()
     keeper = os.fork()
@@ -135,10 +126,10 @@ def run_tied(command: Sequence[str], keep: Callable[[Keeper], int], output: int 
 
 def _be_front(keeper: int, answers: int, awaited: set[signal.Signals], others: list[psutil.Process]) -> int:
     while True:
-        received = signal.sigwaitinfo(awaited)
-        if received.si_signo != signal.SIGCHLD:
-            if received.si_code != _SI_KERNEL or received.si_signo == signal.SIGHUP:
-                os.kill(keeper, received.si_signo)  # Ctrl-C and Ctrl-\ have reached the whole group already
+        number, from_terminal = platform.wait_signal(awaited)
+        if number != signal.SIGCHLD:
+            if not from_terminal or number == signal.SIGHUP:
+                os.kill(keeper, number)  # Ctrl-C and Ctrl-\ have reached the whole group already
             continue
         ended, status = os.waitpid(keeper, os.WNOHANG)
         if select.select([answers], [], [], 0)[0] and (answer := os.read(answers, 1)):
@@ -161,7 +152,7 @@ class Keeper:
         self.front = front
         self.lost = False
         self._answers = answers
-        self._descriptors = _inherited_descriptors()
+        self._descriptors = inheritable_descriptors()
         self._events: SimpleQueue[int] = SimpleQueue()
         self._link, self._command_link = socket.socketpair()
         self._command = 0
@@ -179,7 +170,7 @@ class Keeper:
         ignored: set[int],
         mask: set[int | signal.Signals],
     ) -> int:
-        _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+        _descendants.adopt()
         keeper = os.getpid()
         self._command = os.fork()  # now, while there is no other thread; it waits for `start`
         if self._command == 0:
@@ -192,7 +183,7 @@ class Keeper:
         handled = {*PASSED_ON, _FRONT_DIED, signal.SIGCHLD} - (ignored - {signal.SIGCHLD})
         for number in handled:
             signal.signal(number, self._on_signal)
-        _prctl(_PR_SET_PDEATHSIG, _FRONT_DIED)
+        platform.signal_at_parent_death(_FRONT_DIED)
         if os.getppid() != self.front:
             return 1
         try:
@@ -217,7 +208,7 @@ class Keeper:
         os.setsid()
         self._waits_for_lock = False
         with suppress(ConnectionError):  # a signal has ended it: `wait` reports that
-            self._link.sendall(json.dumps(dict(environment)).encode())
+            self._link.sendall(json.dumps({**environment, **_descendants.environment}).encode())
             self._link.shutdown(socket.SHUT_WR)
             if failure := self._link.recv(16):
                 raise OSError(int(failure), os.strerror(int(failure)))
@@ -241,7 +232,7 @@ class Keeper:
 
     def linger(self, exit_code: int, seconds_left: Callable[[], float], margin_s: float) -> None:
         """Let the front exit, then wait for the descendants that the command left running."""
-        _prctl(_PR_SET_PDEATHSIG, 0)
+        platform.signal_at_parent_death(0)
         null = os.open(os.devnull, os.O_RDWR)
         for descriptor in self._descriptors:  # a caller that reads a pipe to its end must not wait for the keeper
             os.dup2(null, descriptor)
@@ -260,7 +251,8 @@ class Keeper:
                 if ended[0] == self._command and self._status is None:
                     self._status = ended[1]
         except ChildProcessError:
-            return False
+            return bool(_descendants.strays())
+        _descendants.strays()  # notes them while their parents live
         return True
 
     def _supervise(self, seconds_left: float, margin_s: float) -> None:
@@ -304,7 +296,7 @@ def _become(
     mask: set[int | signal.Signals],
 ) -> NoReturn:
     """Wait for the environment, which the keeper sends once it holds the lock, and execute the command."""
-    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    platform.signal_at_parent_death(signal.SIGKILL)
     with link.makefile("rb") as stream:
         message = stream.read()
     if not message or os.getppid() != keeper:

@@ -8,7 +8,7 @@ session, the task pool) live elsewhere; they see whole messages, deadlines and a
           |  lock
     [ protocol state ] <- on_message(key, parts, now) / on_deadline(now) / on_writable(key)
           |
-    [ SocketSet ]  and a bell (an eventfd)                 all descriptors are in the epoll set `_inner`
+    [ SocketSet ]  and a bell (a Wakeup)                   all descriptors are in the poller `_inner`
           |
     background thread       sleeps on `_outer`, which holds only `_inner`. A driver mutes that entry when it starts
                             and restores it when it leaves: two system calls, and no thread is woken
@@ -19,7 +19,7 @@ Invariants:
   * Every method first checks that it runs in the process that created the channel. A forked child gets `Closed` (or
     False) and creates its own channel.
   * Ctrl-C is deferred while a message is half handled, and raised where it does no harm.
-  * Under gevent the threads are greenlets (see `green`). Names in `threading` are looked up at each use, because a
+  * Under gevent the threads are greenlets. Names in `threading` are looked up at each use, because a
     program may be patched after this module was imported.
 
 This file has the process's ZeroMQ context, `SocketSet` (which `loop_connection` uses alone), `Shield` against Ctrl-C,
@@ -43,7 +43,7 @@ from typing import Any, Final, Protocol, cast
 
 import zmq
 
-from zcluster.client.green import open_epoll
+from zcluster import platform
 from zcluster.errors import Closed, LimitReached
 from zcluster.transport import liveness
 from zcluster.transport.datagrams import ACCEPTED, DatagramLink, DatagramReceiver
@@ -127,7 +127,7 @@ def close_at_exit(close: Callable[[], None]) -> Callable[[], None]:
 
 # -- sockets ----------------------------------------------------------------------------------------------------------
 class Poller(Protocol):
-    """A `select.epoll`, or an event loop that stands in for one."""
+    """A `platform.Poller`, or an event loop that stands in for one."""
 
     def register(self, fd: int, eventmask: int, /) -> None: ...
 
@@ -185,7 +185,7 @@ class SocketSet:
         self._register(key, receiver.fileno())
 
     def _register(self, key: int, descriptor: int) -> None:
-        self._poller.register(descriptor, select.EPOLLIN)
+        self._poller.register(descriptor, select.POLLIN)
         self._keys[descriptor] = key
         self._mark_unread(key)  # messages may have arrived before the registration
 
@@ -263,7 +263,7 @@ class SocketSet:
             link.close()
             return
         self._links[key] = link
-        self._poller.register(link.fileno(), select.EPOLLIN)
+        self._poller.register(link.fileno(), select.POLLIN)
         self._keys[link.fileno()] = key  # last, so that an interrupt cannot leave a key without its registration
         try:
             send_multipart(self._sockets[key], link.offer())
@@ -521,7 +521,7 @@ class Channel:
         self._on_writable = on_writable
         self._quick = quick
         self._spin = AdaptiveSpin()
-        self._inner = open_epoll()
+        self._inner = platform.open_poller()
         self._sockets = SocketSet(self._inner, security, probe=probe, message_bytes_max=message_bytes_max)
         self._after: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._watchers: dict[int, Callable[[int], None]] = {}
@@ -534,15 +534,15 @@ class Channel:
         self._watched = False  # the background thread may sleep on our descriptors
         self._inner_fd = self._inner.fileno()
         try:
-            self._outer = open_epoll()
-            self._outer.register(self._inner_fd, select.EPOLLIN)
+            self._outer = platform.open_poller()
+            self._outer.register(self._inner_fd, select.POLLIN)
             for key, endpoint in endpoints.items():
                 self._sockets.connect(key, endpoint)
-            self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+            self._bell = platform.Wakeup()
         except BaseException:
             self._sockets.close()
             raise
-        self._inner.register(self._bell, select.EPOLLIN)
+        self._inner.register(self._bell.fd, select.POLLIN)
         _channels.add(self)
 
     # -- connections ---------------------------------------------------------------------------------------------------
@@ -572,7 +572,7 @@ class Channel:
                 self._sockets.remove(key)
 
     def watch(self, descriptor: int, events: int, on_ready: Callable[[int], None]) -> None:
-        """Call `on_ready` with the epoll events of a plain descriptor, or replace what is watched. Needs the lock.
+        """Call `on_ready` with the poller events of a plain descriptor, or replace what is watched. Needs the lock.
 
         Raises: Closed.
         """
@@ -688,7 +688,7 @@ class Channel:
         if successor is not None or self.closed:
             self._release()
             return
-        self._outer.modify(self._inner_fd, select.EPOLLIN)
+        self._outer.modify(self._inner_fd, select.POLLIN)
         self._until = self._background_until
         if self._sockets.unread or self._after or self._next_deadline() < self._until:
             self._ring()
@@ -702,8 +702,8 @@ class Channel:
         try:
             sockets = self._sockets
             for descriptor, events in ready:
-                if descriptor == self._bell:
-                    self._silence_bell()
+                if descriptor == self._bell.fd:
+                    self._bell.clear()
                 elif descriptor in self._watchers:
                     self._watchers[descriptor](events)
                 else:
@@ -796,15 +796,9 @@ class Channel:
             if (recheck and self._driver) or self._sockets.unread or self._next_deadline() < self._until:
                 self._ring()
 
-    def _silence_bell(self) -> None:
-        try:
-            os.eventfd_read(self._bell)
-        except BlockingIOError:  # another thread was quicker
-            pass
-
     def _ring(self) -> None:
         if not self.closed:
-            os.eventfd_write(self._bell, 1)
+            self._bell.set()
 
     def _start(self) -> None:
         """Start the background thread. This waits for the first use, because the owner is incomplete before.
@@ -842,7 +836,7 @@ class Channel:
                 return
             self._ring()
             if self._driver:
-                self._outer.modify(self._inner_fd, select.EPOLLIN)
+                self._outer.modify(self._inner_fd, select.POLLIN)
             self.closed = True
             self._waiters.release_all()
             self._sockets.close()
@@ -853,15 +847,14 @@ class Channel:
 
     def _release(self) -> None:
         """Free the descriptors once the channel is closed and no thread sleeps on them. Needs the lock."""
-        if self.closed and not self._driver and not self._watched and self._bell >= 0:
+        if self.closed and not self._driver and not self._watched and self._bell.fd >= 0:
             self._outer.close()
             self._inner.close()
-            os.close(self._bell)
-            self._bell = -1
+            self._bell.close()
 
     def __del__(self) -> None:
-        if getattr(self, "_bell", -1) >= 0:
-            os.close(self._bell)
+        if hasattr(self, "_bell"):
+            self._bell.close()
 
 
 _channels: weakref.WeakSet[Channel] = weakref.WeakSet()

@@ -9,18 +9,18 @@ question answers without what was asked for: the page says so, and shows the res
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import islice, pairwise, zip_longest
 from pathlib import Path
 from typing import Any, Final
 
 from zcluster import engine_words as words
-from zcluster import wire
+from zcluster import platform, wire
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.escaping import escape, escape_lines
 from zcluster.system.ask import ask
@@ -173,15 +173,14 @@ def script_name(pid: int) -> str:
 
     Of the other arguments nothing is shown: a secret may be among them.
     """
-    with suppress(OSError):
-        arguments = Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").split("\0")
-        for before, argument in pairwise(arguments):
-            if before == "-c":
-                return "python -c"
-            if before == "-m":
-                return f"python -m {argument}"
-            if argument and not argument.startswith("-"):
-                return Path(argument).name
+    arguments = [os.fsencode(argument).decode(errors="replace") for argument in platform.command_line(pid)]
+    for before, argument in pairwise(arguments):
+        if before == "-c":
+            return "python -c"
+        if before == "-m":
+            return f"python -m {argument}"
+        if argument and not argument.startswith("-"):
+            return Path(argument).name
     return ""
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import mmap
 import os
 import pickle
 import time
@@ -20,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from zcluster import platform
 from zcluster.errors import StorageError
 from zcluster.jobs import event_loop, hooks, logs, rate, records, stacks
 from zcluster.jobs.definition import Function, hooked_jobs, required_spec
@@ -124,8 +124,7 @@ _first_bytes: Final[list[int]] = []
 
 
 def _replace_if_leaked(bytes_max: int) -> None:
-    with open("/proc/self/statm", "rb", buffering=0) as file:
-        resident = int(file.read().split()[1]) * mmap.PAGESIZE
+    resident = platform.resident_bytes()
     if not _first_bytes:  # what the first job has loaded, the next process would load again
         _first_bytes.append(resident)
     if has_leaked(_first_bytes[0], resident, bytes_max):

@@ -22,7 +22,8 @@ import msgspec
 
 from zcluster.jobs import event_loop, execute, hooks, records, stacks
 from zcluster.jobs.execute import JobTask, job_task
-from zcluster.tasks import interrupt, peers
+from zcluster.platform import peers
+from zcluster.tasks import interrupt
 from zcluster.tasks.worker import runner_protocol as rp
 
 if TYPE_CHECKING:

@@ -1,8 +1,7 @@
 """Marks that exist exactly as long as their process: the kernel's proof that a job runner or a run is gone.
 
-A mark is a shared lock on one byte of the cluster's directory, at a position that is a hash. The kernel drops it
-when the process dies or the machine restarts, and a copy of the directory has none. No file is involved. A forked
-child would share the lock and keep it alive, so it closes its copy.
+A mark is a hash, held on the cluster's directory through `platform.Marks`. The kernel drops it when the process dies or
+the machine restarts, and a copy of the directory has none. A forked child would keep it alive, so it closes its copy.
 
 A run sets its mark and then looks for its job runner's. A successor sees that the job runner's mark is gone, and then
 looks for the run's. So either the run does not start, or the successor waits for its end.
@@ -10,14 +9,12 @@ looks for the run's. So either the run does not start, or the successor waits fo
 
 from __future__ import annotations
 
-import fcntl
 import os
 import weakref
 from hashlib import blake2b
-from struct import Struct
 from typing import Final
 
-_FLOCK: Final = Struct("hhqqi4x")  # type, whence, start, length, pid
+from zcluster import platform
 
 
 def runner_mark(runner: str) -> int:
@@ -31,17 +28,16 @@ def run_mark(runner: str, job_key: str) -> int:
 class Presence:
     """One holder of marks. It does not see its own marks, but those of other holders in the same process."""
 
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
-        self._close = weakref.finalize(self, os.close, descriptor)
-        self._close.atexit = False
+    def __init__(self, marks: platform.Marks) -> None:
+        self._marks = marks
+        weakref.finalize(self, marks.close).atexit = False
         _holders.add(self)
 
     @classmethod
     def open(cls, directory: str) -> Presence | None:
         """Return a holder, or None if the directory cannot be locked."""
         try:
-            presence = cls(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))
+            presence = cls(platform.Marks(directory))
         except OSError:
             return None
         try:
@@ -52,17 +48,14 @@ class Presence:
         return presence
 
     def set(self, mark: int) -> None:
-        self._control(fcntl.F_OFD_SETLK, fcntl.F_RDLCK, mark)
+        self._marks.set(mark)
 
     def clear(self, mark: int) -> None:
-        self._control(fcntl.F_OFD_SETLK, fcntl.F_UNLCK, mark)
+        self._marks.clear(mark)
 
     def is_set(self, mark: int) -> bool:
         """Return whether another holder has this mark."""
-        return bool(_FLOCK.unpack(self._control(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, mark))[0] != fcntl.F_UNLCK)
-
-    def _control(self, command: int, kind: int, mark: int) -> bytes:
-        return fcntl.fcntl(self._descriptor, command, _FLOCK.pack(kind, os.SEEK_SET, mark, 1, 0))
+        return self._marks.is_set(mark)
 
 
 _holders: Final[weakref.WeakSet[Presence]] = weakref.WeakSet()
@@ -70,8 +63,7 @@ _holders: Final[weakref.WeakSet[Presence]] = weakref.WeakSet()
 
 def _close_inherited() -> None:
     for presence in _holders:
-        presence._close()
-        presence._descriptor = -1
+        presence._marks.close(inherited=True)
 
 
 os.register_at_fork(after_in_child=_close_inherited)

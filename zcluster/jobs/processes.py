@@ -24,7 +24,8 @@ from zcluster.config import ClusterSpec
 from zcluster.errors import Error, OverMemory, TaskTimeout, WorkerDied
 from zcluster.jobs import host, stacks
 from zcluster.jobs.execute import has_leaked
-from zcluster.tasks import interrupt, peers
+from zcluster.platform import Wakeup, peers
+from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.backend import TaskFuture
 from zcluster.tasks.client.printing import show_output
@@ -36,7 +37,6 @@ from zcluster.tasks.worker.inbox import Task
 from zcluster.tasks.worker.limits import MEMORY_POLL_NS, over_memory, timed_out
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import LEAVE_NS, cluster_environment
-from zcluster.transport.waiting import Wakeup
 from zcluster.types import MS, NEVER, SECOND, Nanoseconds
 
 NAME: Final = "jobs"

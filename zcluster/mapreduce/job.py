@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple, Protocol
 
+from zcluster import platform
 from zcluster.errors import StorageError
 from zcluster.mapreduce import files
 from zcluster.mapreduce.codec import Classes, Codec
@@ -141,7 +142,7 @@ class Task:
             if part is not None and self.output is not None:
                 self.output.flush()
                 with files.reporting("write", part):
-                    os.fsync(self.output.fileno())
+                    platform.sync(self.output.fileno())
             for file in self._created.values():
                 file.close()
         except BaseException:

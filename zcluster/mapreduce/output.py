@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from zcluster import platform
 from zcluster.errors import Conflict
 from zcluster.mapreduce import files
 from zcluster.mapreduce.scratch import Scratch
@@ -53,6 +54,6 @@ class Output:
 def _sync(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        platform.sync(descriptor)
     finally:
         os.close(descriptor)

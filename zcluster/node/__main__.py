@@ -16,11 +16,10 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from zcluster import wire
+from zcluster import platform, wire
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.entry import check_arguments
 from zcluster.errors import StorageError
@@ -30,20 +29,19 @@ from zcluster.node.memory_exit import MemoryExit, lacks_memory
 from zcluster.node.observe import log
 from zcluster.node.replica import NameOf, Replica
 from zcluster.node.server import Server
+from zcluster.platform import Wakeup
 from zcluster.status import DISK_FULL
 from zcluster.storage.disk import Disk, PosixDisk, is_full
 from zcluster.storage.writer import Writer
 from zcluster.transport.limits import raise_open_files
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import exit_with_owner, start_ticks
-from zcluster.transport.waiting import Wakeup
 from zcluster.types import Nanoseconds
 
 EXIT_FULL = 73
 EXIT_DISK = 74
 EXIT_REFUSED = 78
 SWITCH_INTERVAL_S = 0.0001  # the log writer's thread must get the interpreter back at once
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # mallopt(3)
 
 
 def main(arguments: list[str]) -> int:
@@ -83,7 +81,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     raise_open_files()
     exit_with_owner()
     disk: Disk = PosixDisk()
-    boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    boot_id = platform.boot_id()
     limits = start.core_settings(spec)
     store = start.open_node_store(
         disk, spec, node, create=create, boot_id=boot_id, memory_bytes_max=limits.memory_bytes_max
@@ -134,7 +132,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
         make_replica=make_replica,
         new_machine=new_machine,
     )
-    keep_buffers()
+    platform.trim_heap(keep_buffers=True)
     gc.collect()
     gc.freeze()
     gc.enable()
@@ -142,17 +140,6 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     log(node, f"incarnation {incarnation} started, pid {pid}, log up to {start.last_index(recovered)}")
     recovered.entries.clear()  # the core has them, and decides how long they stay in memory
     return server
-
-
-def keep_buffers() -> None:
-    """glibc would give the buffers of each large entry back to the system, and fetch them again page by page."""
-    with suppress(ImportError, OSError, AttributeError):  # no ctypes, or another C library
-        import ctypes
-
-        library = ctypes.CDLL(None)
-        library.malloc_trim(0)  # what was needed for the start alone
-        library.mallopt(M_MMAP_THRESHOLD, 4 << 20)
-        library.mallopt(M_TRIM_THRESHOLD, 16 << 20)
 
 
 if __name__ == "__main__":

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import os
 import resource
-from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
-from zcluster.cgroups import cgroup_directories
+from zcluster.platform.cgroups import SELF, cgroup_limits
 
 REPLICA_BYTES: Final = 160 << 20
 """Memory that a busy replica needs whatever it stores: the interpreter, buffers, the history, a short log."""
@@ -16,13 +14,12 @@ COPIES: Final = 6
 """A replica whose large values are overwritten at full speed takes twice its data: a checkpoint that is being
 written holds the old values. The rest is a reserve, and for workers."""
 QUOTA_BYTES_MIN: Final = 8 << 20
-_LIMIT_FILES: Final = ("memory.max", "memory.high", "memory.limit_in_bytes")  # the last one in version 1
 
 
 def default_quota(replicas: int) -> int:
     """The quota in bytes for this many replicas that share this process's machine and cgroup."""
     machine_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    shared_bytes = min([machine_bytes, *cgroup_limits(Path("/proc/self"))])
+    shared_bytes = min([machine_bytes, *cgroup_limits(SELF)])
     soft_limits = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS))
     own_limits = [limit for limit in soft_limits if limit != resource.RLIM_INFINITY]
     return quota_for(min([shared_bytes // replicas, *own_limits]))
@@ -35,13 +32,3 @@ def quota_for(memory_bytes: int) -> int:
     (1338, 8)
     """
     return max(QUOTA_BYTES_MIN, (memory_bytes - REPLICA_BYTES) // COPIES >> 20 << 20)
-
-
-def cgroup_limits(process: Path) -> list[int]:
-    """Memory limits in bytes of a process's cgroup and of those above it. `process`: its directory in /proc."""
-    limits = []
-    for directory in cgroup_directories(process, "memory"):
-        for name in _LIMIT_FILES:
-            with suppress(OSError, ValueError):  # no such file, or "max"
-                limits.append(int((directory / name).read_bytes()))
-    return limits

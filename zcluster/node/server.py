@@ -21,7 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster import engine_words as words
-from zcluster import wire
+from zcluster import platform, wire
 from zcluster.config import SNAPSHOT, ClusterSpec
 from zcluster.consensus.api import AnyMessage, Load
 from zcluster.errors import Error, InvalidInput, NotLeader, StorageError
@@ -40,6 +40,7 @@ from zcluster.node.requests import decode_number
 from zcluster.node.snapshots import REST, SnapshotPump
 from zcluster.node.watchdog import StallWatchdog
 from zcluster.owned_files import FileChanges, OwnedFile
+from zcluster.platform import Wakeup
 from zcluster.storage.checkpoint import BackgroundCheckpoint, prune
 from zcluster.storage.disk import Disk
 from zcluster.storage.files import FileDirectory
@@ -47,7 +48,6 @@ from zcluster.storage.recover import Store
 from zcluster.storage.writer import Completion, Writer
 from zcluster.transport.links import ClientRequest, Envelope
 from zcluster.transport.sockets import Inbox
-from zcluster.transport.waiting import Wakeup
 from zcluster.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
 
 PEERS_A_TURN: Final = 512
@@ -80,7 +80,7 @@ class Poller:
     def __init__(self, sources: Callable[[], tuple[list[Inbox], list[int]]]) -> None:
         self.stale = True
         self._sources = sources
-        self._epoll = select.epoll()
+        self._poller = platform.open_poller()
         self._inboxes: list[Inbox] = []
 
     def poll(self, due: Nanoseconds) -> tuple[Collection[int], Nanoseconds]:
@@ -95,7 +95,7 @@ class Poller:
         ready: dict[int, int] = {}
         for inbox in self._inboxes:
             if inbox.used and inbox.is_unread():
-                ready[inbox.fd], timeout_ms = select.EPOLLIN, 0
+                ready[inbox.fd], timeout_ms = select.POLLIN, 0
         ready.update(self._look(timeout_ms))
         overslept = time.monotonic_ns() - began - timeout_ms * MS
         if overslept <= LATE:
@@ -104,18 +104,18 @@ class Poller:
         return ready, overslept
 
     def close(self) -> None:
-        self._epoll.close()
+        self._poller.close()
 
     def _look(self, timeout_ms: int) -> list[tuple[int, int]]:
-        return self._epoll.poll(timeout_ms / 1000, EVENTS_MAX)
+        return self._poller.poll(timeout_ms / 1000, EVENTS_MAX)
 
     def _update(self) -> None:
-        """Build a new epoll set: a closed descriptor leaves the old one silently, and its number may be reused."""
-        self._epoll.close()
-        self._epoll = select.epoll()
+        """Build a new poller: a closed descriptor leaves the old one silently, and its number may be reused."""
+        self._poller.close()
+        self._poller = platform.open_poller()
         self._inboxes, others = self._sources()
         for descriptor in (*(inbox.fd for inbox in self._inboxes), *others):
-            self._epoll.register(descriptor, select.EPOLLIN)
+            self._poller.register(descriptor, select.POLLIN)
         self.stale = False
 
 

@@ -13,7 +13,6 @@ Not here: what the checkpoint means (`machines`), where it comes from and what b
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import os
 import time
@@ -26,7 +25,7 @@ from typing import IO, Any, Final, TypeVar
 
 import msgspec
 
-from zcluster import syscalls
+from zcluster import platform
 from zcluster.checksum import crc32
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, FormatTooNew, InvalidInput, StorageError
 from zcluster.owned_files import OwnedFile, ReadAt, ReadFile
@@ -195,12 +194,8 @@ def remove_leftovers(target: Path) -> None:
     with suppress(OSError):
         for name in os.listdir(target.parent):
             pid = name.removeprefix(front).removesuffix(end)
-            if name == f"{front}{pid}{end}" and pid.isdigit():
-                try:
-                    os.close(syscalls.pidfd_open(int(pid)))  # fails for a thread's id, which kill(2) would find
-                except OSError as error:
-                    if error.errno in (errno.ESRCH, errno.ENOENT, errno.EINVAL):
-                        (target.parent / name).unlink(missing_ok=True)
+            if name == f"{front}{pid}{end}" and pid.isdecimal() and platform.life(int(pid)) is platform.Life.DEAD:
+                (target.parent / name).unlink(missing_ok=True)
 
 
 def _publish(disk: Disk, temporary: Path, target: Path, *, force: bool) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
+from zcluster import platform
 from zcluster.errors import Conflict, StorageError
 
 Buffer = bytes | bytearray | memoryview
@@ -78,7 +79,7 @@ class Disk(Protocol):
 
 
 class PosixDisk:
-    """Linux files. File mode 0600, directories 0700; handles are not inherited by programs that are started."""
+    """Real files. File mode 0600, directories 0700; handles are not inherited by programs that are started."""
 
     def __init__(self) -> None:
         self._locks: set[int] = set()
@@ -121,7 +122,7 @@ class PosixDisk:
             offset += written
 
     def fdatasync(self, handle: int) -> None:
-        os.fdatasync(handle)
+        platform.sync_data(handle)
 
     def size(self, handle: int) -> int:
         return os.fstat(handle).st_size
@@ -153,7 +154,7 @@ class PosixDisk:
     def fsync_directory(self, directory: Path) -> None:
         handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(handle)
+            platform.sync(handle)
         finally:
             os.close(handle)
 

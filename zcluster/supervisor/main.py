@@ -635,7 +635,7 @@ def main(arguments: list[str], commands: Commands | None = None) -> int:
     if ready_fd >= 0:
         os.set_inheritable(ready_fd, False)
     try:
-        system.require_linux()
+        system.require_platform()
         raise_open_files()
         if "--commands" in options:
             commands = msgspec.json.decode(options["--commands"], type=Commands)

@@ -8,13 +8,13 @@ SIGSEGV   Some libraries use the result of a failed allocation unchecked. Alloca
 
 from __future__ import annotations
 
-import mmap
 import resource
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from zcluster import platform
+from zcluster.platform import cgroups
 from zcluster.supervisor.restart import Evidence
 from zcluster.types import MS, NEVER, Nanoseconds
 
@@ -34,7 +34,7 @@ class _Sample:
         self.used: dict[int, int] = {}
 
     def has_risen(self) -> bool:
-        return self.counter is not None and (_read_kills(self.counter) or 0) > self.kills
+        return self.counter is not None and (cgroups.read_kills(self.counter) or 0) > self.kills
 
 
 class MemorySamples:
@@ -64,41 +64,17 @@ class MemorySamples:
         young, near_limit = now - last.added_at < 2 * SAMPLE_EVERY, False
         with suppress(OSError):
             for kind, used in last.used.items():
-                limit, _ = resource.prlimit(pid, kind)
+                limit = platform.soft_limit_of(pid, kind)
                 near_limit |= limit != resource.RLIM_INFINITY and (young or 2 * used >= limit)
         return Evidence(now < last.suspect_until or last.has_risen(), near_limit)
 
     def _sample(self, pid: int, now: Nanoseconds) -> None:
         last = self._samples[pid]
-        with suppress(OSError):
-            pages = (self._root / f"proc/{pid}/statm").read_text().split()
-            for kind, field in ((resource.RLIMIT_AS, 0), (resource.RLIMIT_DATA, 5)):
-                last.used[kind] = int(pages[field]) * mmap.PAGESIZE or last.used.get(kind, 0)  # 0 once it has exited
+        for kind, used in cgroups.limited_memory(self._root, pid).items():
+            last.used[kind] = used or last.used.get(kind, 0)
         if last.has_risen():
             last.suspect_until = now + DYING
-        for counter in self._counters(pid):  # looked up each time: a process can be moved to another cgroup
-            if (kills := _read_kills(counter)) is not None:
+        for counter in cgroups.oom_counters(self._root, pid):  # each time: a process can change its cgroup
+            if (kills := cgroups.read_kills(counter)) is not None:
                 last.counter, last.kills = counter, kills
                 return
-
-    def _counters(self, pid: int) -> Iterable[Path]:
-        """Yield the files that may count the kills of a process, the most specific one first."""
-        mount = self._root / "sys/fs/cgroup"
-        lines: list[str] = []
-        with suppress(OSError):
-            lines = (self._root / f"proc/{pid}/cgroup").read_text(errors="replace").splitlines()
-        for line in lines:
-            _, controllers, group = line.split(":", 2)
-            if not controllers:
-                yield mount / group.lstrip("/") / "memory.events"
-            elif "memory" in controllers.split(","):
-                yield mount / "memory" / group.lstrip("/") / "memory.oom_control"
-        yield self._root / "proc/vmstat"
-
-
-def _read_kills(counter: Path) -> int | None:
-    with suppress(OSError):
-        for line in counter.read_text().splitlines():
-            if line.startswith("oom_kill "):
-                return int(line.split()[1])
-    return None

@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
-from zcluster import config
+from zcluster import config, platform
 from zcluster.config import ClusterSpec
 from zcluster.errors import Error
 
-_EPHEMERAL: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _FIRST: Final = 20_000
 
 
@@ -51,10 +49,7 @@ def _candidates() -> Iterator[int]:
 
     They lie outside the range for outgoing connections, so that no other socket gets a replica's port while it is down.
     """
-    try:
-        low, high = (int(part) for part in _EPHEMERAL.read_text().split())
-    except (OSError, ValueError):
-        low, high = 32_768, 60_999
+    low, high = platform.outgoing_ports()
     candidates = [p for p in range(_FIRST, 65_536) if not low <= p <= high]
     if not candidates:
         candidates = list(range(1024, low))

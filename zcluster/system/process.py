@@ -5,67 +5,45 @@ What is written about them lies in `run_files`; no other file of this package ca
 session and a process group of its own, so a signal to the group reaches what the user's code has started, and stopped
 ones too.
 
-Linux only (pidfds, /proc); `require_linux` says so in one line. Threads: functions are safe from any; a `Process`
-belongs to its creator.
+Threads: functions are safe from any; a `Process` belongs to its creator.
 """
 
 from __future__ import annotations
 
-import errno
-import functools
-import math
 import os
-import select
 import signal
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
-from zcluster import syscalls
-from zcluster.errors import Error
+from zcluster import platform
+from zcluster.errors import Error, InvalidInput
+from zcluster.platform import Stat
 from zcluster.transport.limits import check_closable
-from zcluster.transport.liveness import DEAD_STATES, NO_PROCESS, read_stat_fields, works_in
+from zcluster.transport.liveness import works_in
 
-_CLOCK_TICKS: Final = os.sysconf("SC_CLK_TCK") if hasattr(os, "sysconf") else 100
-_SO_ACCEPTCON: Final = 1 << 16  # in /proc/net/unix: it listens
+boot_id, poll_ms, read_stat, readable = platform.boot_id, platform.poll_ms, platform.read_stat, platform.readable
+
 _RUN_USER_CODE: Final = ("worker", "jobs")
 """The kinds of processes that may change their working directory and overwrite their environment block."""
 SETTLE_S: Final = 3.0
 """The time limit for normally instant process operations, on a machine whose CPU or disk is saturated."""
 
 
-def require_linux() -> None:
+def require_platform() -> None:
     """Raises: Error, in one clear line, where zcluster cannot run."""
-    if sys.platform.startswith("linux") and os.path.isdir("/proc/self"):
-        require_pidfds()
-        return
-    if sys.platform in ("win32", "cygwin"):
-        raise Error("zcluster runs on Linux; on Windows use it inside WSL2")
-    raise Error(f"zcluster needs Linux 5.3 or newer with /proc mounted; this is {sys.platform}. Use a container or VM.")
-
-
-def require_pidfds() -> None:
-    """Check the system calls with which processes are watched and signalled. Raises: Error."""
-    call = "pidfd_open"
-    try:
-        descriptor = syscalls.pidfd_open(os.getpid())
-        try:
-            call = "pidfd_send_signal"
-            syscalls.pidfd_send_signal(descriptor, 0)
-        finally:
-            os.close(descriptor)
-    except OSError as error:
-        if error.errno in (errno.EMFILE, errno.ENFILE):  # the call exists; `transport.limits` explains this one
-            return
-        raise Error(
-            f"the system refuses {call} ({error.strerror}). zcluster needs Linux 5.3 or newer; in a container or "
-            "sandbox, allow that call in the seccomp profile"
-        ) from None
+    if sys.platform not in ("linux", "darwin"):
+        raise Error(f"zcluster runs on Linux and macOS; this is {sys.platform}. Use a container, a VM or WSL2")
+    if (mode := os.environ.get(platform.VARIABLE, "")) not in ("", "portable"):
+        raise InvalidInput(f"{platform.VARIABLE} is {mode!r}; set it to portable, or unset it")
+    with suppress(OSError):  # a lack of descriptors is explained by `transport.limits`
+        if read_stat(os.getpid()) is None:
+            raise Error("zcluster cannot see its own process; mount /proc for this PID namespace")
 
 
 # -- identity ---------------------------------------------------------------------------------------------------------
@@ -83,40 +61,6 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def age_seconds(self) -> float:
         return max(0.0, time.time() - self.started_ms / 1000)
-
-
-class Stat(NamedTuple):
-    """The fields of /proc/<pid>/stat that matter here."""
-
-    state: bytes
-    group: int
-    session: int
-    start_ticks: int
-
-    @property
-    def dead(self) -> bool:
-        return self.state in DEAD_STATES
-
-    @property
-    def paused(self) -> bool:
-        return self.state == b"T"
-
-    @property
-    def age_seconds(self) -> float:
-        return max(0.0, time.clock_gettime(time.CLOCK_BOOTTIME) - self.start_ticks / _CLOCK_TICKS)
-
-
-@functools.cache
-def boot_id() -> str:
-    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-
-
-def read_stat(pid: int) -> Stat | None:
-    """Read a pid's /proc status; None if there is no such process. A zombie still has one: see `Stat.dead`."""
-    fields = read_stat_fields(pid)
-    if fields is None:
-        return None
-    return Stat(fields[0], int(fields[2]), int(fields[3]), int(fields[19]))
 
 
 def read_usage(pid: int, *, children: bool = False) -> tuple[float, int]:
@@ -169,33 +113,22 @@ def log_path(directory: Path, name: str) -> Path:
 def _is_open(pid: int, descriptor: int, path: Path) -> bool:
     """Whether this descriptor of a process is this very file."""
     try:
-        return os.path.samestat(os.stat(f"/proc/{pid}/fd/{descriptor}"), path.stat())
+        return os.path.samestat(os.stat(platform.open_file(pid, descriptor)), path.stat())
     except OSError:
         return False
 
 
 def read_environment(pid: int, prefix: bytes = b"ZCLUSTER_") -> dict[str, str]:
     """Return the variables with a prefix that a process was started with; none if they cannot be read."""
-    try:
-        with open(f"/proc/{pid}/environ", "rb") as file:
-            raw = file.read()
-    except OSError:
-        return {}
-    pairs = (os.fsdecode(part).partition("=") for part in raw.split(b"\0") if part and part.startswith(prefix))
-    return {name: value for name, _, value in pairs}
+    return platform.environment_of(pid, prefix.decode())
 
 
 def runs_other_installation(pid: int) -> bool:
     """Whether the children of a zcluster process would import zcluster from another place than ours would."""
-    try:
-        arguments, variables = (
-            Path(f"/proc/{pid}/{name}").read_bytes().split(b"\0") for name in ("cmdline", "environ")
-        )
-    except OSError:
+    arguments, environment = platform.command_line(pid), platform.environment_of(pid)
+    if not (arguments and environment):
         return False
-    environment = {name: value for name, _, value in (os.fsdecode(one).partition("=") for one in variables)}
-    theirs = _installation(os.fsdecode(arguments[0]), environment)
-    return bool(arguments[0]) and theirs != _installation(sys.executable, child_environment())
+    return _installation(arguments[0], environment) != _installation(sys.executable, child_environment())
 
 
 def _installation(executable: str, environment: dict[str, str]) -> str:
@@ -207,13 +140,13 @@ def _installation(executable: str, environment: dict[str, str]) -> str:
 
 def find_processes(directory: Path | str) -> Iterator[tuple[int, dict[str, str]]]:
     """(pid, variables) of all living processes that were started, directly or not, for the cluster in `directory`."""
-    for entry in os.listdir("/proc"):
-        if entry.isdigit() and int(entry) != os.getpid():
-            variables = read_environment(int(entry))
-            if "ZCLUSTER_RUN_ID" in variables and _is_for(int(entry), variables, directory):
-                stat = read_stat(int(entry))
+    for pid in platform.process_ids():
+        if pid != os.getpid():
+            variables = read_environment(pid)
+            if "ZCLUSTER_RUN_ID" in variables and _is_for(pid, variables, directory):
+                stat = read_stat(pid)
                 if stat is not None and not stat.dead:
-                    yield int(entry), variables
+                    yield pid, variables
 
 
 def _is_for(pid: int, variables: Mapping[str, str], directory: Path | str) -> bool:
@@ -228,7 +161,7 @@ def _is_for(pid: int, variables: Mapping[str, str], directory: Path | str) -> bo
                 return False
         except OSError:
             return False
-    return not os.path.exists(f"/proc/{pid}/cwd/cluster.json")
+    return not os.path.exists(f"{platform.working_directory(pid)}/cluster.json")
 
 
 def owner_text(pid: int | None = None) -> str:
@@ -249,9 +182,9 @@ def open_owner(text: str) -> int | None:
 def _open_pidfd(pid: int, start_ticks: int) -> int | None:
     """A pidfd that certainly belongs to the process meant: opened first, verified after that."""
     try:
-        descriptor = syscalls.pidfd_open(pid)
+        descriptor = platform.open_process(pid)
     except OSError as error:
-        if error.errno in NO_PROCESS:
+        if error.errno in platform.NO_PROCESS:
             return None
         raise
     stat = read_stat(pid)
@@ -259,18 +192,6 @@ def _open_pidfd(pid: int, start_ticks: int) -> int | None:
         os.close(descriptor)
         return None
     return descriptor
-
-
-def poll_ms(seconds: float) -> int:
-    """A timeout for poll(2): rounded up, and at most the 24 days that it can take."""
-    return min(math.ceil(max(0.0, seconds) * 1000), (1 << 31) - 1)
-
-
-def readable(descriptor: int, timeout_s: float = 0.0) -> bool:
-    """Wait until a descriptor can be read; for a pidfd: until its process has exited."""
-    poller = select.poll()
-    poller.register(descriptor, select.POLLIN)
-    return bool(poller.poll(poll_ms(timeout_s)))
 
 
 # -- processes --------------------------------------------------------------------------------------------------------
@@ -297,7 +218,7 @@ class Process:
         return self.identity.pid
 
     def exited(self, timeout_s: float = 0.0) -> bool:
-        return self.pidfd < 0 or readable(self.pidfd, timeout_s)
+        return self.pidfd < 0 or platform.has_exited(self.pidfd, timeout_s)
 
     def stat(self) -> Stat | None:
         return living(self.identity)
@@ -312,7 +233,7 @@ class Process:
         """Like `signal`, but spare the rest of the group."""
         if not self.exited():
             with suppress(ProcessLookupError, PermissionError):
-                syscalls.pidfd_send_signal(self.pidfd, number)
+                platform.signal_process(self.pidfd, number)
 
     def reap(self) -> int | None:
         """After `exited`: kill what is left of its group and collect it.
@@ -331,9 +252,7 @@ class Process:
         code: int | None = None
         if self.own:
             with suppress(ChildProcessError):
-                found = os.waitid(os.P_PID, self.pid, os.WEXITED)
-                if found is not None:
-                    code = found.si_status if found.si_code == os.CLD_EXITED else -found.si_status
+                code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
         self.close()
         return code
 
@@ -372,11 +291,11 @@ def spawn(
         (os.POSIX_SPAWN_DUP2, 1, 2),
     ]
     kept = 2 if pass_descriptor is None else 3
-    inherited = [descriptor for descriptor in _inheritable() if descriptor > kept]
+    inherited = [descriptor for descriptor in inheritable_descriptors() if descriptor > kept]
     check_closable(inherited)
     actions += [(os.POSIX_SPAWN_CLOSE, descriptor) for descriptor in inherited]
     try:
-        pid = syscalls.spawn_session(
+        pid = platform.spawn_session(
             [
                 python or sys.executable,
                 "-P",
@@ -393,20 +312,16 @@ def spawn(
             "deleted. Restore it, or run zcluster from another environment, which then takes over the cluster"
         ) from None
     stat = read_stat(pid)
-    assert stat is not None, "a child that has not been reaped has an entry in /proc"
-    process = Process(_identity(pid, stat, name, kind, run_id), syscalls.pidfd_open(pid), own=True)
+    assert stat is not None, "a child that has not been reaped can be seen"
+    process = Process(_identity(pid, stat, name, kind, run_id), platform.open_process(pid), own=True)
     _wait_recognizable(process)
     return process
 
 
 def lacks_interpreter(pid: int) -> bool:
     """Whether the Python that a process of ours was started with is gone, so that it can start nothing with it."""
-    try:
-        with open(f"/proc/{pid}/cmdline", "rb") as file:
-            program = file.read().partition(b"\0")[0]
-    except OSError:
-        return False
-    return program.startswith(b"/") and not os.path.exists(b"/proc/%d/root%s" % (pid, program))
+    program = next(iter(platform.command_line(pid)), "")
+    return program.startswith("/") and not os.path.exists(platform.root_directory(pid) + program)
 
 
 def removed_sockets(directory: Path | str) -> set[str]:
@@ -414,12 +329,7 @@ def removed_sockets(directory: Path | str) -> set[str]:
 
     Empty if the system does not provide this information.
     """
-    try:
-        lines = Path("/proc/net/unix").read_text(errors="surrogateescape").splitlines()
-    except OSError:
-        return set()
-    found = (line.split(None, 7) for line in lines if f" {directory}/" in line)
-    listening = {Path(fields[7]) for fields in found if len(fields) == 8 and int(fields[3], 16) & _SO_ACCEPTCON}
+    listening = map(Path, platform.listening_sockets(str(directory)))
     return {path.name for path in listening if not path.exists()}
 
 
@@ -431,9 +341,9 @@ def _wait_recognizable(process: Process) -> None:
         time.sleep(0.0005)
 
 
-def _inheritable() -> list[int]:
+def inheritable_descriptors() -> list[int]:
     found = []
-    for entry in os.listdir("/proc/self/fd"):
+    for entry in os.listdir(platform.DESCRIPTORS):
         with suppress(OSError):
             if os.get_inheritable(int(entry)):
                 found.append(int(entry))
@@ -495,28 +405,11 @@ def kill_pid(pid: int) -> None:
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
     with suppress(OSError):  # by pidfd: kill(2) would end a stranger, one of whose threads has got this id meanwhile
-        descriptor = syscalls.pidfd_open(pid)
+        descriptor = platform.open_process(pid)
         try:
-            syscalls.pidfd_send_signal(descriptor, signal.SIGKILL)
+            platform.signal_process(descriptor, signal.SIGKILL)
         finally:
             os.close(descriptor)
-
-
-def exchange(one: Path, other: Path) -> None:
-    """Each of two names of one file system gets what the other one had, at once (renameat2, RENAME_EXCHANGE).
-
-    Raises: OSError; of a file system or a kernel that cannot: ENOSYS, EINVAL or ENOTSUP.
-    """
-    import ctypes
-
-    at_current_directory, rename_exchange = -100, 2
-    library = ctypes.CDLL(None, use_errno=True)
-    call = getattr(library, "renameat2", None)
-    if call is None:
-        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-    if call(at_current_directory, os.fsencode(one), at_current_directory, os.fsencode(other), rename_exchange):
-        code = ctypes.get_errno()
-        raise OSError(code, os.strerror(code), str(one), None, str(other))
 
 
 def describe_exit(code: int | None) -> str:

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from zcluster import config
+from zcluster import config, platform
 from zcluster.errors import Conflict, InvalidInput, StorageError
 from zcluster.storage.disk import is_full
 from zcluster.system.process import Identity, runs_elsewhere
@@ -254,11 +254,11 @@ def has_room(directory: Path, nodes: int = 1) -> bool:
 def _may_take(directory: Path, size_bytes: int) -> bool:
     """Whether a quota allows it, which free blocks say nothing of. The file has no name, and is gone at once."""
     try:
-        descriptor = os.open(directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
+        descriptor = platform.unnamed_file(directory)
     except OSError as error:
         return not is_full(error)
     try:
-        os.posix_fallocate(descriptor, 0, max(1, size_bytes))
+        platform.reserve(descriptor, max(1, size_bytes))
     except OSError as error:
         return not is_full(error)
     finally:

@@ -18,7 +18,6 @@ import importlib
 import inspect
 import os
 import reprlib
-import socket
 import subprocess
 import sys
 import sysconfig
@@ -31,6 +30,7 @@ from typing import Final
 import msgspec
 
 from zcluster.errors import InvalidInput
+from zcluster.platform import peers
 
 IMPORT_S: Final = 30
 MESSAGE_BYTES_MAX: Final = 1 << 20
@@ -103,7 +103,7 @@ class PolicyProcess:
     """
 
     def __init__(self, policy: str, paths: Sequence[str], *, quiet: bool = False) -> None:
-        self.socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.socket, theirs = peers.message_pair()
         output = subprocess.DEVNULL if quiet else None
         try:
             self._process = subprocess.Popen(
@@ -221,7 +221,7 @@ def main(descriptor: str, policy: str, *paths: str) -> None:
     """Import the policy, and answer questions until the parent closes the socket."""
     global _is_policy_process
     _is_policy_process = True
-    parent = socket.socket(fileno=int(descriptor))
+    parent = peers.message_socket(int(descriptor))
     parent.set_inheritable(False)
     encode, decode = msgspec.msgpack.encode, msgspec.msgpack.Decoder(Question).decode
     sys.path[:0] = paths
@@ -234,10 +234,9 @@ def main(descriptor: str, policy: str, *paths: str) -> None:
             parent.send(encode(_failure(error)))
             return
         parent.send(encode(Reply()))
-        buffer = memoryview(bytearray(MESSAGE_BYTES_MAX))
-        while size := parent.recv_into(buffer):
+        while question := parent.recv(MESSAGE_BYTES_MAX):
             try:
-                reply = _answer(function, decode(buffer[:size]))
+                reply = _answer(function, decode(question))
             except BaseException as error:
                 reply = _failure(error)
             parent.send(encode(reply))

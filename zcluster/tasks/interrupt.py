@@ -3,7 +3,7 @@
     worker --SIGNAL--> runner: `Interrupted` is raised in the task; the runner exits when the task has unwound
            --SIGKILL, GRACE_NS later--> the runner's process group, if it is still there
 
-The signal is a real-time one. SIGTERM keeps its meaning for the task and for the processes that it forks, and a runner
+The signal is a spare one. SIGTERM keeps its meaning for the task and for the processes that it forks, and a runner
 without the handler dies at once.
 
 A task may ask that its stack is noted at the signal. The worker adds the note to the text of a timeout, on new lines.
@@ -16,7 +16,9 @@ import signal
 from types import FrameType
 from typing import Final
 
-SIGNAL: Final = signal.SIGRTMIN + 7
+from zcluster import platform
+
+SIGNAL: Final = platform.SPARE_SIGNAL
 GRACE_NS: Final = 1_000_000_000
 
 requested = False

@@ -11,6 +11,8 @@
     loaned           tasks that finished without the router's knowledge (see `client.loan`); `failed` counts the
                      failures among them, and `duration` is their total in nanoseconds
 
+The worker's name follows. Earlier releases did not write it, and then the file's name tells it.
+
 The runner writes each task as it starts it, and counts loaned tasks. The worker writes the rest, and clears the task
 when the runner has finished all that it was given.
 
@@ -32,7 +34,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zcluster import syscalls
+from zcluster import platform
 from zcluster.tasks.protocol import ANSWERED, RETURNED, RunResult, TaskId
 from zcluster.transport.liveness import start_ticks
 from zcluster.types import Nanoseconds
@@ -40,6 +42,7 @@ from zcluster.types import Nanoseconds
 FINISH: Final = signal.SIGUSR1
 SIZE_BYTES: Final = 88
 SUFFIX: Final = ".task"
+_NAME_BYTES_MAX: Final = 255
 _MAGIC: Final = b"zctw"
 _HEAD: Final = Struct("<4sIQQ")
 _INTENT: Final = Struct("<I")
@@ -65,7 +68,9 @@ def record_path(run_directory: Path, worker: str) -> Path:
 
 def worker_of(descriptor: int) -> str:
     """Return the name of the worker whose record is open as `descriptor`."""
-    return os.readlink(f"/proc/self/fd/{descriptor}").rpartition("/")[2].rpartition(SUFFIX)[0]
+    if name := os.pread(descriptor, _NAME_BYTES_MAX, SIZE_BYTES):
+        return name.decode()
+    return os.readlink(platform.open_file(os.getpid(), descriptor)).rpartition("/")[2].rpartition(SUFFIX)[0]
 
 
 class RunningTask:
@@ -84,7 +89,8 @@ class RunningTask:
         fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
             # On a full disk this write fails. A write through the mapping would kill the process later instead.
-            os.write(fd, _HEAD.pack(_MAGIC, 0, os.getpid(), start_ticks(os.getpid()) or 0).ljust(SIZE_BYTES, b"\0"))
+            head = _HEAD.pack(_MAGIC, 0, os.getpid(), start_ticks(os.getpid()) or 0)
+            os.write(fd, head.ljust(SIZE_BYTES, b"\0") + worker.encode())
             record = cls(fd)
             os.replace(temporary, path)
         except OSError:
@@ -96,9 +102,9 @@ class RunningTask:
     @classmethod
     def in_memory(cls, worker: str) -> RunningTask:
         """Create a record that no router reads, under a worker's name. The caller closes it. Raises: OSError."""
-        fd = syscalls.memfd_create(f"/{worker}{SUFFIX}")
+        fd = platform.memory_file(f"/{worker}{SUFFIX}")
         try:
-            os.ftruncate(fd, SIZE_BYTES)
+            os.write(fd, bytes(SIZE_BYTES) + worker.encode())
             return cls(fd)
         except OSError:
             os.close(fd)

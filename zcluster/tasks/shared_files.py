@@ -28,11 +28,9 @@ Threads: a client calls everything but `lend` and `adopt` under the lock of its 
 
 from __future__ import annotations
 
-import fcntl
 import itertools
 import mmap
 import os
-import signal
 import stat
 import weakref
 from collections.abc import Callable, Container, Sequence
@@ -42,6 +40,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster import platform
 from zcluster.config import shared_directories
 from zcluster.tasks.protocol import REFERENCE, SHARED_FILES
 from zcluster.transport.liveness import start_ticks
@@ -103,7 +102,7 @@ def _reserve(file: int, size: int) -> None:
     status = os.fstatvfs(file)
     if status.f_bavail * status.f_frsize - size < status.f_blocks * status.f_frsize // SPARED:
         raise OSError("there is no room")
-    os.posix_fallocate(file, 0, size)
+    platform.reserve(file, size)
 
 
 def _write(directory: str, name: str, parts: Sequence[Part]) -> bytes:
@@ -163,7 +162,8 @@ def _release(path: str, may_keep: bool) -> None:
     with suppress(OSError):  # it was removed together with all the cluster's files
         status = os.stat(path)
         size = status.st_size
-        may_keep = may_keep and status.st_nlink == 1  # two clients must not both reuse an adopted file
+        # Two clients must not both reuse an adopted file.
+        may_keep = may_keep and platform.CAN_TELL_UNSHARED and status.st_nlink == 1
         spares = _spares(directory) if may_keep and size >= SPARE_BYTES_MIN else None
         if spares is not None and size + sum(other for other, _ in spares) <= SPARE_BYTES_MAX:
             os.rename(path, f"{directory}/s{size}.{name}")
@@ -179,10 +179,7 @@ def _reuse_spare(directory: str, path: str, size: int) -> int:
             try:
                 os.rename(f"{directory}/{name}", path)
                 file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-                # SIGURG is ignored; the default would kill the process.
-                fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)
-                fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-                fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+                platform.check_unshared(file)
                 return file
             except OSError:  # another process has taken it, or still uses it
                 with suppress(OSError):
@@ -222,11 +219,8 @@ def private_copy(file: int, size: int, on_unmap: Callable[[], object] | None = N
 @lru_cache(maxsize=1)
 def _has_free_mappings(period: int) -> bool:
     """Return whether the kernel allows this process many more mappings. The answer is kept for one `period`."""
-    try:
-        with open("/proc/sys/vm/max_map_count", "rb") as limit, open("/proc/self/maps", "rb") as mappings:
-            return sum(1 for _ in mappings) + MAPPINGS_LEFT_FREE < int(limit.read())
-    except OSError:
-        return True
+    free = platform.free_mappings()
+    return free is None or free > MAPPINGS_LEFT_FREE
 
 
 def _map_privately(file: int, size: int, on_unmap: Callable[[], object] | None) -> memoryview:
@@ -270,10 +264,13 @@ def make_directory(cluster: str, sockets: str) -> None:
     if find_directory(cluster, sockets) is not None:
         return
     in_memory, on_disk = shared_directories(cluster, sockets)
-    with suppress(OSError):
+    with suppress(OSError):  # the system may have no such file system
         status = os.statvfs(os.path.dirname(in_memory))
-        small = status.f_blocks * status.f_frsize < SMALL_BYTES
-        os.mkdir(on_disk if small else in_memory, 0o700)
+        if status.f_blocks * status.f_frsize >= SMALL_BYTES:
+            os.mkdir(in_memory, 0o700)
+            return
+    with suppress(OSError):
+        os.mkdir(on_disk, 0o700)
 
 
 def remove_directory(cluster: str, sockets: str) -> None:

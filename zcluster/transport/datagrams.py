@@ -16,15 +16,16 @@ a forked child may drop an object that its parent still uses.
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import time
-from _socket import AF_UNIX, SO_SNDBUF, SOCK_DGRAM, SOCK_NONBLOCK, SOL_SOCKET, socket  # `socket` is slow to import
+from _socket import SO_SNDBUF, SOL_SOCKET  # `socket` is slow to import
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from zcluster import wire
+from zcluster import platform, wire
 from zcluster.types import MS, Nanoseconds
 
 DATAGRAM_BYTES_MAX: Final = 64 << 10
@@ -47,8 +48,9 @@ _SCHEME: Final = "ipc://"
 
 class _Datagrams:
     def __init__(self) -> None:
-        self._socket = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBLOCK)
-        self._socket.setsockopt(SOL_SOCKET, SO_SNDBUF, UNREAD_BYTES)
+        self._socket = platform.datagram_socket()
+        with suppress(OSError):  # Linux grants less in silence, macOS refuses
+            self._socket.setsockopt(SOL_SOCKET, SO_SNDBUF, UNREAD_BYTES)
 
     def __del__(self) -> None:
         if (mine := getattr(self, "_socket", None)) is not None:
@@ -151,8 +153,9 @@ class DatagramLink(DatagramReceiver):
                 return True
             except BlockingIOError:
                 pass
-            except OSError:
-                return None
+            except OSError as error:
+                if error.errno not in (errno.ENOBUFS, errno.EMSGSIZE):  # how macOS says that there is no room
+                    return None
         self._keep_until = now + KEEP_ORDER
         return False
 

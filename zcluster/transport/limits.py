@@ -21,6 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from zcluster import platform
 from zcluster.config import command
 from zcluster.errors import LimitReached
 from zcluster.transport.liveness import start_ticks
@@ -49,9 +50,12 @@ def raise_open_files() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     os.environ[OPEN_FILES_VARIABLE] = str(soft)
     wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
+    # macOS calls the hard limit infinite, but refuses more than kern.maxfilesperproc.
+    while soft != resource.RLIM_INFINITY and soft < wanted:
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return
+        wanted //= 2
 
 
 def restore_open_files() -> None:
@@ -133,7 +137,7 @@ def _spare() -> int:
     """Descriptors that this server can give to clients; 0 or less: none."""
     limit = _soft_limit()
     try:
-        taken = len(os.listdir("/proc/self/fd"))
+        taken = len(os.listdir(platform.DESCRIPTORS))
     except OSError:
         return 0
     return limit - taken - min(max(limit // 4, FREE_MIN), FREE_MAX)
@@ -150,7 +154,7 @@ def check_descriptors(count: int) -> None:
     """See whether `count` more can be opened, and HEAD_ROOM besides. Raises: LimitReached, before anything is."""
     taken: list[int] = []
     try:
-        taken.append(os.eventfd(0, os.EFD_CLOEXEC))
+        taken.append(os.open(os.devnull, os.O_RDONLY))
         for _ in range(count + HEAD_ROOM - 1):
             taken.append(os.dup(taken[0]))
     except OSError as error:
@@ -170,7 +174,7 @@ def check_descriptors(count: int) -> None:
 
 def _open_files() -> str:
     try:
-        has = f"has {len(os.listdir('/proc/self/fd')):,} open files"
+        has = f"has {len(os.listdir(platform.DESCRIPTORS)):,} open files"
     except OSError:
         has = "has no descriptor left"
     return f"this program {has}, and its limit is {_soft_limit():,}"

@@ -1,20 +1,18 @@
-"""Proof that a process has exited: pidfds.
+"""Proof that a process has exited.
 
-A process is named by (pid, start ticks): the pid alone may have been given to a stranger, or to one of its threads. For
-a thread's id /proc has an entry, kill(2) finds its process, and pidfd_open(2) says that there is none. The pidfd is
-opened first and the start time read after that, so the descriptor is known to belong to the process that was meant.
+A process is named by (pid, start ticks): the pid alone may have been given to a stranger, or to one of its threads. The
+descriptor is opened first and the start time read after that, so it is known to belong to the process that was meant.
 """
 
 from __future__ import annotations
 
-import errno
 import os
 import select
 import sys
 import threading
 from typing import Final
 
-from zcluster import syscalls
+from zcluster import platform
 
 forks = 0
 """How many forks lie between this process and the one that imported this module: a cheap way to notice one."""
@@ -34,35 +32,19 @@ OWNER_VARIABLE: Final = "ZCLUSTER_OWNER"
 CLEANUP_VARIABLE: Final = "ZCLUSTER_CLEANUP"
 """The module that ends such a cluster without its supervisor: `python -m MODULE CLUSTER_DIRECTORY`."""
 OWNER_GRACE_MS: Final = 2_000
-DEAD_STATES: Final = (b"Z", b"X", b"x")
-"""Of a process that has exited and whose parent has not asked how."""
-NO_PROCESS: Final = (errno.ESRCH, errno.ENOENT, errno.EINVAL)
-"""What pidfd_open(2) says of an id that no process has; the last two, by the kernel's age, where a thread has it."""
-
-
-def read_stat_fields(pid: int) -> list[bytes] | None:
-    """What /proc/<pid>/stat says behind the name, from the state (field 3) on; None when there is no such process."""
-    try:
-        with open(f"/proc/{pid}/status", "rb") as file:
-            if b"\nTgid:\t%d\n" % pid not in file.read():
-                return None  # a thread's id
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return file.read().rsplit(b")", 1)[1].split()
-    except (FileNotFoundError, ProcessLookupError, IndexError):
-        return None
 
 
 def start_ticks(pid: int) -> int | None:
     """Start time of a process in clock ticks since boot; None if it is gone or a zombie."""
-    fields = read_stat_fields(pid)
-    return None if fields is None or fields[0] in DEAD_STATES else int(fields[19])
+    stat = platform.read_stat(pid)
+    return None if stat is None or stat.dead else stat.start_ticks
 
 
 def works_in(pid: int, directory: str | os.PathLike[str]) -> bool | None:
     """Whether a process has this working directory, by whatever path and name it is known; None: nobody can tell,
     because one of them is gone, or not ours to see."""
     try:
-        return os.path.samestat(os.stat(f"/proc/{pid}/cwd"), os.stat(directory))
+        return os.path.samestat(os.stat(platform.working_directory(pid)), os.stat(directory))
     except OSError:
         return None
 
@@ -70,27 +52,27 @@ def works_in(pid: int, directory: str | os.PathLike[str]) -> bool | None:
 class ProcessWatch:
     """Watches one process. `dead` turns True on proof only; `fd` becomes readable when the process exits.
 
-    `fd` is -1 where the system offers no proof (no pidfd support): then `dead` stays False for ever.
+    `fd` is -1 where the system offers no proof, as for a process of another PID `namespace` (see `platform.life`):
+    then `dead` stays False for ever.
     """
 
-    def __init__(self, pid: int, ticks: int) -> None:
+    def __init__(self, pid: int, ticks: int, namespace: str | None = None) -> None:
         self.pid = pid
         self.dead = False
         self.fd = -1
-        try:
-            self.fd = syscalls.pidfd_open(pid)
-        except OSError as error:
-            self.dead = error.errno in NO_PROCESS
+        if namespace is not None and namespace != platform.pid_namespace():
             return
-        if start_ticks(pid) != ticks:
-            self.dead = True
+        try:
+            self.fd = platform.open_process(pid)
+        except OSError as error:
+            self.dead = error.errno in platform.NO_PROCESS
+            return
+        self.dead = platform.life(pid, ticks) is platform.Life.DEAD
 
     def check(self) -> bool:
         """Ask the system now, without waiting. True: it has exited."""
         if not self.dead and self.fd >= 0:
-            poller = select.poll()
-            poller.register(self.fd, select.POLLIN)
-            self.dead = bool(poller.poll(0))
+            self.dead = platform.has_exited(self.fd)
         return self.dead
 
     def close(self) -> None:

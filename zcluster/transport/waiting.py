@@ -1,45 +1,13 @@
-"""How an event loop waits: woken from another thread (`Wakeup`), or spinning for a moment first (`AdaptiveSpin`)."""
+"""How an event loop waits: spinning for a moment before it sleeps."""
 
 from __future__ import annotations
 
 import os
-import select
 import time
 from typing import Final
 
+from zcluster.platform import Poller, allowed_processors
 from zcluster.types import Nanoseconds
-
-
-class Wakeup:
-    """`set` from any thread or signal handler, as often as you like; `fd` is readable until the loop calls `clear`."""
-
-    def __init__(self) -> None:
-        self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-
-    def set(self) -> None:
-        try:
-            os.eventfd_write(self.fd, 1)
-        except (OSError, ValueError):  # already set to the brim, or the loop has closed it: nobody to wake
-            pass
-
-    def clear(self) -> None:
-        try:
-            os.eventfd_read(self.fd)
-        except BlockingIOError:
-            pass
-
-    def wait(self) -> None:
-        """Block the calling thread until `set`; for start-up, before there is a loop."""
-        poller = select.poll()
-        poller.register(self.fd, select.POLLIN)
-        poller.poll()
-        self.clear()
-
-    def close(self) -> None:
-        if self.fd >= 0:
-            os.close(self.fd)
-            self.fd = -1
-
 
 SPIN_NS: Final = 400_000
 SOON_NS: Final = 500_000
@@ -58,13 +26,13 @@ class AdaptiveSpin:
 
     def __init__(self) -> None:
         self._credit = 0
-        self._alone = len(os.sched_getaffinity(0)) < 2
+        self._alone = allowed_processors() < 2
 
-    def poll(self, epoll: select.epoll, wait_ns: Nanoseconds, began: Nanoseconds) -> list[tuple[int, int]]:
-        """Like `epoll.poll`, for at most `wait_ns` from `began`, which is now."""
+    def poll(self, poller: Poller, wait_ns: Nanoseconds, began: Nanoseconds) -> list[tuple[int, int]]:
+        """Like `poller.poll`, for at most `wait_ns` from `began`, which is now."""
         if self._alone:
-            return epoll.poll(wait_ns / 1e9)
-        poll, now_ns = epoll.poll, time.monotonic_ns
+            return poller.poll(wait_ns / 1e9)
+        poll, now_ns = poller.poll, time.monotonic_ns
         if self._credit > 0:
             rest, until = os.sched_yield, began + min(wait_ns, SPIN_NS)
             while now_ns() < until:

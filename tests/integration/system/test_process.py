@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from zcluster import syscalls
+from zcluster import platform
 from zcluster.errors import Conflict
 from zcluster.system import process as system
 from zcluster.system import run_files
@@ -136,7 +136,7 @@ def test_kill_reaches_stopped_group(tmp_path: Path) -> None:
     )
     child = spawn(tmp_path, "-c", code)
     grandchild_pid = int(until((tmp_path / "log").read_text))
-    grandchild = syscalls.pidfd_open(grandchild_pid)
+    grandchild = platform.open_process(grandchild_pid)
     child.signal(signal.SIGSTOP)
     system.wait_paused(child, paused=True)
     assert end(child) == -signal.SIGKILL
@@ -153,7 +153,7 @@ def test_crash_of_the_leader_takes_its_group_along(tmp_path: Path) -> None:
     )
     child = spawn(tmp_path, "-c", code)
     assert child.exited(10)
-    grandchild = syscalls.pidfd_open(int((tmp_path / "log").read_text()))
+    grandchild = platform.open_process(int((tmp_path / "log").read_text()))
     assert child.reap() == 3
     assert system.readable(grandchild, 10)
     os.close(grandchild)
@@ -219,10 +219,10 @@ def test_child_import_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert child.reap() == 0, (tmp_path / "log").read_text()
 
 
-def test_require_linux(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_require_platform(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", "win32")
-    with pytest.raises(Exception, match=r"on Windows use it inside WSL2"):
-        system.require_linux()
+    with pytest.raises(Exception, match=r"this is win32.*WSL2"):
+        system.require_platform()
 
 
 @pytest.mark.shows(mistake="slow imports")

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from zcluster import syscalls
+from zcluster import platform
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.shared_files import RunnerFiles
@@ -110,7 +110,7 @@ class Witness:
 def test_runner_leaves_the_record_alone_once_it_has_ended_its_batch(numbers: tuple[int, ...]) -> None:
     """Another runner of the worker may be writing into it by then."""
     witness: Any = Witness(rp.Batch(1, 0, 0, [task(number).assignment for number in numbers]))
-    file = syscalls.memfd_create("progress")
+    file = platform.memory_file("progress")
     os.ftruncate(file, rp.PROGRESS_BYTES)
     progress = rp.BatchProgress(file)
     os.close(file)
@@ -121,7 +121,7 @@ def test_runner_leaves_the_record_alone_once_it_has_ended_its_batch(numbers: tup
 
 
 def test_results_that_are_just_being_counted_are_returned_by_the_next_poll() -> None:
-    file = syscalls.memfd_create("progress")
+    file = platform.memory_file("progress")
     os.ftruncate(file, rp.PROGRESS_BYTES)
     progress = rp.BatchProgress(file)
     os.close(file)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import select
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -12,7 +11,7 @@ import pytest
 
 from tests.polling import until
 from tests.unit.tasks.test_dispatcher import LONG, A, Bench
-from zcluster import events
+from zcluster import events, platform
 from zcluster.admin import directory
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput
@@ -51,7 +50,7 @@ class Router(Bench):
         super().__init__(queue_max=1000)
         spec = directory.create("c", make_settings(balance=policy))
         self.spec = msgspec.structs.replace(spec, balance_paths=(str(place),))
-        self.epoll = select.epoll()
+        self.epoll = platform.open_poller()
         self.policy = UserPolicy(self.spec, self.d, self.epoll)
         self.client()
         self.worker(1)

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
-from zcluster import syscalls
+from zcluster import platform
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.shipping.description import Startup
@@ -42,7 +42,7 @@ def test_exit_of_a_runner_is_told_when_its_worker_has_room_for_it() -> None:
                 break
             results += 1
         pid = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 3"], {})
-        template._on_exit(pid, syscalls.pidfd_open(pid), end)
+        template._on_exit(pid, platform.open_process(pid), end)
         for _ in range(results):
             worker.recv(10_000)
         assert template._reactor.wait(TIMEOUT_S)
@@ -175,7 +175,7 @@ def test_program_whose_template_fails_is_given_up(short_directory: str) -> None:
         found = zygote.Zygote(listener)
         worker, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         reading, writing = os.pipe()
-        nonsense = syscalls.memfd_create("program")
+        nonsense = platform.memory_file("program")
         zygote.request_runner(worker, zygote.Request(PROGRAM.key, {}, ""), zygote.Descriptors(*[nonsense] * 6, writing))
         os.close(nonsense)
         os.close(writing)
@@ -194,12 +194,12 @@ def test_requests_outlive_their_template(short_directory: str, monkeypatch: pyte
     monkeypatch.setattr(zygote.Zygote, "_fork", lambda self, key, template: forks.append(template.imports))
     with zygote._listen(f"{short_directory}/y") as listener:
         found = zygote.Zygote(listener)
-        template = found._templates[PROGRAM.key] = zygote._TemplateProcess(syscalls.memfd_create("program"))
+        template = found._templates[PROGRAM.key] = zygote._TemplateProcess(platform.memory_file("program"))
         template.zygote_end.send(b"a request")
         for code in (zygote.EXIT_IDLE, 1, zygote.EXIT_IDLE, 1):
             assert PROGRAM.key in found._templates
             template.pid = os.posix_spawn("/bin/sh", ["sh", "-c", f"exit {code}"], {})
-            template.pidfd = syscalls.pidfd_open(template.pid)
+            template.pidfd = platform.open_process(template.pid)
             found._on_exit(PROGRAM.key, template)
     assert forks == [True, False, False]
     assert not found._templates

@@ -28,13 +28,10 @@ def test_a_check_that_breaks_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> No
     assert doctor.examine("default")[-1] == doctor.Finding("sync", FAIL, "RuntimeError: oops")
 
 
-def test_without_pidfds_no_cluster_can_start(run: Run, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(pid: int) -> int:
-        raise OSError(38, "Function not implemented")
-
-    monkeypatch.setattr(os, "pidfd_open", refuse, raising=False)
-    assert doctor.check_pidfd().verdict == FAIL
-    assert "pidfd_open" in run("up").stderr
+def test_unknown_platform_mode_starts_no_cluster(run: Run, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZCLUSTER_PLATFORM", "protable")
+    assert doctor.check_system().verdict == FAIL
+    assert "set it to portable" in run("up").stderr
     assert not home.exists()
 
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 import zmq
 
-from zcluster import wire
+from zcluster import platform, wire
 from zcluster.client.channel import DATAGRAMS_AFTER, SocketSet
 from zcluster.transport.datagrams import DATAGRAM_BYTES_MAX
 from zcluster.transport.links import ClientRequest, ClientSocket
@@ -28,7 +28,7 @@ class World:
     def __init__(self, directory: str) -> None:
         self.directory = Path(directory)
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self.epoll = select.epoll()
+        self.epoll = platform.open_poller()
         self.client = SocketSet(self.epoll, None, probe=True)
         self.node = self.bind()
         self.client.connect(KEY, self.endpoint)

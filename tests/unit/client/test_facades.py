@@ -67,7 +67,7 @@ def test_listing_reports_a_client_that_cannot_connect(cluster: FakeCluster, monk
         assert len(attempts) < 10, "the listing retries without end"
         raise NotSupported("no epoll")
 
-    monkeypatch.setattr("zcluster.client.channel.open_epoll", refuse)
+    monkeypatch.setattr("zcluster.platform.open_poller", refuse)
     with pytest.raises(NotSupported, match="no epoll"):
         KV(cluster.spec).list()
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import select
 import tempfile
 from collections.abc import Iterator
 
 import pytest
 import zmq
 
+from zcluster import platform
 from zcluster.client import channel as module
 from zcluster.client.channel import SocketSet
 from zcluster.transport.datagrams import DatagramSender
@@ -24,7 +24,7 @@ class World:
     def __init__(self, directory: str) -> None:
         self.directory = directory
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self.epoll = select.epoll()
+        self.epoll = platform.open_poller()
         self.sockets = SocketSet(self.epoll, None, probe=True, message_bytes_max=MESSAGE_BYTES_MAX)
         self.peer = self.bind()
         self.sockets.connect(KEY, self.endpoint)

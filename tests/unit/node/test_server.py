@@ -19,11 +19,11 @@ from zcluster.node import server as server_module
 from zcluster.node.replica import Effects
 from zcluster.node.server import Server
 from zcluster.node.start import new_replica, open_node_store
+from zcluster.platform import Wakeup
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.writer import Completion
 from zcluster.transport.links import Envelope
 from zcluster.transport.sockets import make_socket
-from zcluster.transport.waiting import Wakeup
 from zcluster.types import MS, NEVER, Configuration, Index, SnapshotMeta, WriteBatch
 
 TURNS_MAX = 1000

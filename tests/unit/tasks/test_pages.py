@@ -8,6 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from zcluster import platform
+from zcluster.platform import pages as kernel_pages
 from zcluster.tasks.shipping.globals import pages
 from zcluster.tasks.shipping.globals.pages import Memory
 
@@ -17,7 +19,7 @@ SIZE = 1 << 18
 @pytest.fixture(params=["as available", "by checksum"], autouse=True)
 def tracking(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     if request.param == "by checksum":
-        monkeypatch.setattr(pages, "_descriptors", lambda: None)
+        monkeypatch.setattr(kernel_pages, "_descriptors", lambda: None)
     yield
 
 
@@ -54,7 +56,7 @@ def test_watchers_of_one_buffer_do_not_hide_writes_from_each_other() -> None:
 
 
 def test_a_write_through_another_mapping_is_noticed() -> None:
-    file = os.memfd_create("pages")
+    file = platform.memory_file("pages")
     os.ftruncate(file, SIZE)
     with mmap.mmap(file, SIZE) as mapping, memoryview(mapping) as view:
         memory = Memory(view)
@@ -68,4 +70,4 @@ def test_an_unchanged_buffer_is_read_only_where_writes_cannot_be_tracked(monkeyp
     memory, reads, checksum = Memory(view), [], pages.crc32
     monkeypatch.setattr(pages, "crc32", lambda data: reads.append(1) or checksum(data))
     assert memory.unchanged(view)
-    assert bool(reads) == (pages._descriptors() is None)
+    assert bool(reads) == (kernel_pages._descriptors() is None)

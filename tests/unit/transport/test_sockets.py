@@ -57,12 +57,10 @@ def test_sockets_are_made_in_one_place() -> None:
     makers = {name for name, what in found if what == "socket()"}
     plain = {
         "system/ports.py",
-        "tasks/balancing.py",
+        "admin/job_program.py",
+        "platform/peers.py",
         "tasks/worker/runner.py",
-        "tasks/peers.py",
-        "tasks/shipping/pickling/multiprocessing.py",
         "tasks/worker/runner_process.py",
-        "tasks/worker/zygote.py",
     }  # not ZeroMQ's
     assert makers == {"transport/sockets.py"} | plain
     assert [
@@ -72,6 +70,8 @@ def test_sockets_are_made_in_one_place() -> None:
     forks = {name for name, what in found if what in ("fork()", "forkpty()")}
     assert forks == {
         "cli/tied.py",
+        "platform/linux.py",
+        "platform/portable/exits.py",
         "tasks/worker/fork_server.py",
         "tasks/worker/zygote.py",
     }  # their children use no inherited ZeroMQ socket

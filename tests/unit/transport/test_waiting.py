@@ -9,7 +9,8 @@ from typing import cast
 
 import pytest
 
-from zcluster.transport.waiting import SOON_NS, AdaptiveSpin, Wakeup
+from zcluster.platform import Wakeup
+from zcluster.transport.waiting import SOON_NS, AdaptiveSpin
 
 READY = [(3, 1)]
 WAIT_NS = 1_000

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final
 from weakref import WeakSet
 
+from zcluster import platform
 from zcluster.adapters.etcd.calls import is_key_lease
 from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 from zcluster.client.lookup import random_number
@@ -29,7 +30,7 @@ SLEEP_NS_MAX: Final = 1_000 * MS
 
 
 def boot_ns() -> Nanoseconds:
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+    return platform.boot_ns()
 
 
 def _suspended_ns() -> Nanoseconds:

@@ -5,7 +5,6 @@ One thread serves a script's three pipes with `poll`, so no order of reading and
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import select
@@ -21,9 +20,9 @@ from typing import Final, NamedTuple
 
 import psutil
 
+from zcluster import platform
 from zcluster.errors import InvalidInput, JobFailed
 from zcluster.mapreduce.input_files import CHUNK_BYTES
-from zcluster.syscalls import pidfd_open
 
 CHECK_MS: Final = 1000
 """How often a task whose script is silent checks that its run goes on."""
@@ -186,7 +185,7 @@ class Launcher(NamedTuple):
                 raise JobFailed(f"cannot start the {command.role} ({command.text}): {error}") from None
             cleanup.enter_context(process)
             cleanup.callback(_kill_tree, process)
-            exited = pidfd_open(process.pid)
+            exited = platform.open_process(process.pid)
             cleanup.callback(os.close, exited)
 
             def output() -> Iterator[bytes]:
@@ -210,8 +209,7 @@ class Launcher(NamedTuple):
         assert process.stdout is not None and process.stderr is not None
         stdout, stderr = process.stdout.fileno(), process.stderr.fileno()
         for descriptor in (stdin, stdout):
-            with suppress(OSError):  # the user's quota of pipe memory is used up
-                fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
+            platform.grow_pipe(descriptor, CHUNK_BYTES)
         os.set_blocking(stdin, False)
         poller = select.poll()
         poller.register(stdin, select.POLLOUT)
@@ -241,7 +239,7 @@ class Launcher(NamedTuple):
                     partial_message = self._add_messages(partial_message + chunk)
         os.set_blocking(stderr, False)  # a process in the background may keep it open
         with suppress(BlockingIOError):
-            partial_message += os.read(stderr, fcntl.fcntl(stderr, fcntl.F_GETPIPE_SZ))
+            partial_message += os.read(stderr, platform.pipe_bytes_max(stderr))
         self.messages.add(partial_message.splitlines())
 
     def _add_messages(self, data: bytes) -> bytes:

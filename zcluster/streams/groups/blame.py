@@ -11,13 +11,13 @@
 
 from __future__ import annotations
 
-import os
 import time
 import weakref
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Final
 
+from zcluster import platform
 from zcluster.client.lookup import random_number
 from zcluster.errors import Busy, Error, NoQuorum, Timeout, Unknown
 from zcluster.system import process
@@ -75,7 +75,7 @@ class Host:
         self._machine, self._process = "", ""
         with suppress(OSError, Error):  # without /proc, only the members of this process can be seen
             self._process = process.owner_text()
-            self._machine = f"{process.boot_id()[:8]}-{os.stat('/proc/self/ns/pid').st_ino}"
+            self._machine = f"{process.boot_id()[:8]}-{platform.pid_namespace()}"
         self.consumer = f"{self._machine}/{self._process}/{random_number():x}"
         _HOSTS[self.consumer] = self
 

@@ -27,19 +27,19 @@ that worker.
     the runner's exit    the program's modules have changed, it has run its maximum of tasks, or it is killed
     the client           it registers a task, closes, or has let the router forget the function or context
 
-A loan survives the router's death. There are no loans without direct answers (`direct`); see also `is_loanable`.
+A loan survives the router's death. There are no loans in portable mode or without direct answers (`direct`).
 This file is the client's side. The others are `worker.loans`, `worker.runner.Borrower` and `router.loans`.
 """
 
 from __future__ import annotations
 
 import os
-from _socket import AF_UNIX, SOCK_CLOEXEC, SOCK_DGRAM, SOCK_NONBLOCK, socket  # as in `transport.datagrams`
 from collections.abc import Callable, Container
 from contextlib import suppress
 from time import monotonic_ns
 from typing import Final
 
+from zcluster import platform
 from zcluster.client.channel import Channel
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call
@@ -74,7 +74,7 @@ class Loan:
         self.context = offer.context
         self.call: Call | None = None
         self.sent_at: Nanoseconds = 0
-        self._socket = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBLOCK | SOCK_CLOEXEC)
+        self._socket = platform.datagram_socket()
         try:
             self._socket.connect(path)
         except OSError:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from zcluster import syscalls
+from zcluster import platform
 from zcluster.tasks.shared_files import private_copy, write_parts
 from zcluster.tasks.shipping.pickling import arrays
 
@@ -65,7 +65,7 @@ class _Outgoing:
 
 class _MemoryFile:
     def __init__(self, data: bytes | bytearray) -> None:
-        self.descriptor = syscalls.memfd_create("zcluster-array")
+        self.descriptor = platform.memory_file("zcluster-array")
         weakref.finalize(self, os.close, self.descriptor).atexit = False
         (self.size,) = write_parts(self.descriptor, [data])
 

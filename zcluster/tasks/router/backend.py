@@ -1,20 +1,19 @@
 """The router's socket for workers: their messages, and the evidence of whether they are alive, stopped or dead.
 
-The only proof of death is a pidfd. A dead worker's tasks are judged a moment later, so that its last results can arrive
+Only the system proves a death. A dead worker's tasks are judged a moment later, so that its last results can arrive
 and a deliberate kill can be marked in its running-task record; then no task is charged. A stopped or unresponsive
 worker is never declared dead: it only gets no new tasks.
 """
 
 from __future__ import annotations
 
-import os
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from zcluster import platform
 from zcluster.config import WORKER
 from zcluster.tasks import protocol as p
 from zcluster.tasks import shared_files
@@ -32,6 +31,7 @@ class WorkerPeer:
     """The process and connection of one incarnation of a worker."""
 
     __slots__ = (
+        "_stop_probe",
         "acknowledged",
         "identity",
         "key",
@@ -40,7 +40,6 @@ class WorkerPeer:
         "process",
         "record",
         "sequence",
-        "stat",
         "unacknowledged_bytes",
         "watch",
     )
@@ -58,9 +57,7 @@ class WorkerPeer:
         self.sequence = 0  # of the last DONE received
         self.acknowledged = 0
         self.unacknowledged_bytes = 0  # the worker keeps these until the router acknowledges them
-        self.stat = -1
-        with suppress(OSError):  # the process has just died, which `watch` will report
-            self.stat = os.open(f"/proc/{pid}/stat", os.O_RDONLY)
+        self._stop_probe = platform.StopProbe(pid)
 
     def running(self) -> p.TaskId | None:
         """Return the running task according to the worker's record in shared memory."""
@@ -68,15 +65,11 @@ class WorkerPeer:
 
     def is_stopped(self) -> bool:
         """Return whether the process is stopped by a signal or a tracer."""
-        try:
-            return os.pread(self.stat, 512, 0).rsplit(b")", 1)[1].split()[0] in (b"T", b"t")
-        except (OSError, IndexError):
-            return False
+        return self._stop_probe.is_stopped()
 
     def close(self) -> None:
         self.watch.close()
-        if self.stat >= 0:
-            os.close(self.stat)
+        self._stop_probe.close()
         if self.record is not None:
             self.record.close()
 

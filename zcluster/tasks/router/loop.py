@@ -11,20 +11,20 @@ no task: its successor asks every peer to introduce itself (WHO), and rebuilds t
 from __future__ import annotations
 
 import gc
-import mmap
 import random
 import select
 import signal
 import sys
 import time
-from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Final
 
 import zmq
 
+from zcluster import platform
 from zcluster.config import BALANCERS, FALLBACK_BALANCE, ClusterSpec, load_spec
+from zcluster.platform import Wakeup
 from zcluster.tasks import shared_files
 from zcluster.tasks.router.actors import Actors
 from zcluster.tasks.router.backend import Backend
@@ -35,7 +35,7 @@ from zcluster.tasks.router.sockets import Common, Deaths
 from zcluster.transport.limits import Admission, raise_open_files
 from zcluster.transport.liveness import exit_with_owner
 from zcluster.transport.sockets import Security, serve_authentication
-from zcluster.transport.waiting import AdaptiveSpin, Wakeup
+from zcluster.transport.waiting import AdaptiveSpin
 from zcluster.types import MS
 
 if TYPE_CHECKING:
@@ -51,24 +51,16 @@ class SpareMemory:
     WORTH_BYTES: Final = 32 << 20
 
     def __init__(self) -> None:
-        self._low_bytes = _resident_bytes()
+        self._low_bytes = platform.resident_bytes()
 
     def give_back(self) -> None:
         """Trim the heap if the process has grown by more than WORTH_BYTES."""
-        now_bytes = _resident_bytes()
+        now_bytes = platform.resident_bytes()
         if now_bytes - self._low_bytes > self.WORTH_BYTES:
-            import ctypes
-
-            with suppress(AttributeError):  # not every C library has malloc_trim
-                ctypes.CDLL(None).malloc_trim(0)
-            self._low_bytes = _resident_bytes()
+            platform.trim_heap()
+            self._low_bytes = platform.resident_bytes()
         else:
             self._low_bytes = min(self._low_bytes, now_bytes)
-
-
-def _resident_bytes() -> int:
-    with open("/proc/self/statm", "rb") as file:
-        return int(file.read().split()[1]) * mmap.PAGESIZE
 
 
 class Router:
@@ -92,9 +84,9 @@ class Router:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         security = Security.load(spec)
         self._authentication = serve_authentication(self._context, security)
-        self._epoll = select.epoll()
+        self._poller = platform.open_poller()
         self._wakeup = Wakeup()
-        self._deaths = Deaths(self._epoll)
+        self._deaths = Deaths(self._poller)
         incarnation = random.SystemRandom().getrandbits(63)
         common = Common(spec, self._context, security, self.dispatcher, self._deaths, incarnation)
         self._workers = Backend(common)
@@ -104,11 +96,11 @@ class Router:
         if built_in != settings.balance:
             from zcluster.tasks.router import user_policy
 
-            self._user_policy = user_policy.UserPolicy(spec, self.dispatcher, self._epoll)
+            self._user_policy = user_policy.UserPolicy(spec, self.dispatcher, self._poller)
             self._clients.reporter.describe_policy = self._user_policy.describe
         self._admission = Admission(spec.path, "router")
         for descriptor in (self._wakeup.fd, self._workers.fd, self._clients.fd):
-            self._epoll.register(descriptor, select.EPOLLIN)
+            self._poller.register(descriptor, select.POLLIN)
 
     def stop(self) -> None:
         """End the loop. Safe to call from a signal handler."""
@@ -139,8 +131,8 @@ class Router:
         if until <= now:
             return []
         if len(dispatcher.placement.occupied) <= 1:
-            return self._spin.poll(self._epoll, until - now, now)
-        return self._epoll.poll((until - now) / 1e9)
+            return self._spin.poll(self._poller, until - now, now)
+        return self._poller.poll((until - now) / 1e9)
 
     def turn(self) -> None:
         """Receive, decide, send."""
@@ -186,7 +178,7 @@ class Router:
         if self._authentication is not None:
             self._authentication.stop()
         self._context.term()
-        self._epoll.close()
+        self._poller.close()
         self._wakeup.close()
 
 

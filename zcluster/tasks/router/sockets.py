@@ -14,6 +14,7 @@ from typing import Final, cast
 
 import zmq
 
+from zcluster import platform
 from zcluster.config import ClusterSpec, command
 from zcluster.tasks import protocol as p
 from zcluster.tasks.router.dispatcher import Dispatcher
@@ -35,20 +36,20 @@ Message = list[bytes]
 
 
 class Deaths:
-    """Watches pidfds in an epoll set, and calls back when a process has died."""
+    """Watches pidfds in a poller, and calls back when a process has died."""
 
-    def __init__(self, epoll: select.epoll) -> None:
-        self._epoll = epoll
+    def __init__(self, poller: platform.Poller) -> None:
+        self._poller = poller
         self._callbacks: dict[int, Callable[[], None]] = {}
 
     def watch(self, process: ProcessWatch, callback: Callable[[], None]) -> None:
         if process.fd >= 0:
             self._callbacks[process.fd] = callback
-            self._epoll.register(process.fd, select.EPOLLIN)
+            self._poller.register(process.fd, select.POLLIN)
 
     def unwatch(self, process: ProcessWatch) -> None:
         if process.fd >= 0 and self._callbacks.pop(process.fd, None) is not None:
-            self._epoll.unregister(process.fd)
+            self._poller.unregister(process.fd)
 
     def handle(self, descriptor: int) -> None:
         """Handle a readable descriptor. Descriptors other than watched pidfds are ignored."""

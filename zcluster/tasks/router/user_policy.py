@@ -18,7 +18,7 @@ import time
 from contextlib import suppress
 from typing import Any, Final
 
-from zcluster import events
+from zcluster import events, platform
 from zcluster.config import FALLBACK_BALANCE, ClusterSpec
 from zcluster.escaping import escape
 from zcluster.tasks.balancing import IMPORT_S, TEXT_MAX, PolicyProcess, Question, Reply, TaskInfo, WorkerInfo
@@ -32,10 +32,10 @@ REPORT_NS: Final = 60 * SECOND
 
 
 class UserPolicy:
-    """The `Placement.chooser` of a cluster with `balance="module:function"`. Its replies wake `epoll`."""
+    """The `Placement.chooser` of a cluster with `balance="module:function"`. Its replies wake `poller`."""
 
-    def __init__(self, spec: ClusterSpec, dispatcher: Dispatcher, epoll: select.epoll) -> None:
-        self._spec, self._dispatcher, self._epoll = spec, dispatcher, epoll
+    def __init__(self, spec: ClusterSpec, dispatcher: Dispatcher, poller: platform.Poller) -> None:
+        self._spec, self._dispatcher, self._poller = spec, dispatcher, poller
         self._process: PolicyProcess | None = None
         self._imported = False
         self._seconds_left: int | None = IMPORT_S  # for the reply that is due; None if there is none
@@ -52,7 +52,7 @@ class UserPolicy:
             self._give_up(Reply(error=f"its process cannot be started: {error}"))
             return
         self._process.socket.setblocking(False)
-        epoll.register(self._process.socket, select.EPOLLIN)
+        poller.register(self._process.socket.fileno(), select.POLLIN)
         dispatcher.placement.chooser = self
 
     def choose(self, task: Task, expected_ns: Nanoseconds) -> Worker | None:
@@ -152,7 +152,7 @@ class UserPolicy:
 
     def close(self) -> None:
         if self._process is not None:
-            self._epoll.unregister(self._process.socket)
+            self._poller.unregister(self._process.socket.fileno())
             self._process.close()
             self._process = None
 

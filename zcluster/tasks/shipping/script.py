@@ -18,6 +18,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
+from zcluster import platform
+
 DottedName = tuple[str, ...]
 """A name and the attributes that follow it: `a.b.c`."""
 GENERATORS: Final = frozenset(("Random", "RandomState", "default_rng", "Generator"))
@@ -167,9 +169,8 @@ def _top_frame() -> types.FrameType | None:
 @functools.cache
 def _started() -> float:
     """Return a time shortly before the start of this process."""
-    with open("/proc/self/stat", "rb") as file:
-        ticks = int(file.read().rpartition(b")")[2].split()[19])
-    return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK") - 0.05
+    stat = platform.read_stat(os.getpid())
+    return 0.0 if stat is None else time.time() - stat.age_seconds - 0.05
 
 
 def may_be_edited(file: str) -> bool:

@@ -7,7 +7,7 @@
     worker --request--> zygote --> template --the same request and descriptors--> fork server
 
 For an executor, workers ask for these runners as for all others, and the template passes the requests on (`zygote`).
-The server listens at an abstract address, so it leaves no file, and serves only processes of the same user.
+The server serves only processes of the same user.
 
 The server ends when the executor closes it or the program exits, however that happens. It kills the process groups of
 its runners first.
@@ -25,11 +25,11 @@ import threading
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
-from zcluster import syscalls
+from zcluster import platform
 from zcluster.errors import LimitReached
-from zcluster.tasks import peers
+from zcluster.platform import peers
 from zcluster.tasks.worker import runner, zygote
 
 if TYPE_CHECKING:
@@ -57,17 +57,18 @@ class ForkServer:
         try:
             with ExitStack() as opened, ExitStack() as on_error:
                 listener = opened.enter_context(peers.listen(address))
-                owner = syscalls.pidfd_open(self._owner)
+                owner = platform.open_process(self._owner)
                 opened.callback(os.close, owner)
-                self._stop = os.eventfd(0, os.EFD_CLOEXEC)
-                on_error.callback(os.close, self._stop)
+                self._stop = platform.Wakeup()
+                on_error.callback(self._stop.close)
                 # The program's signal handlers must never run in the server.
                 mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
                 opened.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
-                self._pid = os.fork()
+                self._pid = platform.fork()
                 if not self._pid:
-                    _serve(listener, (owner, self._stop), mask)
+                    _serve(listener, owner, self._stop, mask)
                 on_error.pop_all()
+                peers.hand_over(listener, self._pid)
         except OSError as error:
             raise LimitReached(
                 f"the program cannot be forked: {error}. Free memory, processes or open files, or leave out mp_context"
@@ -76,7 +77,7 @@ class ForkServer:
     def is_alive(self) -> bool:
         """Return whether the server has neither been closed nor killed."""
         with suppress(ChildProcessError):
-            return bool(self._pid) and os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+            return bool(self._pid) and not platform.child_has_exited(self._pid)
         return False
 
     def close(self) -> None:
@@ -86,20 +87,20 @@ class ForkServer:
         with self._closing:
             if self._pid:
                 pid, self._pid = self._pid, 0
-                os.eventfd_write(self._stop, 1)
-                os.close(self._stop)
+                self._stop.set()
+                self._stop.close()
                 with suppress(ChildProcessError):  # the program reaps all of its children itself
                     os.waitpid(pid, 0)
 
 
-def _serve(listener: socket.socket, stop_descriptors: tuple[int, int], mask: Iterable[int]) -> NoReturn:
+def _serve(listener: socket.socket, owner: int, stop: platform.Wakeup, mask: Iterable[int]) -> NoReturn:
     """Run the server in the child, without ever returning into the program's code or running its exit handlers."""
     try:
         os.setsid()  # Ctrl-C is for the program, which then ends its tasks
         gc.freeze()  # the program's garbage is not finalized a second time, and its pages stay shared
         atexit._clear()
         signal.set_wakeup_fd(-1)  # it belongs to the program's event loop
-        _Server(listener, stop_descriptors, mask).run()
+        _Server(listener, owner, stop, mask).run()
     except BaseException:
         sys.excepthook(*sys.exc_info())
     finally:
@@ -107,12 +108,12 @@ def _serve(listener: socket.socket, stop_descriptors: tuple[int, int], mask: Ite
 
 
 class _Server(zygote.Forker):
-    """The loop of the fork server. It exits when one of `stop_descriptors` becomes readable."""
+    """The loop of the fork server. It exits when the process `owner` has exited, or `stop` is set."""
 
-    def __init__(self, listener: socket.socket, stop_descriptors: tuple[int, int], mask: Iterable[int]) -> None:
+    def __init__(self, listener: socket.socket, owner: int, stop: platform.Wakeup, mask: Iterable[int]) -> None:
         super().__init__()
         self._listener = listener
-        self._stop_descriptors: Final = stop_descriptors
+        self._owner, self._stop = owner, stop
         self._mask = mask
         self._templates: set[socket.socket] = set()
         # If SIGCHLD were ignored, exit codes would be lost.
@@ -120,7 +121,7 @@ class _Server(zygote.Forker):
 
     def run(self) -> None:
         self._reactor.add(self._listener.fileno(), self._accept)
-        for descriptor in self._stop_descriptors:
+        for descriptor in (self._owner, self._stop.fd):
             self._reactor.add(descriptor, self._exit)
         while True:
             self._reactor.wait(zygote.IDLE_S)
@@ -139,13 +140,15 @@ class _Server(zygote.Forker):
 
     def _exit(self) -> None:
         self._kill_runners()
+        peers.hand_over(self._listener, os.getpid())
+        self._listener.close()
         os._exit(0)
 
     def _enter_child(self) -> None:
         for connection in (self._listener, *self._templates):
             connection.close()
-        for descriptor in self._stop_descriptors:
-            os.close(descriptor)
+        os.close(self._owner)
+        self._stop.close()
         if self._sigchld_handler is not None:
             signal.signal(signal.SIGCHLD, self._sigchld_handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)

@@ -10,6 +10,7 @@ from collections import OrderedDict
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from zcluster import platform
 from zcluster.tasks import protocol as p
 from zcluster.tasks.direct import Answers
 from zcluster.tasks.running import RunningTask
@@ -46,7 +47,8 @@ class Loans:
         self._outbox = outbox
         self._runners = runners
         self._relay = relay
-        self._answers = Answers(runners.socket_directory) if runners.socket_directory else None
+        can_lend = runners.socket_directory and platform.CAN_SHUT_DATAGRAMS
+        self._answers = Answers(runners.socket_directory) if can_lend else None
         self._unregistered: OrderedDict[int, _Unregistered] = OrderedDict()  # by client, oldest first
 
     def maybe_lend(self, loan: p.Loan) -> None:

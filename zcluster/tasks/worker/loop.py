@@ -25,7 +25,9 @@ from typing import Final, NoReturn, cast
 import msgspec
 import zmq
 
+from zcluster import platform
 from zcluster.config import WORKER, ClusterSpec, load_spec
+from zcluster.platform import Wakeup
 from zcluster.tasks import protocol as p
 from zcluster.tasks.actor_files import ActorFiles
 from zcluster.tasks.failures import failed_run
@@ -48,7 +50,6 @@ from zcluster.transport.sockets import (
     receive_multipart,
     send_multipart,
 )
-from zcluster.transport.waiting import Wakeup
 from zcluster.types import MS, NEVER, Nanoseconds
 
 EXIT_CANNOT_WRITE: Final = 73
@@ -73,7 +74,7 @@ class Worker:
         self.spec = spec
         self.name = name
         self._record = record
-        self._epoll = select.epoll()
+        self._poller = platform.open_poller()
         self._handlers: dict[int, Callable[[], None]] = {}  # by descriptor
         self._inbox = inbox = Inbox()
         self._outbox = outbox = Outbox(self._send)
@@ -106,11 +107,11 @@ class Worker:
 
     def watch(self, descriptor: int, on_readable: Callable[[], None]) -> None:
         self._handlers[descriptor] = on_readable
-        self._epoll.register(descriptor, select.EPOLLIN)
+        self._poller.register(descriptor, select.POLLIN)
 
     def unwatch(self, descriptor: int) -> None:
         del self._handlers[descriptor]
-        self._epoll.unregister(descriptor)
+        self._poller.unregister(descriptor)
 
     # -- the loop -----------------------------------------------------------------------------------------------------
     def run(self) -> int:
@@ -128,7 +129,7 @@ class Worker:
         else:
             left_ns = deadline - time.monotonic_ns()
             self._sent = False
-            for descriptor, _ in self._epoll.poll(max(0.0, left_ns / 1e9) if deadline < NEVER else None):
+            for descriptor, _ in self._poller.poll(max(0.0, left_ns / 1e9) if deadline < NEVER else None):
                 handler = self._handlers.get(descriptor)
                 if handler is not None:
                     handler()

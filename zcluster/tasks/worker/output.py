@@ -50,7 +50,7 @@ class OutputPipes:
 
     def open(self, stream: int) -> int:
         """Create the pipe for a stream and return its writing end, which the caller closes. Raises: OSError."""
-        reading, writing = os.pipe2(os.O_CLOEXEC)
+        reading, writing = os.pipe()
         os.set_blocking(reading, False)
         self.streams[reading] = stream
         self._poll.register(reading, select.POLLIN)

@@ -29,6 +29,7 @@ from contextlib import contextmanager, suppress
 from multiprocessing import process
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from zcluster import platform
 from zcluster.tasks import interrupt
 from zcluster.tasks.direct import Answers
 from zcluster.tasks.failures import failed_run
@@ -286,7 +287,7 @@ def _unread_bytes(stream: int) -> int:
 
 _libc: Final = ctypes.CDLL(None)
 _c_flush: Final = _libc.fflush
-_c_stdout: Final = ctypes.c_void_p.in_dll(_libc, "stdout")
+_c_stdout: Final = ctypes.c_void_p.in_dll(_libc, platform.C_STDOUT)
 _LINE_BUFFERED: Final = 1  # _IOLBF
 _C_BUFFER_BYTES: Final = 8192
 _replaced_streams: Final[list[object]] = []

@@ -18,7 +18,8 @@ from typing import Final
 
 import msgspec
 
-from zcluster import syscalls
+from zcluster import platform
+from zcluster.platform import peers
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
 from zcluster.tasks.failures import FailedRun
@@ -105,7 +106,7 @@ class RunnerProcess:
             os.ftruncate(self._progress_file, rp.PROGRESS_BYTES)
             self._progress = rp.BatchProgress(self._progress_file)
             opened.callback(self._progress.close)
-            self._connection, self._runner_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self._connection, self._runner_end = peers.message_pair()
             self._connection.setblocking(False)
             self._opened = opened.pop_all()
         self.output = OutputPipes(self._progress)
@@ -303,7 +304,7 @@ class RunnerProcess:
             return
         self.pid, self.keep = notice.pid, notice.keep
         with suppress(ProcessLookupError):
-            self.parent = syscalls.pidfd_open(notice.parent)
+            self.parent = platform.open_process(notice.parent)
         if self.ending is not None:  # the run was ended before the pid was known
             self.kill(self.ending)
 
@@ -367,7 +368,7 @@ class RunnerProcess:
         """End the current run by killing the runner's process group."""
         self.ending, self.kill_at = ending, NEVER
         if self.pid and self.exit_code is None:
-            with suppress(ProcessLookupError):
+            with suppress(ProcessLookupError, PermissionError):
                 os.killpg(self.pid, signal.SIGKILL)
 
     def interrupt(self, ending: Ending) -> None:
@@ -411,6 +412,6 @@ def describe_exit(code: int) -> str:
 
 
 def _memory_file(name: str, opened: ExitStack) -> int:
-    file = syscalls.memfd_create(name)
+    file = platform.memory_file(name)
     opened.callback(os.close, file)
     return file

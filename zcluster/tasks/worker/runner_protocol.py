@@ -30,7 +30,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster import syscalls
+from zcluster import platform
 from zcluster.tasks.failures import FailedRun
 from zcluster.tasks.protocol import Assignment, Context, Definition, RunResult, TaskId
 from zcluster.tasks.shared_files import places, write_parts
@@ -47,7 +47,8 @@ JOIN: Final = b"j"  # as the body of LEAVE: first wait for the threads and proce
 INLINE_MAX: Final = 72 << 10
 """A longer message goes through a file, because a socket holds only about 200 KB."""
 MESSAGE_MAX: Final = INLINE_MAX + 4096
-_CLOEXEC: Final = int(socket.MSG_CMSG_CLOEXEC)  # combining enum members would take longer than the system call
+_CLOEXEC: Final = platform.RECEIVE_FLAGS
+_FENCED: Final = platform.REORDERS_STORES
 _FD_BYTES: Final = socket.CMSG_SPACE(array.array("i").itemsize)
 
 Buffers = list[Any] | None
@@ -113,7 +114,7 @@ def send(connection: socket.socket, body: bytes, buffers: Sequence[bytes | memor
     if buffers is None and len(body) <= INLINE_MAX:
         connection.send(PLAIN + body)
         return
-    file = syscalls.memfd_create("zcluster-task")
+    file = platform.memory_file("zcluster-task")
     try:
         sizes = write_parts(file, [body, *(buffers or ())])
         os.ftruncate(file, places(sizes)[-1])
@@ -286,7 +287,7 @@ class BatchProgress:
 
     The runner writes a result before it counts it, and batch numbers are never reused. So a reader that sees the same
     batch number before and after reading has results of that batch only. `count` and `bytes` may be from different
-    moments; the results then fail to decode.
+    moments; the results then fail to decode. Processors other than x86 keep these orders only with fences.
     """
 
     def __init__(self, file: int) -> None:
@@ -297,6 +298,8 @@ class BatchProgress:
     def begin(self, batch: int) -> None:
         self._batch, self._count, self._bytes = batch, 0, 0
         _WRITTEN.pack_into(self._map, _WRITTEN_AT, batch, 0, 0)
+        if _FENCED:
+            platform.fence()
 
     def add(self, result: bytes) -> bool:
         """Append an encoded result. Return False if there is no room."""
@@ -307,11 +310,15 @@ class BatchProgress:
         self._map[start:end] = result
         self._count += 1
         self._bytes += len(result)
+        if _FENCED:
+            platform.fence()
         _WRITTEN.pack_into(self._map, _WRITTEN_AT, self._batch, self._count, self._bytes)
         return True
 
     def withdrawn(self) -> int:
         """Return the number of the batch of which no further task may start."""
+        if _FENCED:
+            platform.fence()
         number: int = _WITHDRAWN.unpack_from(self._map, 0)[0]
         return number
 
@@ -323,6 +330,7 @@ class BatchProgress:
     # -- the worker's side --------------------------------------------------------------------------------------------
     def withdraw(self, batch: int) -> None:
         _WITHDRAWN.pack_into(self._map, 0, batch)
+        platform.fence()
         time.sleep(WITHDRAW_S)
 
     def count_output_read(self) -> None:
@@ -332,7 +340,11 @@ class BatchProgress:
     def read(self, batch: int) -> list[RunResult]:
         """Return the results that a batch has so far."""
         written_batch, count, size = _WRITTEN.unpack_from(self._map, _WRITTEN_AT)
+        if _FENCED:
+            platform.fence()
         data = self._map[_RESULTS_AT : _RESULTS_AT + size]
+        if _FENCED:
+            platform.fence()
         if written_batch != batch or not count or _WRITTEN.unpack_from(self._map, _WRITTEN_AT)[0] != batch:
             return []
         try:

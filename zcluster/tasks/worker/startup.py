@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from zcluster import syscalls
+from zcluster import platform
 
 if TYPE_CHECKING:
     from zcluster.tasks.shipping.description import Startup
@@ -59,7 +59,7 @@ def run_as_worker_process(loop: Callable[[], None], startup: Startup, worker: st
     process._start_method = "fork" if startup.fork_address else None
     process._parent_name, process._parent_pid = startup.process_name, startup.pid or os.getppid()
     try:
-        sentinel = syscalls.pidfd_open(process._parent_pid)
+        sentinel = platform.open_process(process._parent_pid)
     except OSError:  # the program has exited: use a descriptor that is always readable
         sentinel = os.open(os.devnull, os.O_RDONLY)
     code: int = process._bootstrap(sentinel)

@@ -14,10 +14,10 @@ A process cannot be forked safely once a module has started threads, unless the 
 numerical libraries do. A template tests this after each import. If the test fails, a new template starts without that
 module, and each runner imports the module itself.
 
-A runner is killed when its worker closes the connection, and the kernel kills every child here when its parent dies.
-Before a runner is reaped, the rest of its process group is killed.
+A runner is killed when its worker closes the connection or its parent dies. Before a runner is reaped, the rest of its
+process group is killed. So a template outlives the zygote for as long as it takes to end its runners in that way.
 
-Every process here has one thread, and none of them sees a task.
+Every process here has one thread (and in portable mode the platform's watcher), and none of them sees a task.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ if __name__ == "__main__":
     gc.disable()  # until the imports are done: they make no garbage, and looking for it costs a tenth of their time
 
 import array
-import ctypes
 import fcntl
 import importlib
 import os
@@ -44,9 +43,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zcluster import syscalls
+from zcluster import platform
 from zcluster.config import ClusterSpec, ipc_endpoint
-from zcluster.tasks import peers
+from zcluster.platform import peers
 from zcluster.tasks.protocol import FORKED, PROTOCOL, Definition
 from zcluster.tasks.worker import runner
 from zcluster.tasks.worker import runner_protocol as rp
@@ -57,7 +56,6 @@ TEMPLATE_IDLE_S: Final = 5.0
 """A template exits after this time without a runner. Workers keep the runners of connected programs, so its program
 has gone."""
 REQUEST_MAX: Final = 4096
-_PR_SET_PDEATHSIG: Final = 1
 
 
 class Request(msgspec.Struct, array_like=True, frozen=True):
@@ -95,7 +93,7 @@ def request_runner(connection: socket.socket, request: Request, descriptors: Des
 
 def _receive_request(connection: socket.socket) -> tuple[Request, Descriptors] | None:
     """Return the next request, or None if the peer has closed the connection. Raises: OSError."""
-    message, ancillary, _, _ = connection.recvmsg(REQUEST_MAX, _FD_BYTES, socket.MSG_CMSG_CLOEXEC)
+    message, ancillary, _, _ = connection.recvmsg(REQUEST_MAX, _FD_BYTES, platform.RECEIVE_FLAGS)
     if not message:
         return None
     descriptors = array.array("i")
@@ -106,7 +104,7 @@ def _receive_request(connection: socket.socket) -> tuple[Request, Descriptors] |
 
 # -- forking -----------------------------------------------------------------------------------------------------------
 def _die_with_parent(parent: int) -> None:
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    platform.signal_at_parent_death(signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(0)
 
@@ -114,9 +112,9 @@ def _die_with_parent(parent: int) -> None:
 def fork_child(run: Callable[[], None]) -> tuple[int, int]:
     """Call `run` in a child that exits afterwards, or when this process dies. Returns: (pid, a pidfd)."""
     parent = os.getpid()
-    pid = os.fork()
+    pid = platform.fork()
     if pid:
-        return pid, syscalls.pidfd_open(pid)
+        return pid, platform.open_process(pid)
     code = 1
     try:
         _die_with_parent(parent)
@@ -140,7 +138,7 @@ def _reap(pid: int) -> int:
 
     The rest of its process group is killed first: until the child is reaped, the group's id cannot be reused.
     """
-    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    platform.child_has_exited(pid, wait=True)
     with suppress(ProcessLookupError, PermissionError):
         os.killpg(pid, signal.SIGKILL)
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
@@ -180,7 +178,7 @@ class _TemplateProcess:
 
     def __init__(self, program: int) -> None:
         self.program = program  # an in-memory file
-        self.zygote_end, self.template_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.zygote_end, self.template_end = peers.message_pair()
         self.pid = 0
         self.pidfd = -1
         self.left_out: list[str] = []  # modules that leave threads running
@@ -214,7 +212,9 @@ class Zygote:
                 return
 
     def _accept(self) -> None:
-        worker, _ = self._listener.accept()
+        worker = peers.accept(self._listener)
+        if worker is None:
+            return
         self._workers[worker.fileno()] = worker
         self._reactor.add(worker.fileno(), lambda: self._request(worker))
 
@@ -304,8 +304,7 @@ class Forker(ABC):
         request, descriptors = received
         program = _read_all(descriptors.program)
         os.close(descriptors.program)
-        end = socket.socket(fileno=descriptors.connection)
-        end.setblocking(True)
+        end = peers.message_socket(descriptors.connection)
         try:
             pid, pidfd = fork_child(lambda: self._become(request, program, end, descriptors))
         except OSError as error:
@@ -322,8 +321,8 @@ class Forker(ABC):
             ):
                 os.close(file)
         self._runners[end] = pid
-        # With an empty event mask, poll reports only that the worker has closed its end.
-        self._reactor.add(end.fileno(), lambda: self._on_worker_gone(pid, end), 0)
+        # With this event mask, poll reports only that the worker has closed its end.
+        self._reactor.add(end.fileno(), lambda: self._on_worker_gone(pid, end), select.POLLHUP)
         self._reactor.add(pidfd, lambda: self._on_exit(pid, pidfd, end))
         return True
 
@@ -338,7 +337,7 @@ class Forker(ABC):
     def _on_worker_gone(self, pid: int, end: socket.socket) -> None:
         """Kill a runner whose worker has closed the connection or died."""
         self._reactor.remove(end.fileno())
-        with suppress(ProcessLookupError):
+        with suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)  # it may not lead its group yet
@@ -407,6 +406,7 @@ class Template(Forker):
             self._import_modules()
             gc.collect()
             gc.freeze()  # so that garbage collection in a runner does not touch, and thereby copy, shared pages
+            platform.signal_at_parent_death(0)  # from now on, the end of the connection tells
             self._reactor.add(self._connection.fileno(), self._request)
         while self._reactor.wait(TEMPLATE_IDLE_S) or self._runners or self._fork_server is not None:
             pass
@@ -417,6 +417,8 @@ class Template(Forker):
         from zcluster.tasks.shipping.setup.preparation import fatal_imports
 
         use_path(self._program)
+        if not platform.MAY_FORK_AFTER_IMPORTS:
+            return
         if self._left_out is None:  # an import has crashed the previous template
             fatal_imports.update(filter(_ends_its_importer, modules_to_preload(self._program)))
             return
@@ -425,13 +427,14 @@ class Template(Forker):
                 continue
             with suppress(BaseException):  # the import fails again in the task that needs it, which reports that
                 importlib.import_module(name)
-            if _thread_count() > 1 and not _threads_end_before_a_fork():
+            if platform.thread_count() > 1 and not _threads_end_before_a_fork():
                 self._connection.send(name.encode())
                 os._exit(EXIT_THREADS)
 
     def _request(self) -> None:
         if not self._fork_runner(self._connection):
-            os._exit(0)  # the zygote is gone; the runners die with this process
+            self._kill_runners()  # the zygote is gone
+            os._exit(0)
 
     def _enter_child(self) -> None:
         self._connection.close()
@@ -488,17 +491,13 @@ def _read_all(file: int) -> bytes:
     return content
 
 
-def _thread_count() -> int:
-    return len(os.listdir("/proc/self/task"))
-
-
 def _threads_end_before_a_fork() -> bool:
     """Fork once, and return whether the other threads were stopped for the fork."""
-    pid = os.fork()
+    pid = platform.fork()
     if not pid:
         os._exit(0)
     os.waitpid(pid, 0)
-    return _thread_count() == 1
+    return platform.thread_count() == 1
 
 
 # -- the worker's side -------------------------------------------------------------------------------------------------
@@ -570,19 +569,16 @@ def _lock(descriptor: int) -> bool:
 
 
 def _try_connect(path: str) -> socket.socket | None:
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
-        connection.connect(path)
+        return peers.connect(path)
     except (FileNotFoundError, ConnectionRefusedError):
-        connection.close()
         return None
-    return connection
 
 
 def _start(path: str) -> int:
     """Start a zygote that serves `path`, and return its pid. Requests may be sent at once: they wait until it runs."""
     with _listen(path) as listener:
-        return syscalls.spawn_session(
+        return platform.spawn_session(
             [sys.executable, "-P", "-m", "zcluster.tasks.worker.zygote"],
             os.environ,
             [(os.POSIX_SPAWN_DUP2, listener.fileno(), 3)],
@@ -594,9 +590,7 @@ def _listen(path: str) -> socket.socket:
     temporary = f"{path}.{os.getpid()}"
     with suppress(FileNotFoundError):
         os.unlink(temporary)
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    listener.bind(temporary)
-    listener.listen(256)
+    listener = peers.listen(temporary)
     os.rename(temporary, path)
     return listener
 
@@ -628,4 +622,4 @@ def _serve(listener: socket.socket) -> None:
 
 if __name__ == "__main__":
     os.set_inheritable(3, False)
-    _serve(socket.socket(fileno=3))
+    _serve(peers.message_listener(3))

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import io
+import mmap
 import os
 import sys
 import types
@@ -18,6 +19,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+from zcluster import platform
 from zcluster.tasks.shipping.definitions import GlobalName
 from zcluster.tasks.shipping.globals import pages
 from zcluster.tasks.shipping.globals.changes import ChangeDetector, Snapshot
@@ -69,7 +71,8 @@ class Inheritance:
         self._opaque: set[int] = set()  # objects that are never written by value
         self._attributes: dict[int, dict[str, tuple[Any, ChangeDetector]]] = {}  # of the script's classes
         self._changed: dict[int, set[str]] = {}
-        self._shared = [one for one in pages.mapped_ranges() if one.shared]
+        ranges = platform.mapped_ranges()
+        self._shared = None if ranges is None else [one for one in ranges if one.shared]
         self._classes = _classes_without_a_name()
         _by_address[address] = self
 
@@ -93,6 +96,8 @@ class Inheritance:
         if issubclass(kind, io.IOBase):
             return kind not in (io.StringIO, io.BytesIO)
         address = _address(value)
+        if self._shared is None:
+            return bool(address) and _is_in_mmap(value)
         return bool(address) and any(one.start <= address < one.end for one in self._shared)
 
     def note_attribute(self, cls: type, name: str, detector: ChangeDetector) -> None:
@@ -151,6 +156,17 @@ def _classes_without_a_name() -> dict[int, type]:
                 cloudpickle_internals.class_number(cls)
                 unnamed[key] = cls
     return unnamed
+
+
+def _is_in_mmap(value: Any) -> bool:
+    """Whether a buffer lies in an `mmap`, for a system that does not list the mappings."""
+    while value is not None and not isinstance(value, mmap.mmap):
+        if getattr(value, "mode", None) == "c":  # a private `numpy.memmap`
+            return False
+        if hasattr(value, "_wrapper"):  # of `multiprocessing.sharedctypes`
+            return True
+        value = value.obj if type(value) is memoryview else getattr(value, "base", getattr(value, "_b_base_", None))
+    return value is not None
 
 
 def _address(value: Any) -> int:

@@ -16,18 +16,22 @@ import sys
 import warnings
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
+
+from zcluster import platform
 
 policy: Final[ContextVar[Callable[[Any], Any] | None]] = ContextVar("array policy", default=None)
 """A reducer for the arrays in arguments and results, which replaces the rules above."""
 
-_DELETED: Final = " (deleted)"
 SHARED_ARGUMENT: Final = (
     "a writable numpy.memmap is an argument of a task: the task's writes go to the file, whereas ProcessPoolExecutor "
     "would pass a copy. For a private copy pass numpy.array(values); to share the file without this warning pass its "
     "name and open it in the task"
+)
+UNKNOWN_FILE: Final = (
+    "this system does not tell which file is behind a memory-mapped array, so tasks get a copy and their writes are "
+    "lost. Use numpy.memmap with the name of a file that exists"
 )
 
 
@@ -75,7 +79,7 @@ def mapped_file(array: Any) -> MappedFile | None:
     if owner is None or not array.size or array.dtype.hasobject:
         return None
     if owner not in _files or ((file := _files[owner]) is not None and _inode(file.path) != file.inode):
-        _files[owner] = _find_file(array.__array_interface__["data"][0])
+        _files[owner] = _find_file(array)
     return _files[owner]
 
 
@@ -86,28 +90,30 @@ def _inode(path: str) -> int | None:
         return None
 
 
-def _find_file(address: int) -> MappedFile | None:
+def _find_file(array: Any) -> MappedFile | None:
     """Ask the kernel, which also knows files that were renamed, deleted or opened by descriptor."""
-    with open("/proc/self/maps", "rb") as maps:
-        for line in maps:
-            span, permissions, offset, _, inode, *name = os.fsdecode(line).rstrip("\n").split(maxsplit=5)
-            start, end = (int(bound, 16) for bound in span.split("-"))
-            if start <= address < end and name and permissions.endswith("s"):
-                path = _path_of_deleted(name[0], int(inode)) if name[0].endswith(_DELETED) else name[0]
-                if (current := _inode(path)) is not None:
-                    return MappedFile(path, current, start - int(offset, 16), "w" in permissions)
+    address, ranges = array.__array_interface__["data"][0], platform.mapped_ranges()
+    if ranges is None:
+        return _file_of_memmap(array)
+    for mapped in ranges:
+        if mapped.start <= address < mapped.end and mapped.shared:
+            path = platform.path_of_mapping(mapped)
+            if (inode := _inode(path)) is not None:
+                return MappedFile(path, inode, mapped.start - mapped.offset, mapped.writable)
     return None
 
 
-def _path_of_deleted(name: str, inode: int) -> str:
-    """Return a path through the descriptor that `mmap` keeps open; empty for anonymous memory."""
-    directory = f"/proc/{os.getpid()}/fd"
-    for descriptor in os.listdir(directory):
-        path = f"{directory}/{descriptor}"
-        with suppress(OSError):
-            if os.readlink(path) == name and _inode(path) == inode:
-                return path
-    return ""
+def _file_of_memmap(array: Any) -> MappedFile | None:
+    """Ask the `numpy.memmap` that an array is a view of. Warn if writes were meant to be shared and cannot be."""
+    root = array
+    while hasattr(root.base, "base"):
+        root = root.base
+    mode, path = getattr(root, "mode", "r+" if root.flags.writeable else "r"), getattr(root, "filename", None)
+    if mode != "c" and path is not None and (inode := _inode(path)) is not None:
+        return MappedFile(os.fspath(path), inode, root.__array_interface__["data"][0] - root.offset, mode != "r")
+    if mode not in ("c", "r"):
+        warnings.warn(UNKNOWN_FILE, RuntimeWarning, stacklevel=1)
+    return None
 
 
 def reduce_mapped(array: Any, file: MappedFile) -> Any:

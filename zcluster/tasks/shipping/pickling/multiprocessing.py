@@ -22,7 +22,6 @@ import itertools
 import os
 import select
 import socket
-import struct
 import threading
 import time
 import weakref
@@ -35,7 +34,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from zcluster import platform
 from zcluster.errors import Unpicklable
+from zcluster.platform import peers
 
 MESSAGE_MAX: Final = 4096
 POLL_S: Final = 0.5
@@ -45,7 +46,6 @@ PIPE_ATOMIC_BYTES: Final = 4000
 _SEMAPHORES: Final = (synchronize.Lock, synchronize.RLock, synchronize.Semaphore, synchronize.BoundedSemaphore)
 _RECURSIVE: Final = 0  # kind of a `SemLock`
 _FD_BYTES: Final = socket.CMSG_SPACE(array.array("i").itemsize)
-_PEER: Final = struct.Struct("3i")  # pid, uid, gid
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder().decode
 _BY_NUMBER: Final = 0  # instead of an object's number: the request names a descriptor
@@ -60,14 +60,12 @@ class _Owner:
     """Serves the runners that use objects of this process."""
 
     def __init__(self) -> None:
-        self.address = f"\0zcluster-shared-{os.getpid()}-{os.urandom(8).hex()}"
+        self.address = peers.new_address("shared")
         self._lock = threading.Lock()
         self._numbers = itertools.count(1)
         self._object_ids: weakref.WeakKeyDictionary[Any, ObjectId] = weakref.WeakKeyDictionary()
         self.objects: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.listener.bind(self.address)
-        self.listener.listen(256)
+        self.listener = peers.listen(self.address)
         threading.Thread(target=self._accept, name="zcluster-sharing", daemon=True).start()
 
     def object_id(self, value: Any) -> ObjectId:
@@ -81,15 +79,12 @@ class _Owner:
     def _accept(self) -> None:
         while True:
             try:
-                peer, _ = self.listener.accept()
+                peer = peers.accept(self.listener)
             except OSError:  # no descriptor left, perhaps for a moment
                 time.sleep(POLL_S)
                 continue
-            _, uid, _ = _PEER.unpack(peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))
-            if uid == os.getuid():
+            if peer is not None:
                 threading.Thread(target=self._serve, args=(peer,), name="zcluster-sharing", daemon=True).start()
-            else:
-                peer.close()
 
     def _serve(self, peer: socket.socket) -> None:
         """Serve one thread of a runner. This thread holds the locks that the runner's thread acquires."""
@@ -294,12 +289,10 @@ def _ask(object_id: ObjectId, operation: str, *arguments: Any) -> tuple[Any, int
     by_address: dict[str, socket.socket] = _connections.__dict__
     connection = by_address.get(address)
     if connection is None:
-        connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        connection.connect(address)
-        by_address[address] = connection
+        connection = by_address[address] = peers.connect(address)
     try:
         connection.send(_encode((number, operation, *arguments)))
-        message, ancillary, _, _ = connection.recvmsg(MESSAGE_MAX, _FD_BYTES, socket.MSG_CMSG_CLOEXEC)
+        message, ancillary, _, _ = connection.recvmsg(MESSAGE_MAX, _FD_BYTES, platform.RECEIVE_FLAGS)
         if not message:
             raise ConnectionResetError("the program that shares this object has ended")
     except BaseException:  # including Ctrl-C: a late answer must not be taken for that of the next request

@@ -22,7 +22,8 @@ import weakref
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from zcluster.tasks import peers
+from zcluster import platform
+from zcluster.platform import peers
 
 _LENGTH_BYTES: Final = 4
 _PLAIN: Final = frozenset((str, int, float, bool, bytes, type(None)))
@@ -108,9 +109,9 @@ def send(token: Token, record: logging.LogRecord, *, filtered: bool, text: str |
     message = pickle.dumps((token.number, _attributes(record), filtered, text), 5)
     with _sending:
         # Out of the table while in use: after an exception, half a message may have been sent.
-        connection = _connections.pop(token.address, None) or peers.connect(token.address, socket.SOCK_STREAM)
+        connection = _connections.pop(token.address, None) or peers.connect(token.address, stream=True)
         try:
-            connection.sendall(len(message).to_bytes(_LENGTH_BYTES, "little") + message, socket.MSG_NOSIGNAL)
+            connection.sendall(len(message).to_bytes(_LENGTH_BYTES, "little") + message, platform.SEND_FLAGS)
         except BaseException:
             connection.close()
             raise
@@ -125,7 +126,7 @@ def flush() -> None:
             connection = _connections.get(unconfirmed.pop())
             if connection is not None:
                 with suppress(OSError):  # the program has exited
-                    connection.sendall(bytes(_LENGTH_BYTES), socket.MSG_NOSIGNAL)
+                    connection.sendall(bytes(_LENGTH_BYTES), platform.SEND_FLAGS)
                     connection.recv(1)
 
 
@@ -142,7 +143,7 @@ def listen() -> None:
     """Start accepting records. Idempotent. Raises: OSError."""
     with _starting:
         if not _sockets:
-            listener = peers.listen(address, socket.SOCK_STREAM)
+            listener = peers.listen(address, stream=True)
             _sockets.add(listener)
             threading.Thread(target=_accept, args=(listener,), name="zcluster-logging", daemon=True).start()
 
@@ -174,7 +175,7 @@ def _serve(runner: socket.socket) -> None:
                 if message:
                     _deliver(message)
                 else:
-                    runner.send(b"\0", socket.MSG_NOSIGNAL)
+                    runner.send(b"\0", platform.SEND_FLAGS)
     _sockets.discard(runner)
 
 

@@ -16,6 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from zcluster import platform
+
 
 class Setting(NamedTuple):
     """`read(module)` returns a value that `write(module, value)` takes. `early`: the script's imports need it."""
@@ -27,9 +29,7 @@ class Setting(NamedTuple):
 
 
 def _read_umask(_: Any) -> int:
-    """Read the umask from /proc. `os.umask` reads it only by changing it, which other threads would notice."""
-    with open("/proc/self/status", "rb") as file:
-        return next(int(line.split()[1], 8) for line in file if line.startswith(b"Umask:"))
+    return platform.read_umask()
 
 
 def _write_collector(_: Any, value: tuple[bool, tuple[int, ...]]) -> None:

@@ -6,6 +6,7 @@ epoll descriptor can itself be waited for, so a greenlet leaves the waiting to g
 
 from __future__ import annotations
 
+import os
 import select
 import sys
 import threading
@@ -14,36 +15,38 @@ from importlib import import_module
 from typing import cast
 
 from zcluster.errors import NotSupported
-from zcluster.transport import liveness
+from zcluster.platform.common import Poller
 
 
-def open_epoll() -> select.epoll:
+def open_epoll() -> Poller:
     """Return an epoll object whose `poll` lets the program's other threads run. Raises: NotSupported."""
     monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None:
-        epoll: select.epoll = monkey.get_original("select", "epoll")()
-        return cast("select.epoll", _GreenEpoll(epoll)) if monkey.is_module_patched("threading") else epoll
-    if not hasattr(select, "epoll"):
-        raise NotSupported(
-            "zcluster needs select.epoll, which this program has removed, as eventlet.monkey_patch() does. "
-            "Use gevent (gunicorn -k gevent), threads (gunicorn -k gthread) or asyncio instead"
-        )
-    return select.epoll()
+    if monkey is None:
+        raise removed("epoll")
+    epoll: Poller = monkey.get_original("select", "epoll")()
+    return cast("Poller", _GreenEpoll(epoll)) if monkey.is_module_patched("threading") else epoll
+
+
+def removed(name: str) -> NotSupported:
+    return NotSupported(
+        f"zcluster needs select.{name}, which this program has removed, as eventlet.monkey_patch() does. "
+        "Use gevent (gunicorn -k gevent), threads (gunicorn -k gthread) or asyncio instead"
+    )
 
 
 class _GreenEpoll:
-    def __init__(self, epoll: select.epoll) -> None:
+    def __init__(self, epoll: Poller) -> None:
         self._epoll = epoll
-        self._forks = liveness.forks
+        self._pid = os.getpid()
         self._new_poll: Callable[[], select.poll] = import_module("gevent.select").poll
         self.fileno, self.close = epoll.fileno, epoll.close
         self.register, self.modify, self.unregister = epoll.register, epoll.modify, epoll.unregister
 
-    def poll(self, timeout_s: float) -> list[tuple[int, int]]:
-        if timeout_s > 0:
+    def poll(self, timeout_s: float | None, events_max: int = -1) -> list[tuple[int, int]]:
+        if timeout_s is None or timeout_s > 0:
             waiting = self._new_poll()
             waiting.register(self._epoll.fileno(), select.POLLIN)
-            waiting.poll(timeout_s * 1000)
-            if self._forks != liveness.forks:  # unlike threads, greenlets survive a fork; the sockets are the parent's
+            waiting.poll(None if timeout_s is None else timeout_s * 1000)
+            if self._pid != os.getpid():  # unlike threads, greenlets survive a fork; the sockets are the parent's
                 threading.Event().wait()
-        return self._epoll.poll(0)
+        return self._epoll.poll(0, events_max)

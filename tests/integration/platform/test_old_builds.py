@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from zcluster import syscalls
+from zcluster import platform
 
 LACKING = """
 import os, signal
@@ -39,19 +39,19 @@ def python(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_pidfd_signals_and_tells_of_the_exit(python: None) -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
-        pidfd = syscalls.pidfd_open(child.pid)
+        pidfd = platform.open_process(child.pid)
         poller = select.poll()
         poller.register(pidfd, select.POLLIN)
         assert not poller.poll(0) and not os.get_inheritable(pidfd)
-        syscalls.pidfd_send_signal(pidfd, signal.SIGKILL)
+        platform.signal_process(pidfd, signal.SIGKILL)
         assert child.wait() == -signal.SIGKILL and poller.poll(0)
     with pytest.raises(ProcessLookupError):
-        syscalls.pidfd_send_signal(pidfd, 0)
+        platform.signal_process(pidfd, 0)
     os.close(pidfd)
 
 
 def test_memfd_holds_bytes(python: None) -> None:
-    file = syscalls.memfd_create("notes")
+    file = platform.memory_file("notes")
     os.write(file, b"kept")
     assert os.pread(file, 9, 0) == b"kept" and not os.get_inheritable(file)
     os.close(file)
@@ -62,7 +62,7 @@ def test_program_begins_in_its_own_session_with_default_signals(python: None, tm
     actions = [(os.POSIX_SPAWN_OPEN, 1, str(output), os.O_WRONLY | os.O_CREAT, 0o600), (os.POSIX_SPAWN_CLOSE, 0)]
     before = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     try:
-        pid = syscalls.spawn_session(["/bin/cat", "/proc/self/status", "/proc/self/environ"], {"A": "ä=b"}, actions)
+        pid = platform.spawn_session(["/bin/cat", "/proc/self/status", "/proc/self/environ"], {"A": "ä=b"}, actions)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
     assert os.getsid(pid) == pid and os.waitpid(pid, 0) == (pid, 0)
@@ -75,7 +75,7 @@ def test_program_begins_in_its_own_session_with_default_signals(python: None, tm
 
 def test_missing_program_is_an_error(python: None, tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
-        syscalls.spawn_session([str(tmp_path / "gone")], {}, [])
+        platform.spawn_session([str(tmp_path / "gone")], {}, [])
 
 
 @pytest.mark.slow

@@ -1,0 +1,46 @@
+"""What differs by kernel. Other packages use `platform.NAME`, and never a call that only one system has.
+
+    common      records, and functions that are the same in both modes
+    linux       Linux mode: pidfds, epoll, eventfd, memfd, /proc, prctl, locks of open file descriptions
+    portable    the same names from POSIX and psutil: poll, pipes, unlinked files, flock, a watcher thread
+
+Imported by name, because few processes need them:
+
+    peers       sockets between a program and its runners, and socket pairs that keep message boundaries
+    cgroups     limits and counters of control groups; none where the system has no such files
+    pages       detection of writes to memory; none where the kernel cannot do it
+
+Each process chooses its mode once, at import. Processes of both modes work together on one machine. Type checkers see
+the portable signatures, and a test compares the two sets.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import TYPE_CHECKING, Final
+
+from zcluster.platform.common import *  # noqa: F403
+
+VARIABLE: Final = "ZCLUSTER_PLATFORM"
+
+
+def _why_portable() -> str:
+    if os.environ.get(VARIABLE) == "portable":
+        return f"{VARIABLE}=portable"
+    if sys.platform != "linux":
+        return f"the system is {sys.platform}"
+    else:
+        from zcluster.platform.linux import missing_facility
+
+        return missing_facility()
+
+
+WHY_PORTABLE: Final = _why_portable()
+"""The reason for portable mode; empty in Linux mode."""
+PORTABLE: Final = bool(WHY_PORTABLE)
+
+if TYPE_CHECKING or PORTABLE:
+    from zcluster.platform.portable import *  # noqa: F403
+else:
+    from zcluster.platform.linux import *  # noqa: F403

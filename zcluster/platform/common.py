@@ -1,0 +1,250 @@
+"""Records, constants and functions that are the same in both modes."""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import select
+import signal
+import sys
+import time
+from _thread import allocate_lock
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from typing import Any, Final, NamedTuple, Protocol
+
+TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
+SOCKET_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
+SPARE_SIGNAL: Final[int] = vars(signal)["SIGRTMIN"] + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGVTALRM
+"""A signal that programs hardly use, and that ends a process without a handler."""
+NO_PROCESS: Final = (errno.ESRCH, errno.ENOENT, errno.EINVAL)
+"""What `open_process` says of an id that no process has; the last two, by the kernel's age, where a thread has it."""
+MAY_FORK_AFTER_IMPORTS: Final = sys.platform != "darwin"
+"""Apple's frameworks abort in the fork of a process that has used them, and any module may use them."""
+C_STDOUT: Final = "__stdoutp" if sys.platform == "darwin" else "stdout"
+"""The symbol of the C library's standard output."""
+SHARED_MEMORY: Final = "/dev/shm"
+"""A directory in memory. Not every system has it."""
+REORDERS_STORES: Final = os.uname().machine not in ("x86_64", "amd64", "i686")
+"""Whether another processor may see this one's writes out of order, unless there is a `fence` between them."""
+CLOCK_BOOTTIME: Final = 7  # on Linux; old builds of conda's Python lack the name
+SOCK_SEQPACKET: Final = 5  # on Linux
+MARK_FILES: Final = "marks"
+"""The subdirectory for the `Marks` of processes in portable mode."""
+
+FileActions = Sequence[tuple[Any, ...]]
+"""As `os.posix_spawn` takes them."""
+
+
+class Life(Enum):
+    """What is known of a process. Only DEAD is a proof of its death."""
+
+    ALIVE = "alive"
+    DEAD = "dead"
+    UNKNOWN = "unknown"  # it is in another PID namespace, or the system hides it from this user
+
+
+class Stat(NamedTuple):
+    """The state of a process. `dead`: it has exited, and is not reaped yet. `paused`: by a signal."""
+
+    dead: bool
+    paused: bool
+    session: int
+    start_ticks: int  # since the boot on Linux, since 1970 on macOS
+
+    @property
+    def age_seconds(self) -> float:
+        now = boot_ns() / 1e9 if sys.platform == "linux" else time.time()
+        return max(0.0, now - self.start_ticks / TICKS_PER_SECOND)
+
+
+class Mapped(NamedTuple):
+    """A range of addresses that is backed by a file or shared with other processes."""
+
+    start: int
+    end: int
+    shared: bool
+    writable: bool
+    offset: int
+    inode: int
+    name: str
+
+
+class Poller(Protocol):
+    """The part of `select.epoll` that both modes have. Events are `select.POLLIN` and `select.POLLOUT`.
+
+    One thread may wait while others change the set. A poller's `fileno` may be registered with another poller.
+    """
+
+    def register(self, fd: int, eventmask: int, /) -> None: ...
+
+    def modify(self, fd: int, eventmask: int, /) -> None: ...
+
+    def unregister(self, fd: int, /) -> None: ...
+
+    def poll(self, timeout_s: float | None, events_max: int = -1, /) -> list[tuple[int, int]]: ...
+
+    def fileno(self) -> int: ...
+
+    def close(self) -> None: ...
+
+
+def boot_ns() -> int:
+    """A monotonic clock that goes on while the machine is suspended."""
+    return time.clock_gettime_ns(CLOCK_BOOTTIME if sys.platform == "linux" else time.CLOCK_MONOTONIC)
+
+
+def poll_ms(seconds: float) -> int:
+    """A timeout for poll(2): rounded up, and at most the 24 days that it can take."""
+    return min(math.ceil(max(0.0, seconds) * 1000), (1 << 31) - 1)
+
+
+def readable(descriptor: int, timeout_s: float | None = 0.0) -> bool:
+    """Wait until a descriptor can be read, and return whether it can."""
+    poller = select.poll()
+    poller.register(descriptor, select.POLLIN)
+    return bool(poller.poll(None if timeout_s is None else poll_ms(timeout_s)))
+
+
+def fence() -> None:
+    """Order this thread's accesses to shared memory: a release that is followed by an acquisition does that."""
+    lock = allocate_lock()
+    lock.acquire()
+    lock.release()
+    lock.acquire()
+
+
+def pid_namespace() -> str:
+    """Name the set of processes whose ids mean something to this process; empty where there is only one."""
+    try:
+        return str(os.stat("/proc/self/ns/pid").st_ino)
+    except OSError:
+        return ""
+
+
+def judge_life(read_stat: Callable[[int], Stat | None], pid: int, ticks: int | None, namespace: str | None) -> Life:
+    """Implement `life` with a mode's `read_stat`."""
+    if namespace is not None and namespace != pid_namespace():
+        return Life.UNKNOWN
+    try:
+        stat = read_stat(pid)
+    except OSError:  # hidden, or there is no descriptor left to look with
+        return Life.UNKNOWN
+    if stat is not None:
+        return Life.DEAD if stat.dead or ticks not in (None, stat.start_ticks) else Life.ALIVE
+    try:
+        os.kill(pid, 0)
+    except PermissionError:  # /proc is mounted with hidepid
+        return Life.UNKNOWN
+    except (OSError, OverflowError):
+        pass
+    return Life.DEAD
+
+
+def allowed_processors() -> int:
+    """The number of processors in this process's affinity mask, or else in the machine."""
+    affinity = getattr(os, "sched_getaffinity", None)
+    return len(affinity(0)) if affinity is not None else os.cpu_count() or 1
+
+
+def spawn_session(command: list[str], environment: Mapping[str, str], actions: FileActions) -> int:
+    """Start a program in a session of its own, no signal blocked or ignored. Returns: its pid."""
+    signals = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
+    try:
+        return os.posix_spawn(
+            command[0], command, environment, file_actions=actions, setsid=True, setsigmask=[], setsigdef=signals
+        )
+    except NotImplementedError:
+        from zcluster.platform import libc
+
+        return libc.spawn_session(command, environment, actions)
+
+
+def read_boot_id() -> str:
+    """The kernel's random name for this boot. Raises: OSError, where there is no such file."""
+    with open("/proc/sys/kernel/random/boot_id") as file:
+        return file.read().strip()
+
+
+def outgoing_ports() -> tuple[int, int]:
+    """The first and the last port that the system gives to outgoing connections."""
+    try:
+        with open("/proc/sys/net/ipv4/ip_local_port_range") as file:
+            first, last = map(int, file.read().split())
+    except (OSError, ValueError):
+        return 32_768, 60_999 if sys.platform == "linux" else 65_535
+    return first, last
+
+
+def listening_sockets(directory: str) -> set[str]:
+    """The paths in a directory at which sockets listen, even if their files are gone; none if that is unknown."""
+    accepts_connections = 1 << 16
+    try:
+        with open("/proc/net/unix", errors="surrogateescape") as file:
+            found = [line.rstrip("\n").split(None, 7) for line in file if f" {directory}/" in line]
+    except OSError:
+        return set()
+    return {fields[7] for fields in found if len(fields) == 8 and int(fields[3], 16) & accepts_connections}
+
+
+def mapped_ranges() -> list[Mapped] | None:
+    """This process's mappings of files and of shared memory; None where the system does not list them."""
+    ranges = []
+    with suppress(FileNotFoundError, PermissionError), open("/proc/self/maps", "rb") as file:
+        for line in file:
+            span, mode, offset, _, inode, *name = line.rstrip(b"\n").split(maxsplit=5)
+            if inode != b"0":
+                start, end = (int(bound, 16) for bound in span.split(b"-"))
+                path = os.fsdecode(name[0]) if name else ""
+                ranges.append(Mapped(start, end, mode.endswith(b"s"), b"w" in mode, int(offset, 16), int(inode), path))
+        return ranges
+    return None
+
+
+def path_of_mapping(mapped: Mapped) -> str:
+    """A path by which other processes can open a mapped file; empty for anonymous memory.
+
+    That of a deleted file leads through the descriptor that `mmap` keeps open; see `ends_with_process`.
+    """
+    if not mapped.name.endswith(" (deleted)"):
+        return mapped.name
+    directory = f"/proc/{os.getpid()}/fd"
+    for descriptor in os.listdir(directory):
+        path = f"{directory}/{descriptor}"
+        with suppress(OSError):
+            if os.readlink(path) == mapped.name and os.stat(path).st_ino == mapped.inode:
+                return path
+    return ""
+
+
+def ends_with_process(path: str) -> bool:
+    """Whether a path leads through a descriptor of a process."""
+    return path.startswith("/proc/")
+
+
+def free_mappings() -> int | None:
+    """How many more mappings the kernel allows this process; None where it names no limit."""
+    try:
+        with open("/proc/sys/vm/max_map_count", "rb") as limit, open("/proc/self/maps", "rb") as mappings:
+            return int(limit.read()) - sum(1 for _ in mappings)
+    except OSError:
+        return None
+
+
+def trim_heap(*, keep_buffers: bool = False) -> None:
+    """Give free memory back to the system, if the C library is glibc.
+
+    Args:
+        keep_buffers: from now on keep large buffers, which glibc would give back and fetch again page by page.
+    """
+    trim_threshold, mmap_threshold = -1, -3
+    with suppress(ImportError, OSError, AttributeError):  # no ctypes, or another C library
+        import ctypes
+
+        library = ctypes.CDLL(None)
+        library.malloc_trim(0)
+        if keep_buffers:
+            library.mallopt(mmap_threshold, 4 << 20)
+            library.mallopt(trim_threshold, 16 << 20)

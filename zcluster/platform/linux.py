@@ -1,0 +1,346 @@
+"""Linux mode. `portable` has the same names, and its docstrings state the contracts.
+
+Python's own function is taken where there is one. conda's Python is built for older kernels and lacks some functions
+and constants, so those have a fallback or are given as numbers here.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import functools
+import os
+import select
+import signal
+import sys
+from _socket import AF_UNIX, SOCK_DGRAM, socket  # `socket` is slow to import
+from collections.abc import Collection
+from contextlib import suppress
+from struct import Struct
+from typing import TYPE_CHECKING, Final
+
+from zcluster.platform import common
+from zcluster.platform.common import Life, Poller, Stat
+
+if TYPE_CHECKING:
+    import psutil
+
+assert sys.platform == "linux"
+
+DESCRIPTORS: Final = "/proc/self/fd"
+RECEIVE_FLAGS: Final = 0x40000000  # MSG_CMSG_CLOEXEC
+SEND_FLAGS: Final = 0x4000  # MSG_NOSIGNAL
+CAN_SHUT_DATAGRAMS: Final = True
+CAN_TELL_UNSHARED: Final = True
+
+# The same numbers on all processors but Alpha and MIPS. The C library has functions for them only since glibc 2.36.
+_PIDFD_SEND_SIGNAL: Final = 424
+_PIDFD_OPEN: Final = 434
+_MFD_CLOEXEC: Final = 1
+_SOCK_NONBLOCK: Final = os.O_NONBLOCK
+_O_TMPFILE: Final = 0o20000000 | os.O_DIRECTORY
+_F_OFD_GETLK, _F_OFD_SETLK, _F_SETPIPE_SZ, _F_GETPIPE_SZ = 36, 37, 1031, 1032
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_SI_KERNEL: Final = 0x80
+_FLOCK: Final = Struct("hhqqi4x")  # type, whence, start, length, pid
+_PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
+_SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+
+
+def missing_facility() -> str:
+    """Try the calls that old kernels lack and sandboxes deny. Name the first that fails; empty if all work."""
+    opened: list[int] = []
+    facility = "pidfd_open"
+    try:
+        opened.append(open_process(os.getpid()))
+        facility = "pidfd_send_signal"
+        signal_process(opened[0], 0)
+        facility = "memfd_create"
+        opened.append(memory_file("zcluster-trial"))
+        facility = "F_OFD_GETLK"
+        fcntl.fcntl(opened[1], _F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0))
+        facility = "eventfd"
+        opened.append(os.eventfd(0))
+        facility = "SOCK_SEQPACKET"
+        socket(AF_UNIX, common.SOCK_SEQPACKET).close()
+        facility = "/proc"
+        os.stat("/proc/sys/kernel/random/boot_id")
+    except (AttributeError, ImportError):
+        return f"this Python lacks {facility}"
+    except OSError as error:
+        return "" if error.errno in _SHORTAGES else f"the system refuses {facility} ({error.strerror})"
+    finally:
+        for descriptor in opened:
+            os.close(descriptor)
+    return ""
+
+
+def _call(function: str, *arguments: int | bytes) -> int:
+    from zcluster.platform import libc  # ctypes is slow to import
+
+    return libc.call(function, *arguments)
+
+
+# -- identity ---------------------------------------------------------------------------------------------------------
+boot_id = functools.cache(common.read_boot_id)
+
+
+def read_stat(pid: int) -> Stat | None:
+    try:
+        with open(f"/proc/{pid}/status", "rb") as file:
+            if b"\nTgid:\t%d\n" % pid not in file.read():
+                return None  # a thread's id has an entry too
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rsplit(b")", 1)[1].split()
+    except (FileNotFoundError, ProcessLookupError, IndexError):
+        return None
+    return Stat(fields[0] in (b"Z", b"X", b"x"), fields[0] == b"T", int(fields[3]), int(fields[19]))
+
+
+def life(pid: int, start_ticks: int | None = None, namespace: str | None = None) -> Life:
+    return common.judge_life(read_stat, pid, start_ticks, namespace)
+
+
+# -- other processes --------------------------------------------------------------------------------------------------
+def process_ids() -> list[int]:
+    return [int(entry) for entry in os.listdir("/proc") if entry.isdigit()]
+
+
+def _read_words(pid: int, name: str) -> list[bytes]:
+    try:
+        with open(f"/proc/{pid}/{name}", "rb") as file:
+            content = file.read()
+    except OSError:
+        return []
+    return content.removesuffix(b"\0").split(b"\0") if content else []
+
+
+def command_line(pid: int) -> list[str]:
+    return [os.fsdecode(word) for word in _read_words(pid, "cmdline")]
+
+
+def environment_of(pid: int, prefix: str = "") -> dict[str, str]:
+    start = prefix.encode()
+    pairs = (os.fsdecode(word).partition("=") for word in _read_words(pid, "environ") if word.startswith(start))
+    return {name: value for name, _, value in pairs if name}
+
+
+def working_directory(pid: int) -> str:
+    return f"/proc/{pid}/cwd"
+
+
+def root_directory(pid: int) -> str:
+    return f"/proc/{pid}/root"
+
+
+def open_file(pid: int, descriptor: int) -> str:
+    return f"/proc/{pid}/fd/{descriptor}"
+
+
+def soft_limit_of(pid: int, kind: int) -> int:
+    import resource
+
+    if hasattr(resource, "prlimit"):
+        return resource.prlimit(pid, kind)[0]
+    from zcluster.platform import libc
+
+    return libc.soft_limit_of(pid, kind)
+
+
+class StopProbe:
+    def __init__(self, pid: int) -> None:
+        self._stat = -1
+        with suppress(OSError):
+            self._stat = os.open(f"/proc/{pid}/stat", os.O_RDONLY)
+
+    def is_stopped(self) -> bool:
+        try:
+            return os.pread(self._stat, 512, 0).rsplit(b")", 1)[1].split()[0] in (b"T", b"t")
+        except (OSError, IndexError):
+            return False
+
+    def close(self) -> None:
+        if self._stat >= 0:
+            os.close(self._stat)
+
+
+# -- exits and signals ------------------------------------------------------------------------------------------------
+def open_process(pid: int) -> int:
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return _call("syscall", _PIDFD_OPEN, pid, 0)
+
+
+def has_exited(process: int, timeout_s: float | None = 0.0) -> bool:
+    return common.readable(process, timeout_s)
+
+
+def signal_process(process: int, number: int) -> None:
+    if hasattr(signal, "pidfd_send_signal"):
+        signal.pidfd_send_signal(process, number)
+    else:
+        _call("syscall", _PIDFD_SEND_SIGNAL, process, number, 0, 0)
+
+
+def child_has_exited(pid: int, *, wait: bool = False) -> bool:
+    return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT | (0 if wait else os.WNOHANG)) is not None
+
+
+def fork() -> int:
+    return os.fork()
+
+
+def signal_at_parent_death(number: int) -> None:
+    with suppress(OSError):
+        _call("prctl", _PR_SET_PDEATHSIG, number, 0, 0, 0)
+
+
+def wait_signal(numbers: Collection[int]) -> tuple[int, bool]:
+    received = signal.sigwaitinfo(numbers)
+    return received.si_signo, received.si_code == _SI_KERNEL
+
+
+class Descendants:
+    """The processes that call `adopt` are subreapers: a descendant that detaches itself still becomes their child."""
+
+    def __init__(self) -> None:
+        self.environment: dict[str, str] = {}
+
+    def adopt(self) -> None:
+        with suppress(OSError):
+            _call("prctl", _PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+    def strays(self) -> list[psutil.Process]:
+        return []
+
+
+# -- this process -----------------------------------------------------------------------------------------------------
+def thread_count() -> int:
+    return len(os.listdir("/proc/self/task"))
+
+
+def resident_bytes() -> int:
+    with open("/proc/self/statm", "rb", buffering=0) as file:
+        return int(file.read().split()[1]) * _PAGE_BYTES
+
+
+def read_umask() -> int:
+    with open("/proc/self/status", "rb") as file:
+        return next(int(line.split()[1], 8) for line in file if line.startswith(b"Umask:"))
+
+
+# -- waiting ----------------------------------------------------------------------------------------------------------
+def open_poller() -> Poller:
+    if "gevent.monkey" in sys.modules or not hasattr(select, "epoll"):
+        from zcluster.platform.green import open_epoll
+
+        return open_epoll()
+    return select.epoll()
+
+
+class Wakeup:
+    def __init__(self) -> None:
+        self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+
+    def set(self) -> None:
+        try:
+            os.eventfd_write(self.fd, 1)
+        except (OSError, ValueError):  # the counter is full, or the loop has closed the descriptor
+            pass
+
+    def clear(self) -> None:
+        try:
+            os.eventfd_read(self.fd)
+        except BlockingIOError:
+            pass
+
+    def wait(self) -> None:
+        common.readable(self.fd, None)
+        self.clear()
+
+    def close(self) -> None:
+        if self.fd >= 0:
+            os.close(self.fd)
+            self.fd = -1
+
+
+def datagram_socket() -> socket:
+    return socket(AF_UNIX, SOCK_DGRAM | _SOCK_NONBLOCK)
+
+
+def grow_pipe(pipe: int, size_bytes: int) -> None:
+    with suppress(OSError):  # the user's quota of pipe memory is used up
+        fcntl.fcntl(pipe, _F_SETPIPE_SZ, size_bytes)
+
+
+def pipe_bytes_max(pipe: int) -> int:
+    return fcntl.fcntl(pipe, _F_GETPIPE_SZ)
+
+
+# -- files ------------------------------------------------------------------------------------------------------------
+def memory_file(name: str) -> int:
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, _MFD_CLOEXEC)
+    return _call("memfd_create", os.fsencode(name), _MFD_CLOEXEC)
+
+
+def unnamed_file(directory: str | os.PathLike[str]) -> int:
+    return os.open(directory, _O_TMPFILE | os.O_RDWR, 0o600)
+
+
+def reserve(file: int, size_bytes: int) -> None:
+    os.posix_fallocate(file, 0, size_bytes)
+
+
+def sync(file: int) -> None:
+    os.fsync(file)
+
+
+def sync_data(file: int) -> None:
+    os.fdatasync(file)
+
+
+def exchange(one: str | os.PathLike[str], other: str | os.PathLike[str]) -> None:
+    at_current_directory, rename_exchange = -100, 2
+    paths = at_current_directory, os.fsencode(one), at_current_directory, os.fsencode(other)
+    try:
+        _call("renameat2", *paths, rename_exchange)
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(one), None, str(other)) from None
+
+
+def check_unshared(file: int) -> None:
+    # The kernel grants a write lease only to the file's sole user. SIGURG is ignored; the default would kill us.
+    fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)
+    fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+
+
+class Marks:
+    """A mark is a shared lock on one byte of the directory. No file is involved."""
+
+    def __init__(self, directory: str) -> None:
+        self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+
+    def set(self, mark: int) -> None:
+        self._control(_F_OFD_SETLK, fcntl.F_RDLCK, mark)
+
+    def clear(self, mark: int) -> None:
+        self._control(_F_OFD_SETLK, fcntl.F_UNLCK, mark)
+
+    def is_set(self, mark: int) -> bool:
+        if _FLOCK.unpack(self._control(_F_OFD_GETLK, fcntl.F_WRLCK, mark))[0] != fcntl.F_UNLCK:
+            return True
+        if not os.access(common.MARK_FILES, os.F_OK, dir_fd=self._descriptor):
+            return False
+        from zcluster.platform.portable.files import has_mark_file  # a process in portable mode has been here
+
+        return has_mark_file(self._descriptor, mark)
+
+    def close(self, *, inherited: bool = False) -> None:
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def _control(self, command: int, kind: int, mark: int) -> bytes:
+        return fcntl.fcntl(self._descriptor, command, _FLOCK.pack(kind, os.SEEK_SET, mark, 1, 0))

@@ -1,0 +1,15 @@
+"""Portable mode: for macOS, and for a Linux that lacks or denies a call. The docstrings here hold for both modes.
+
+    processes   identity and state, through psutil
+    exits       a thread that watches for deaths; signals; descendants
+    polling     pollers and wake-ups from poll(2) and pipes; datagrams
+    files       unlinked files, durability, marks
+    sockets     socket files, and messages over stream sockets; used by `peers`
+
+The same code runs on every system, so that tests on Linux cover it. The few branches for macOS name it.
+"""
+
+from zcluster.platform.portable.exits import *  # noqa: F403
+from zcluster.platform.portable.files import *  # noqa: F403
+from zcluster.platform.portable.polling import *  # noqa: F403
+from zcluster.platform.portable.processes import *  # noqa: F403

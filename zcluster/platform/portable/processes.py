@@ -1,0 +1,133 @@
+"""The identity and the state of processes. psutil is imported at the first use, because that takes long."""
+
+from __future__ import annotations
+
+import errno
+import functools
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from zcluster.platform import common
+from zcluster.platform.common import TICKS_PER_SECOND, Life, Stat
+
+if TYPE_CHECKING:
+    import psutil
+
+_T = TypeVar("_T")
+
+
+@functools.cache
+def boot_id() -> str:
+    """A name that changes when the machine restarts, and not when its clock is set."""
+    if sys.platform == "darwin":
+        from zcluster.platform import libc
+
+        return libc.read_sysctl("kern.bootsessionuuid").lower()
+    with suppress(OSError):
+        return common.read_boot_id()
+    import psutil
+
+    return f"{round(psutil.boot_time()):x}"  # a sandbox without that file; its start is a fixed time
+
+
+def read_stat(pid: int) -> Stat | None:
+    """The state of a process; None if none can be seen. Raises: OSError, if the system refuses to tell."""
+    import psutil
+
+    try:
+        process: Any = psutil.Process(pid)
+        with process.oneshot():
+            status = process.status()
+            # The public `create_time` follows changes of the system's clock, and a process would seem to be another.
+            start_ticks = round(process._proc.create_time(monotonic=True) * TICKS_PER_SECOND)
+        if sys.platform == "linux" and not psutil.pid_exists(pid):  # a thread's id
+            return None
+    except psutil.AccessDenied:
+        raise PermissionError(errno.EACCES, f"process {pid} is hidden from this user") from None
+    except (psutil.NoSuchProcess, ValueError, FileNotFoundError, ProcessLookupError):
+        return None
+    session = 0
+    with suppress(OSError):
+        session = os.getsid(pid)
+    dead = status in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+    return Stat(dead, status == psutil.STATUS_STOPPED, session, start_ticks)
+
+
+def life(pid: int, start_ticks: int | None = None, namespace: str | None = None) -> Life:
+    """Whether a process lives. One that cannot be seen from here is UNKNOWN, never DEAD.
+
+    Args:
+        start_ticks: its start time; a process with that id and another start time is a stranger. None: any process.
+        namespace: the `pid_namespace` in which it has that id. None: that of this process.
+    """
+    return common.judge_life(read_stat, pid, start_ticks, namespace)
+
+
+def _ask(pid: int, question: Callable[[psutil.Process], _T], unknown: _T) -> _T:
+    import psutil
+
+    try:
+        return question(psutil.Process(pid))
+    except (psutil.Error, OSError, SystemError):  # macOS fails in several ways for a process that is exiting
+        return unknown
+
+
+def process_ids() -> list[int]:
+    """The ids of all processes that can be seen."""
+    import psutil
+
+    return psutil.pids()
+
+
+def command_line(pid: int) -> list[str]:
+    """The arguments of a process; none if they cannot be read."""
+    return _ask(pid, lambda process: process.cmdline(), [])
+
+
+def environment_of(pid: int, prefix: str = "") -> dict[str, str]:
+    """The variables with a prefix that a process was started with; none if they cannot be read."""
+    variables: dict[str, str] = _ask(pid, lambda process: process.environ(), {})
+    return {name: value for name, value in variables.items() if name.startswith(prefix)}
+
+
+def working_directory(pid: int) -> str:
+    """A path that leads to the working directory of a process, or to nothing if that is gone or unknown."""
+    return _ask(pid, lambda process: process.cwd(), "") or os.devnull + "/unknown"
+
+
+def root_directory(pid: int) -> str:
+    """The prefix with which an absolute path means what it means to a process."""
+    return ""
+
+
+def open_file(pid: int, descriptor: int) -> str:
+    """A path that leads to the regular file behind a descriptor of a process, or to nothing."""
+    return _ask(pid, lambda process: next((one.path for one in process.open_files() if one.fd == descriptor), ""), "")
+
+
+def soft_limit_of(pid: int, kind: int) -> int:
+    """A resource limit of a child process. Where the system does not tell, the one that it has inherited."""
+    import resource
+
+    return resource.getrlimit(kind)[0]
+
+
+class StopProbe:
+    """Tells, often and cheaply, whether one process is stopped by a signal or a tracer."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+
+    def is_stopped(self) -> bool:
+        return _ask(self._pid, lambda process: process.status() in ("stopped", "tracing-stop"), False)
+
+    def close(self) -> None:
+        pass
+
+
+def resident_bytes() -> int:
+    """The resident memory of this process."""
+    return _ask(os.getpid(), lambda process: process.memory_info().rss, 0)
