@@ -76,7 +76,8 @@ PROGRAM_AT_ITS_LIMIT = """
     nodes = (NodeSpec("n1", 1), NodeSpec("n2", 2))
     spec = ClusterSpec(format=1, name="t", cluster_id="c", settings=make_settings(nodes=2), nodes=nodes,
                        socket_directory=directory, directory=directory)
-    sockets, stranger = SocketSet(platform.open_poller(), None, probe=False, message_bytes_max=1 << 20), DatagramSender()
+    sockets = SocketSet(platform.open_poller(), None, probe=False, message_bytes_max=1 << 20)
+    stranger = DatagramSender()
     sockets.listen(1, f"ipc://{directory}/answers")
     taken, refused, kv = [], [], KV(spec)
 
