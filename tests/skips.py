@@ -10,8 +10,16 @@ import os
 
 import pytest
 
+from zcluster import platform
+
 NO_DJANGO = "the Django backend is not tested: Django 6 needs Python 3.12 or newer, and neither PATH nor pyenv has one"
-ALLOWED_REASONS = ("ray is not installed", NO_DJANGO)
+LINUX_ONLY = "portable mode has no"
+ALLOWED_REASONS = ("ray is not installed", NO_DJANGO, LINUX_ONLY)
+
+
+def linux_only(facility: str) -> pytest.MarkDecorator:
+    """Mark a test whose subject exists only in Linux mode."""
+    return pytest.mark.skipif(platform.PORTABLE, reason=f"{LINUX_ONLY} {facility}")
 
 
 def fail_if_skipped(report):

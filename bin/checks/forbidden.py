@@ -3,7 +3,7 @@
 
 Everywhere: notes to finish something later, and `raise NotImplementedError`. In the library (the `zcluster` package):
 `print` outside the command line, the module-level functions of `random` (a seeded `random.Random` is handed in
-instead), and `breakpoint`.
+instead), `breakpoint`, and outside `platform` the paths and calls that differ by kernel.
 """
 
 from __future__ import annotations
@@ -22,6 +22,10 @@ from sources import python_files
 # Spelled in pieces, so that this file passes its own check.
 _LATER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "XX" + "X", "HA" + "CK")) + r")\b")
 _SUSPECT = re.compile(r"NotImplemented|print\(|breakpoint|random\.(?!Random\b)")
+_KERNEL = re.compile(
+    r"""["'](/proc|/sys|/dev/shm)\b|\bos\.(fsync|fdatasync|waitid|pipe2|sched_[gs]etaffinity|posix_fallocate)\b"""
+    r"|\.(pidfd_\w+|epoll\(|eventfd\w*|memfd_create|prctl|prlimit|sigwaitinfo|SIGRTMIN|SOCK_SEQPACKET|F_OFD_\w+)"
+)
 _NOT_DONE = {"NotImplementedError", "NotImplemented"}
 _RANDOM_ALLOWED = {"Random", "SystemRandom"}
 _PRINT_ALLOWED = ("cli",)
@@ -67,9 +71,17 @@ def check_library(path: Path, tree: ast.Module, package_path: tuple[str, ...]) -
             yield f"{path}:{node.lineno}: {name} uses global state; pass a random.Random"
 
 
+def check_kernel_calls(path: Path, text: str) -> Iterator[str]:
+    if path.parts[0] == "zcluster" and path.parts[1] != "platform":
+        for found in _KERNEL.finditer(text):
+            line = text.count("\n", 0, found.start()) + 1
+            yield f"{path}:{line}: {found[0]} differs by kernel; use zcluster.platform"
+
+
 def check_file(path: Path) -> Iterator[str]:
     text = path.read_text(encoding="utf-8")
     yield from check_comments(path, text)
+    yield from check_kernel_calls(path, text)
     if not _SUSPECT.search(text):
         return  # parsing takes long
     tree = ast.parse(text, str(path))

@@ -79,6 +79,23 @@ def check_pidfd() -> Finding:
     return Finding("pidfd", OK, "available: a killed leader is detected immediately")
 
 
+def check_facilities() -> Finding:
+    """Try each facility of the platform, in the mode that is in use."""
+    from zcluster.platform.trials import TRIALS
+
+    failures = []
+    for name, trial in TRIALS.items():
+        try:
+            if not trial():
+                failures.append(f"{name}: wrong result")
+        except OSError as error:
+            failures.append(f"{name}: {error.strerror or error}")
+    if failures:
+        advice = "" if WHY_PORTABLE else "; try ZCLUSTER_PLATFORM=portable"
+        return Finding("facilities", FAIL, ", ".join(failures) + advice)
+    return Finding("facilities", OK, ", ".join(TRIALS))
+
+
 def check_boot_id() -> Finding:
     return Finding("boot id", OK, boot_id())
 
@@ -281,6 +298,7 @@ def examine(name: str) -> list[Finding]:
         check_libraries,
         check_pidfd,
         check_boot_id,
+        check_facilities,
         check_limits,
         check_installation,
         check_home,

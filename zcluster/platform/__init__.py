@@ -8,6 +8,7 @@ Imported by name, because few processes need them:
 
     peers       sockets between a program and its runners, and socket pairs that keep message boundaries
     cgroups     limits and counters of control groups; none where the system has no such files
+    trials      one short use of each facility, for `zcluster doctor`
     pages       detection of writes to memory; none where the kernel cannot do it
 
 Each process chooses its mode once, at import. Processes of both modes work together on one machine. Type checkers see

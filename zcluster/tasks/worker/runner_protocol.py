@@ -47,7 +47,7 @@ JOIN: Final = b"j"  # as the body of LEAVE: first wait for the threads and proce
 INLINE_MAX: Final = 72 << 10
 """A longer message goes through a file, because a socket holds only about 200 KB."""
 MESSAGE_MAX: Final = INLINE_MAX + 4096
-_CLOEXEC: Final = platform.RECEIVE_FLAGS
+_RECEIVE_FLAGS: Final = platform.RECEIVE_FLAGS
 _FENCED: Final = platform.REORDERS_STORES
 _FD_BYTES: Final = socket.CMSG_SPACE(array.array("i").itemsize)
 
@@ -132,7 +132,7 @@ def receive(connection: socket.socket, flags: int = 0) -> tuple[bytes, bytes | m
 
     The kind is empty if the peer is gone. Raises: BlockingIOError, OSError.
     """
-    message, ancillary, _, _ = connection.recvmsg(MESSAGE_MAX, _FD_BYTES, flags | _CLOEXEC)
+    message, ancillary, _, _ = connection.recvmsg(MESSAGE_MAX, _FD_BYTES, flags | _RECEIVE_FLAGS)
     kind = message[:1]
     if kind == LOAN:
         return kind, memoryview(message)[1:], [array.array("i", ancillary[0][2])[0]]
