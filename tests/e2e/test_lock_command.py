@@ -85,7 +85,7 @@ def test_environment_descriptors_and_signals_are_the_callers(cluster: zcluster.L
     probe = [
         "sh",
         "-c",
-        "env | grep -v ^ZCLUSTER_LOCK_TOKEN= | sort; ls /proc/self/fd; exec grep ^Sig[IB] /proc/self/status",
+        "env | grep -Ev '^ZCLUSTER_(LOCK_TOKEN=|TREE_)' | sort; ls /dev/fd; exec grep ^Sig[IB] /proc/self/status",
     ]
     caller = ["sh", "-c", 'trap "" HUP INT; exec "$@" 7</dev/null', "sh"]
     environment = {"PATH": os.environ["PATH"], "ZCLUSTER_NAME": str(cluster.directory)}

@@ -24,6 +24,7 @@ import psutil
 import pytest
 
 import zcluster
+from tests.skips import linux_only
 from zcluster import Executor, LocalCluster, TaskTimeout, WorkerDied
 from zcluster.tasks.client import retirement
 
@@ -334,6 +335,7 @@ def test_runner_goes_on_while_another_client_of_the_program_uses_it(cluster: Loc
         assert staying.submit(os.getpid).result() == pid
 
 
+@linux_only("real-time signals")
 def test_death_by_a_real_time_signal_is_reported(cluster: LocalCluster) -> None:
     with cluster.connect() as client, pytest.raises(WorkerDied, match=f"signal {signal.SIGRTMIN + 1}"):
         client.submit(signal.raise_signal, signal.SIGRTMIN + 1, rerun=False).result()  # type: ignore[call-arg]

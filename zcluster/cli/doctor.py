@@ -291,14 +291,13 @@ def check_trial() -> Finding:
 
 
 def examine(name: str) -> list[Finding]:
-    """All checks; one that itself fails is a finding too. The trial runs only if no other check has failed."""
+    """All checks; one that itself fails is a finding too. Those that start processes run only if none has failed."""
     checks: list[Callable[[], Finding]] = [
         check_python,
         check_system,
         check_libraries,
         check_pidfd,
         check_boot_id,
-        check_facilities,
         check_limits,
         check_installation,
         check_home,
@@ -309,7 +308,10 @@ def examine(name: str) -> list[Finding]:
         check_sync,
     ]
     findings = [_attempt(check) for check in checks]
-    return findings if any(finding.verdict == FAIL for finding in findings) else [*findings, _attempt(check_trial)]
+    for trial in (check_facilities, check_trial):
+        if all(finding.verdict != FAIL for finding in findings):
+            findings.append(_attempt(trial))
+    return findings
 
 
 def _attempt(check: Callable[[], Finding]) -> Finding:

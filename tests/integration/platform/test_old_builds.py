@@ -16,6 +16,10 @@ LACKING = """
 import os, signal
 for name in ("pidfd_open", "memfd_create", "MFD_CLOEXEC", "pidfd_send_signal"):
     vars(os).pop(name, None), vars(signal).pop(name, None)
+import fcntl, resource, time
+for name in "CLOCK_BOOTTIME O_TMPFILE prlimit F_OFD_SETLK F_OFD_GETLK F_SETPIPE_SZ F_GETPIPE_SZ".split():
+    for module in (fcntl, os, resource, time):
+        vars(module).pop(name, None)
 def refuse(*arguments, **options):
     raise NotImplementedError
 os.posix_spawn = refuse
@@ -44,7 +48,7 @@ def test_pidfd_signals_and_tells_of_the_exit(python: None) -> None:
         poller.register(pidfd, select.POLLIN)
         assert not poller.poll(0) and not os.get_inheritable(pidfd)
         platform.signal_process(pidfd, signal.SIGKILL)
-        assert child.wait() == -signal.SIGKILL and poller.poll(0)
+        assert child.wait() == -signal.SIGKILL and platform.has_exited(pidfd) and poller.poll(0)
     with pytest.raises(ProcessLookupError):
         platform.signal_process(pidfd, 0)
     os.close(pidfd)

@@ -13,6 +13,7 @@ import pytest
 
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
+from tests.skips import linux_only
 from zcluster.errors import WorkerDied
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client import loan
@@ -21,6 +22,7 @@ from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker.runner_protocol import loan_socket_path
 from zcluster.transport.datagrams import DatagramReceiver
 
+pytestmark = linux_only("loans")
 LARGE = 1 << 20
 
 

@@ -241,7 +241,8 @@ def die_once(block: Block, seen: str) -> tuple[bytes, Block]:
 
 
 def shared_directory(processes: Processes) -> Path:
-    return Path(shared_directories(processes.spec.directory, processes.spec.socket_directory)[0])
+    places = [Path(place) for place in shared_directories(processes.spec.directory, processes.spec.socket_directory)]
+    return next(filter(Path.exists, places), places[0])
 
 
 def wait_until_empty(directory: Path) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.cli.conftest import Run
+from zcluster import platform
 from zcluster.cli import doctor
 from zcluster.cli.doctor import FAIL, OK, WARN
 
@@ -59,7 +60,7 @@ def test_a_socket_path_that_is_too_long_is_found(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("ZCLUSTER_SOCKETS", str(deep))
     finding = doctor.check_sockets()
     assert finding.verdict == FAIL
-    assert "107" in finding.text
+    assert str(platform.SOCKET_PATH_BYTES_MAX) in finding.text
 
 
 def test_the_socket_check_leaves_no_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

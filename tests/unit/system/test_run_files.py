@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from zcluster import platform
 from zcluster.errors import Conflict
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import process as system
@@ -108,7 +109,7 @@ def test_quota_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: in
     def refuse(descriptor: int, offset: int, size: int) -> None:
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    monkeypatch.setattr(platform, "reserve", refuse)
     assert has_room(tmp_path) == room
 
 

@@ -12,6 +12,8 @@ from typing import Any
 import numpy
 import pytest
 
+from tests.skips import linux_only
+from zcluster import platform
 from zcluster.tasks import shared_files
 from zcluster.tasks.client.repeated_arrays import RepeatedArrays
 from zcluster.tasks.shipping import payload
@@ -42,6 +44,7 @@ def test_any_view_of_a_memmap_is_the_same_part_of_the_file(tmp_path: Path, view:
     assert there.tolist() == here.tolist()
 
 
+@linux_only("list of mappings")
 def test_renamed_and_deleted_files_stay_shared(tmp_path: Path) -> None:
     named = numpy.memmap(tmp_path / "before", int, "w+", shape=1)
     arrays.mapped_file(named)
@@ -53,6 +56,20 @@ def test_renamed_and_deleted_files_stay_shared(tmp_path: Path) -> None:
         assert here[0] == 5
 
 
+def test_without_a_list_of_mappings_a_memmap_is_shared_by_name_or_copied_with_a_warning(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(platform, "mapped_ranges", lambda: None)
+    named, replaced = (numpy.memmap(tmp_path / name, int, "w+", offset=24, shape=3) for name in ("named", "replaced"))
+    rebuild(arrays.reduce_global(named[1:]))[0] = 5
+    assert named.tolist() == [0, 5, 0]
+    assert arrays.mapped_file(numpy.memmap(tmp_path / "named", int, "c")) is None
+    (tmp_path / "replaced").unlink()
+    (tmp_path / "replaced").write_bytes(bytes(48))
+    with pytest.warns(RuntimeWarning, match="tasks get a copy"):
+        assert arrays.mapped_file(replaced) is None
+
+
 def test_a_file_that_was_replaced_is_refused(tmp_path: Path) -> None:
     original = numpy.memmap(tmp_path / "data", int, "w+", shape=1)
     reduced = arrays.reduce_global(original)
@@ -62,6 +79,7 @@ def test_a_file_that_was_replaced_is_refused(tmp_path: Path) -> None:
         rebuild(reduced)
 
 
+@linux_only("list of mappings")
 def test_private_and_anonymous_mappings_are_no_files(tmp_path: Path) -> None:
     (tmp_path / "data").write_bytes(bytes(8))
     assert arrays.mapped_file(numpy.memmap(tmp_path / "data", int, "c")) is None
@@ -101,6 +119,7 @@ def test_beyond_a_number_of_mappings_files_are_read(monkeypatch: pytest.MonkeyPa
     assert not shared_files._mappings
 
 
+@linux_only("list of mappings")
 def test_near_the_kernels_limit_on_mappings_files_are_read(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """The rest of the program may have taken nearly all mappings, and `malloc` needs some too."""
     maps = Path("/proc/self/maps")

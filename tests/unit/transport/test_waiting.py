@@ -46,7 +46,7 @@ def ask(spin: AdaptiveSpin, epoll: Epoll) -> bool:
 
 
 def test_spins_after_short_waits_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0, 1})
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0, 1}, raising=False)
     epoll, spin = Epoll(monkeypatch), AdaptiveSpin()
     assert not ask(spin, epoll)  # slept, but not for long
     epoll.spinning = READY
@@ -60,7 +60,7 @@ def test_spins_after_short_waits_only(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_single_processor_never_spins(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0})
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0}, raising=False)
     epoll, spin = Epoll(monkeypatch), AdaptiveSpin()
     for _ in range(3):
         assert not ask(spin, epoll)

@@ -20,7 +20,7 @@ import sys
 import time
 import warnings
 from _socket import socketpair
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -67,14 +67,14 @@ class _Watcher:
             return
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
-            _thread.start_new_thread(self._run, ())
+            _thread.start_new_thread(self._run, (select.poll,))  # the program may patch `select` later
         except RuntimeError:
             raise BlockingIOError(errno.EAGAIN, "the system starts no more threads") from None
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         self.is_running = True
 
-    def _run(self) -> None:
+    def _run(self, new_poll: Callable[[], select.poll]) -> None:
         for look in itertools.count():
             time.sleep(LOOK_S)
             if _watcher is not self:  # a greenlet, which survives a fork
@@ -82,7 +82,7 @@ class _Watcher:
             with self.lock:
                 self._look_at_parent()
                 with suppress(OSError, MemoryError):  # a shortage proves nothing; the next look may succeed
-                    self._look(thorough=look % THOROUGH_EVERY == 0)
+                    self._look(new_poll(), thorough=look % THOROUGH_EVERY == 0)
                 if not self.by_own_end and not self.parent_signal:
                     self.is_running = False
                     return
@@ -92,10 +92,9 @@ class _Watcher:
             number, self.parent_signal = self.parent_signal, 0
             os.kill(os.getpid(), number)
 
-    def _look(self, *, thorough: bool) -> None:
+    def _look(self, poller: select.poll, *, thorough: bool) -> None:
         if not self.by_own_end:
             return
-        poller = select.poll()
         for end in self.by_own_end:
             poller.register(end, select.POLLIN)
         abandoned = dict(poller.poll(0))

@@ -16,6 +16,7 @@ import sys
 import warnings
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
@@ -109,11 +110,20 @@ def _file_of_memmap(array: Any) -> MappedFile | None:
     while hasattr(root.base, "base"):
         root = root.base
     mode, path = getattr(root, "mode", "r+" if root.flags.writeable else "r"), getattr(root, "filename", None)
-    if mode != "c" and path is not None and (inode := _inode(path)) is not None:
+    if mode != "c" and path is not None and (inode := _inode(path)) is not None and _is_open(path):
         return MappedFile(os.fspath(path), inode, root.__array_interface__["data"][0] - root.offset, mode != "r")
     if mode not in ("c", "r"):
         warnings.warn(UNKNOWN_FILE, RuntimeWarning, stacklevel=1)
     return None
+
+
+def _is_open(path: str) -> bool:
+    """Whether this process has a file open, as `mmap` does. If not, the name has been given to another file."""
+    for descriptor in os.listdir(platform.DESCRIPTORS):
+        with suppress(OSError):
+            if os.path.samestat(os.fstat(int(descriptor)), os.stat(path)):
+                return True
+    return False
 
 
 def reduce_mapped(array: Any, file: MappedFile) -> Any:
