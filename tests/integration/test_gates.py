@@ -138,7 +138,7 @@ def test_ci_runs_the_newcomers_tests_first_and_fails_with_any_step(tmp_path: Pat
     hidden, first, *others, last = done.stdout.splitlines()
     passed = first.removeprefix("test ")
     assert (hidden, passed.partition("=")[0], last) == ("hidden", "--passed", f"test --all {passed} fail")
-    assert sorted(others) == ["check-packages", "differential --quick", "docs"]
+    assert sorted(others) == ["check-packages", "differential --quick", "docs", "hidden", "test --portable"]
     assert done.returncode == (3 if "test--all" in failing else int(bool(failing)))
     done = subprocess.run([str(tmp_path / ".ci" / "run"), "-k", "x"], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (3 if "test" in failing else 0, "test -k x fail\n")
@@ -231,7 +231,7 @@ def test_leftover_processes_of_a_test_run_are_found_and_killed(capsys: pytest.Ca
 def test_examples_in_docstrings_are_true() -> None:
     failed = []
     for found in pkgutil.walk_packages(zcluster.__path__, "zcluster."):
-        if found.name.endswith("__main__"):
+        if found.name.endswith("__main__") or (found.name == "zcluster.platform.linux" and sys.platform != "linux"):
             continue
         try:
             module = importlib.import_module(found.name)

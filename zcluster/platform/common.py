@@ -178,17 +178,6 @@ def outgoing_ports() -> tuple[int, int]:
     return first, last
 
 
-def listening_sockets(directory: str) -> set[str]:
-    """The paths in a directory at which sockets listen, even if their files are gone; none if that is unknown."""
-    accepts_connections = 1 << 16
-    try:
-        with open("/proc/net/unix", errors="surrogateescape") as file:
-            found = [line.rstrip("\n").split(None, 7) for line in file if f" {directory}/" in line]
-    except OSError:
-        return set()
-    return {fields[7] for fields in found if len(fields) == 8 and int(fields[3], 16) & accepts_connections}
-
-
 def mapped_ranges() -> list[Mapped] | None:
     """This process's mappings of files and of shared memory; None where the system does not list them."""
     ranges = []

@@ -147,6 +147,16 @@ def soft_limit_of(pid: int, kind: int) -> int:
     return libc.soft_limit_of(pid, kind)
 
 
+def listening_sockets(directory: str) -> set[str]:
+    accepts_connections = 1 << 16
+    try:
+        with open("/proc/net/unix", errors="surrogateescape") as file:
+            found = [line.rstrip("\n").split(None, 7) for line in file if f" {directory}/" in line]
+    except OSError:
+        return set()
+    return {fields[7] for fields in found if len(fields) == 8 and int(fields[3], 16) & accepts_connections}
+
+
 class StopProbe:
     def __init__(self, pid: int) -> None:
         self._stat = -1

@@ -70,6 +70,10 @@ class _Poller:
         self._close.atexit = False
         _pollers[self._changed.fd] = self
 
+    @property
+    def closed(self) -> bool:
+        return self._changed.fd < 0
+
     def fileno(self) -> int:
         return self._changed.fd
 

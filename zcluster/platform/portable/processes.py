@@ -115,6 +115,17 @@ def soft_limit_of(pid: int, kind: int) -> int:
     return resource.getrlimit(kind)[0]
 
 
+def listening_sockets(directory: str) -> set[str]:
+    """The paths in a directory at which a cluster's processes listen, even if their files are gone."""
+    from socket import SOCK_STREAM
+
+    def bound(process: psutil.Process) -> list[str]:
+        return [str(one.laddr) for one in process.net_connections("unix") if one.type == SOCK_STREAM]
+
+    ours = (pid for pid in process_ids() if environment_of(pid, "ZCLUSTER_RUN_ID"))
+    return {path for pid in ours for path in _ask(pid, bound, list[str]()) if path.startswith(f"{directory}/")}
+
+
 class StopProbe:
     """Tells, often and cheaply, whether one process is stopped by a signal or a tracer."""
 
