@@ -18,6 +18,7 @@ import pytest
 
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
+from tests.skips import linux_only
 from zcluster.config import load_spec, shared_directories
 from zcluster.tasks import shared_files
 from zcluster.tasks.client.aio import AsyncTasks
@@ -83,6 +84,7 @@ def inodes(directory: Path) -> set[int]:
     return {path.stat().st_ino for path in directory.glob("*/*")}
 
 
+@linux_only("file leases")
 def test_memory_is_used_again_once_nobody_has_the_data(client: ClientFiles, directory: Path) -> None:
     runner = RunnerFiles("", "").of(CLIENT, 1)
     payload, lent = client.lend(LARGE)

@@ -15,6 +15,7 @@ import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster import platform
+from zcluster.platform import peers
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.shipping.description import Startup
@@ -32,7 +33,7 @@ FUNCTION = p.Definition(b"f", b"code")
 def test_exit_of_a_runner_is_told_when_its_worker_has_room_for_it() -> None:
     with socket.socket() as link:
         template = zygote.Template(link, pickle.dumps(SimpleNamespace(startup=Startup())), [])
-        worker, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        worker, end = peers.message_pair()
         template._runners[end] = 0
         results = 0
         while True:
@@ -60,7 +61,7 @@ class Zygotes:
         self.theirs = socket.socket()
 
     def connect(self, path: str) -> socket.socket:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        ours, theirs = peers.message_pair()
         self.asked += 1
         self.theirs.close()
         if self.dead:
@@ -173,7 +174,7 @@ def test_program_whose_template_fails_is_given_up(short_directory: str) -> None:
     """Otherwise workers would wait for its runners forever."""
     with zygote._listen(f"{short_directory}/z") as listener:
         found = zygote.Zygote(listener)
-        worker, end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        worker, end = peers.message_pair()
         reading, writing = os.pipe()
         nonsense = platform.memory_file("program")
         zygote.request_runner(worker, zygote.Request(PROGRAM.key, {}, ""), zygote.Descriptors(*[nonsense] * 6, writing))

@@ -20,8 +20,16 @@ SEND_FLAGS: Final = 0x4000 if sys.platform == "linux" else 0
 """For `send` on a socket from `peers`, so that it never raises SIGPIPE. On macOS the socket has an option for that."""
 CAN_SHUT_DATAGRAMS: Final = False
 """Whether `shutdown` of an unconnected datagram socket wakes its reader and turns its senders away."""
+_GREEN_PAUSE_S_MIN, _GREEN_PAUSE_S_MAX = 0.0005, 0.02
 _RECEIVE_BYTES: Final = 1 << 20
 _PIPE_BYTES_MAX: Final = 1 << 20
+
+
+def _system_poll() -> select.poll:
+    """Return the system's own poll object, even if gevent has replaced `select.poll`."""
+    monkey = sys.modules.get("gevent.monkey")
+    poller: select.poll = select.poll() if monkey is None else monkey.get_original("select", "poll")()
+    return poller
 
 
 class Wakeup:
@@ -103,6 +111,9 @@ class _Poller:
         if timeout_s is not None and timeout_s <= 0:
             return self._wait(0)
         give_up = None if timeout_s is None else time.monotonic() + timeout_s
+        monkey = sys.modules.get("gevent.monkey")
+        if monkey is not None and monkey.is_module_patched("threading"):
+            return self._poll_as_greenlet(float("inf") if give_up is None else give_up)
         self._is_waiting = True
         try:
             while True:
@@ -112,8 +123,19 @@ class _Poller:
         finally:
             self._is_waiting = False
 
+    def _poll_as_greenlet(self, give_up: float) -> list[tuple[int, int]]:
+        """Look and sleep in turn. gevent aborts the program if a descriptor is closed while it waits for it."""
+        pause_s = _GREEN_PAUSE_S_MIN
+        while True:
+            sys.modules["gevent"].sleep(max(0.0, min(pause_s, give_up - time.monotonic())))
+            if self._pid != os.getpid():  # unlike threads, greenlets survive a fork; the sockets are the parent's
+                sys.modules["threading"].Event().wait()
+            if (ready := self._wait(0)) or time.monotonic() >= give_up:
+                return ready
+            pause_s = min(1.2 * pause_s, _GREEN_PAUSE_S_MAX)
+
     def _wait(self, timeout_ms: int | None) -> list[tuple[int, int]]:
-        poller = select.poll()  # under gevent, one that lets other greenlets run
+        poller = _system_poll()
         owners: dict[int, _Poller] = {}
         for fd, mask in self._masks.copy().items():
             if mask:
@@ -125,10 +147,6 @@ class _Poller:
         if timeout_ms != 0:
             poller.register(changed, select.POLLIN)
         found = poller.poll(timeout_ms)
-        if self._pid != os.getpid():  # unlike threads, greenlets survive a fork; the sockets are the parent's
-            import threading
-
-            threading.Event().wait()
         ready: dict[int, int] = {}
         for fd, events in found:
             if fd == changed:
