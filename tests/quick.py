@@ -33,6 +33,7 @@ CHOSEN = {
     "map-reduce.md": ["e2e/test_map_reduce.py::test_words_of_files_are_counted_into_the_result_and_the_output"],
     "hadoop-streaming.md": ["e2e/cli/test_mapreduce.py::test_keyed_input_is_aggregated_and_compressed"],
     "jobs.md": ["e2e/cli/test_jobs.py::test_a_job_outlives_its_job_runner_the_supervisor_and_down"],
+    "sharing.md": ["e2e/neighbours/test_guests.py::test_a_group_is_admitted_and_can_be_shut_out_again"],
     "web.md": ["e2e/test_django.py::test_scenarios_of_the_project"],
     "command-line.md": [
         "e2e/cli/test_commands.py::test_demo",

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, cast
 
 from zcluster.config import ClusterSpec, cluster_directory, command, load_spec
 from zcluster.errors import Closed, InvalidInput, NotRunning
-from zcluster.system import fence
+from zcluster.system import fence, guests
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
 from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
@@ -561,6 +561,7 @@ def connect(
     spec = load_spec(directory)
     if not is_running(spec):
         raise NotRunning(f"cluster {spec.name!r} is not running; start it: {command(spec.path)} up")
+    guests.require_reachable(spec)
     return new_client(spec)
 
 

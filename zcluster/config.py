@@ -10,6 +10,8 @@
         data/<node>/                  the replica's store (see zcluster.storage)
     /tmp/zcluster-<uid>/<digest>/     sockets: short (an ipc path holds 107 bytes), mode 0700, one a cluster
 
+A cluster with a `group` has other modes (see zcluster.permissions), and keeps its sockets in run/sockets if they fit.
+
 A cluster is its directory, by device and inode: whatever path leads there, it is the same one, also once it has been
 renamed; a copy is another one. What `cluster.json` says of sockets and ports counts for the directory that it names as
 its `place`, so a copy never reaches the original.
@@ -33,12 +35,15 @@ import msgspec
 
 from zcluster import engine_words as words
 from zcluster import platform
-from zcluster.errors import FormatTooNew, InvalidInput, NotRunning, PathTooLong
+from zcluster.errors import FormatTooNew, InvalidInput, NoPermission, NotRunning, PathTooLong
+from zcluster.permissions import GROUP_WRITES, owner_of, set_access, share, user_name
 
 FORMAT: Final = 1
 IPC_PATH_BYTES_MAX: Final = platform.SOCKET_PATH_BYTES_MAX
 SOCKETS_VARIABLE: Final = "ZCLUSTER_SOCKETS"
 """Names the directory below which sockets lie."""
+_INNER_SOCKETS: Final = "run/sockets"
+_SOCKET_NAME_MAX: Final = "actor-0123456789ab-4194304"
 Engine = Literal["raft", "paxos"]
 Balance = Literal["round_robin", "random", "least_loaded", "power_of_two"]
 Transport = Literal["ipc", "tcp"]
@@ -70,6 +75,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     durability: str = "fsync"
     balance: str = "round_robin"  # one of BALANCERS, or "module:function"
     transport: str = "ipc"
+    group: str = ""  # the Unix group whose members may connect, by name or number; empty: only the owner may
     preferred_leader: str = ""  # a node's name: it leads whenever it can
     election_timeout_ms: int = 600
     heartbeat_ms: int = 150
@@ -267,6 +273,8 @@ def make_settings(**values: Any) -> Settings:
             if not isinstance(value, str):
                 raise InvalidInput(f"durability must be text such as 'fsync', not {value!r}")
             parse_durability(value)
+        elif name == "group" and not (isinstance(value, str) and value.isprintable()):
+            raise InvalidInput(f"group must be the name or number of a Unix group, as text, not {value!r}")
         elif name == "preferred_leader" and not (isinstance(value, str) and re.fullmatch(r"(n[1-9]\d{0,4})?", value)):
             raise InvalidInput(f"preferred_leader must be the name of a node, such as n1, not {value!r}")
     settings = Settings(**values)
@@ -345,16 +353,20 @@ def place_of(directory: Path | str) -> str:
     return f"{info.st_dev}:{info.st_ino}"
 
 
-def socket_directory(cluster_directory: Path) -> Path:
-    """A short private directory for the sockets of one cluster; created 0700.
+def socket_directory(cluster_directory: Path, group: str = "") -> Path:
+    """Create and return a short directory for the sockets of one cluster, open to its owner and its `group`.
 
     Raises: PathTooLong, InvalidInput (it belongs to another user), OSError.
     """
     refusals: list[Exception] = []
-    for path in _socket_directories(cluster_directory):
+    paths = _socket_directories(cluster_directory)
+    if group:  # inside the cluster, they reach other containers with its volume
+        outside = [path.parent.with_name(f"{path.parent.name}-groups") / path.name for path in paths]
+        paths = [cluster_directory.absolute() / _INNER_SOCKETS, *outside]
+    for path in paths:
         try:
-            ipc_endpoint(str(path), "supervisor.control")
-            make_private(path)
+            ipc_endpoint(str(path), _SOCKET_NAME_MAX if group else "supervisor.control")
+            make_socket_directory(path, group)
         except (PathTooLong, InvalidInput, OSError) as error:
             refusals.append(error)
         else:
@@ -396,10 +408,24 @@ def _digest(what: str | Path) -> str:
 
 def owns_sockets(cluster_directory: Path, sockets: Path | str) -> bool:
     """Whether this is, or was, its `socket_directory`; the description of a copy may name that of the original."""
-    return Path(sockets).name in (
+    return Path(sockets) == cluster_directory.absolute() / _INNER_SOCKETS or Path(sockets).name in (
         _socket_directories(cluster_directory)[0].name,
         _digest(cluster_directory.absolute()),  # of an older zcluster
     )
+
+
+def make_socket_directory(directory: Path, group: str) -> None:
+    """Create a socket directory for the owner and a group, if any. Raises: InvalidInput, OSError."""
+    if not group:
+        make_private(directory)
+        return
+    for part in (directory.parent, directory):
+        part.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if part.lstat().st_uid != os.getuid():
+            raise InvalidInput(f"{part} must belong to you; remove it or set {SOCKETS_VARIABLE}")
+    if not directory.match(_INNER_SOCKETS):
+        directory.parent.chmod(0o711)  # it holds the directories of clusters with different groups
+    set_access(directory, group, GROUP_WRITES)
 
 
 def make_private(directory: Path) -> None:
@@ -445,6 +471,7 @@ def write_durably(path: Path, content: bytes) -> None:
         file.write(content)
         file.flush()
         platform.sync(file.fileno())
+    share(temporary, keep_owner=True)
     os.replace(temporary, path)
     sync_directory(path.parent)
 
@@ -470,9 +497,11 @@ def load_spec(directory: Path | str) -> ClusterSpec:
         )
         raise NotRunning(f"there is no cluster {place.name!r} in {place.parent}; {advice}") from None
     except PermissionError as error:
-        raise InvalidInput(
-            f"cannot read {path}: {error.strerror}; it belongs to another user or is protected. To create your own "
-            "clusters, set ZCLUSTER_HOME to another directory"
+        owner = owner_of(Path(directory))
+        whose = "another user" if owner in (None, os.geteuid()) else f"user {user_name(owner)}"
+        raise NoPermission(
+            f"cannot read {path}: {error.strerror}; it belongs to {whose} or is protected. Its owner can admit a Unix "
+            "group with `up --group GROUP`. To create your own clusters, set ZCLUSTER_HOME to another directory"
         ) from None
     try:
         text = decode_text(raw)
@@ -494,6 +523,8 @@ def _as_it_lies(spec: ClusterSpec, directory: Path) -> ClusterSpec:
     renamed = has_its_name and not spec.ephemeral and _NAME.match(directory.name)
     spec = msgspec.structs.replace(spec, name=directory.name if renamed else spec.name, directory=str(directory))
     if written_for in ("", place_of(directory)):
+        if spec.socket_directory.endswith(f"/{_INNER_SOCKETS}") and not os.path.exists(spec.socket_directory):
+            return msgspec.structs.replace(spec, socket_directory=str(directory / _INNER_SOCKETS))  # mounted elsewhere
         return spec
     sockets = str(_socket_directories(directory)[0])
     return msgspec.structs.replace(spec, socket_directory=sockets, ports={}, place="", ephemeral=False)

@@ -68,6 +68,10 @@ class PathTooLong(InvalidInput):
     """A socket path exceeds the 107 bytes that the operating system allows for ipc."""
 
 
+class NoPermission(InvalidInput):
+    """The cluster belongs to another user or runs in another container, and is closed to this process or action."""
+
+
 class WrongType(Error, TypeError):
     """An argument has the wrong Python type: keys are `str`, values are `bytes`."""
 

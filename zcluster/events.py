@@ -26,6 +26,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.escaping import escape_json
+from zcluster.permissions import share
 
 FILE: Final = "logs/events.jsonl"
 QUEUE_MAX: Final = 1000
@@ -75,6 +76,8 @@ def record_first(directory: Path | str, event: str, node: str | None = None, **f
 def _append(path: Path, line: bytes) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
+        if os.fstat(descriptor).st_size == 0:
+            share(path)
         os.write(descriptor, line[-LINE_BYTES_MAX:])
     finally:
         os.close(descriptor)

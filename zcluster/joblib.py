@@ -38,6 +38,7 @@ from zcluster.tasks.protocol import CHUNK
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.pickling import arrays
 from zcluster.tasks.shipping.program import Program
+from zcluster.transport import liveness
 
 SHARED_BYTES_MIN: Final = 1 << 20
 """The default of `max_nbytes`: larger arrays that several batches get are sent once."""
@@ -159,7 +160,7 @@ def _after_fork() -> None:
     _spare = _Spare()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+liveness.after_fork(_after_fork)
 
 
 # -- the batches of one `Parallel` ------------------------------------------------------------------------------------

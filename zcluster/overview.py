@@ -130,12 +130,13 @@ def streams(client: Client, timeout: float) -> list[Map]:
 
 def actors(directory: Path, *, ended: bool = False) -> list[Map]:
     """Describe the actors of the cluster in `directory`, the oldest first. `ended`: also those that died recently."""
+    from zcluster.system.guests import is_unseen_by
     from zcluster.system.process import read_usage
     from zcluster.tasks.actor_files import ActorFiles
     from zcluster.tasks.actor_records import DEAD
 
     now = datetime.now(UTC).timestamp()
-    described = []
+    described, visible = [], not is_unseen_by(directory, "supervisor")
     for record in ActorFiles(directory).read_all():
         pid, worker = (0, "") if record.state == DEAD else (record.pid, record.worker)
         if ended or record.state != DEAD:
@@ -152,7 +153,7 @@ def actors(directory: Path, *, ended: bool = False) -> list[Map]:
                     "restarts": record.deaths,
                     "restarts_max": record.restarts,
                     "age_seconds": round(max(0.0, now - record.created_at), 1),
-                    "rss_bytes": (read_usage(pid)[1] or None) if pid else None,
+                    "rss_bytes": (read_usage(pid)[1] or None) if pid and visible else None,
                     "cause": record.cause or None,
                 }
             )

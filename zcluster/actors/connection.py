@@ -27,6 +27,7 @@ import msgspec
 
 from zcluster import platform
 from zcluster.client.channel import Channel
+from zcluster.transport import liveness
 from zcluster.types import NEVER
 
 PROTOCOL: Final = 1
@@ -97,7 +98,7 @@ def _after_fork() -> None:
         inherited.close()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+liveness.after_fork(_after_fork)
 
 
 class Connection:

@@ -34,7 +34,7 @@ from zcluster.tasks.shipping.pickling.futures import Futures, collecting
 from zcluster.tasks.shipping.pickling.modules import is_importable
 from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import startup
-from zcluster.transport.liveness import start_ticks
+from zcluster.transport import liveness, marks
 
 ID_BYTES: Final = 6
 CLOSE_S: Final = 2.0
@@ -98,13 +98,14 @@ def create(
     link.wait_for_room()  # the router then knows where to send the actor's output
     if link.refused is not None:
         raise link.refused
-    creator = os.getpid() if startup.actor_id else startup.program_pid or os.getpid()
+    own = ProcessId(*marks.own_id())
+    creator = own if startup.actor_id or startup.program is None else ProcessId(*startup.program)
     wanted = ActorRecord(
         id=os.urandom(ID_BYTES).hex(),
         name=options.name,
         class_name=f"{cls.__module__}:{cls.__qualname__}",
         methods=tuple(methods),
-        creator=ProcessId(creator, start_ticks(creator) or 0),
+        creator=creator,
         created_at=time.time(),
         restarts=int(options.get("restarts") or 0),
     )
@@ -116,7 +117,7 @@ def create(
         )
     if record.name:
         return Created(record, None)
-    if creator == os.getpid():
+    if creator == own:
         _owned[record.id] = _Owned(link.spec, backend)
     return Created(record, Ownership(backend, link.spec, record.id))
 
@@ -218,4 +219,5 @@ def _share_all() -> None:
         ownership.share()
 
 
-os.register_at_fork(before=_share_all, after_in_child=_owned.clear)
+os.register_at_fork(before=_share_all)
+liveness.after_fork(_owned.clear)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import atexit
 import itertools
 import os
+import socket
 import sys
 import threading
 from collections import OrderedDict
@@ -39,12 +40,13 @@ from zcluster.actors.future import CallFuture
 from zcluster.actors.pickling import Arguments, add_inputs
 from zcluster.client.channel import Shield
 from zcluster.config import ClusterSpec, command
-from zcluster.errors import Closed, Error, LimitReached, Timeout
+from zcluster.errors import Closed, Conflict, Error, LimitReached, Timeout
 from zcluster.platform import peers
 from zcluster.system.ask import ROUTER
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
-from zcluster.tasks.actor_records import ActorRecord
+from zcluster.tasks.actor_files import ActorFiles
+from zcluster.tasks.actor_records import RUNNING, ActorRecord, socket_file_of
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.connection import ROUTER_S
 from zcluster.tasks.protocol import ENDED, PYTHON
@@ -191,8 +193,8 @@ class Link:
     def _connect(self, record: ActorRecord) -> None:
         """Connect to an incarnation, unless it has died. Raises: LimitReached."""
         try:
-            peer = peers.connect(record.address, stream=True)
-        except (ConnectionError, PermissionError):
+            peer = self._open_socket(record)
+        except (ConnectionError, PermissionError, FileNotFoundError):
             self._incarnation = record.incarnation
             return
         except OSError as error:
@@ -200,6 +202,31 @@ class Link:
         self._incarnation = record.incarnation
         self._connection = Connection(self.channel, peer, self._on_message, self._on_closed)
         self._connection.send(Hello(PROTOCOL, PYTHON, os.getpid()))
+
+    def _open_socket(self, record: ActorRecord) -> socket.socket:
+        """Connect to an incarnation's own address, or else to its socket file. Raises: OSError."""
+        try:
+            return peers.connect(record.address, stream=True)
+        except (ConnectionError, PermissionError):  # this may be another network namespace, or another user
+            path = self._socket_file(record)
+            if not os.path.exists(path):
+                raise
+            return peers.connect_file(path)
+
+    def _socket_file(self, record: ActorRecord) -> str:
+        return socket_file_of(self._spec.socket_directory, record.id, record.pid)
+
+    def _check_reachable(self) -> None:
+        """Fail if the incarnation that has refused a connection still runs, with no socket file. Raises: Conflict."""
+        record = ActorFiles(self._spec.path).read(self.actor_id)
+        if record is None or (record.state, record.incarnation) != (RUNNING, self._incarnation):
+            return
+        if not os.access(self._socket_file(record), os.W_OK):
+            raise Conflict(
+                f"{record.label} cannot be reached from this user or network namespace, because it has no usable "
+                f"socket in {self._spec.socket_directory}. Set ZCLUSTER_SOCKETS to a shorter directory if that path is "
+                f"long, and restart the cluster: {command(self._spec.path)} down, then up"
+            )
 
     def _start_search(self, search: Callable[[], None]) -> None:
         try:
@@ -253,6 +280,7 @@ class Link:
         while misses < ROUTER_CHECKS:
             with suppress(Timeout):
                 return control.locate(self._spec, self.actor_id, self._incarnation, ROUTER_S / ROUTER_CHECKS)
+            self._check_reachable()
             router = read_run_file(self._spec.path, ROUTER)
             misses = 0 if router is not None and living(router) is not None else misses + 1
         raise Timeout(

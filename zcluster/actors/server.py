@@ -90,20 +90,21 @@ class IncomingCall:
 class Server:
     """Serves one instance. The channel's lock guards the calls. The calls of a caller that has gone still run."""
 
-    def __init__(self, cls: type, listener: socket.socket, actor_id: str) -> None:
+    def __init__(self, cls: type, listeners: list[socket.socket], actor_id: str) -> None:
         self.channel = process_channel()
         self._class_name = cls.__name__
         self._id = actor_id
-        self._listener = listener
+        self._listeners = listeners  # the actor's own address, and its socket file if it has one
         self._instance: object = None
         self._is_closed = False
         self._forks = liveness.forks
         self._queued: OrderedDict[IncomingCall, None] = OrderedDict()
         self._running: set[IncomingCall] = set()
         self._wake: Callable[[], object] | None = None  # set while the main thread must be woken for the next call
-        listener.setblocking(False)
+        for listener in listeners:
+            listener.setblocking(False)
         with self.channel.lock:
-            self.channel.watch(listener.fileno(), select.POLLIN, self._accept)
+            self._watch_listeners(select.POLLIN)
 
     def close(self) -> None:
         """Stop serving, and release the instance so that it is finalized and its files are flushed."""
@@ -115,16 +116,21 @@ class Server:
         with self.channel.lock:
             if not self._is_closed:
                 self._is_closed, self._wake = True, None
-                self.channel.unwatch(self._listener.fileno())
+                for listener in self._listeners:
+                    self.channel.unwatch(listener.fileno())
 
     # -- receiving, with the channel's lock ---------------------------------------------------------------------------
-    def _accept(self, events: int) -> None:
+    def _watch_listeners(self, events: int) -> None:
+        for listener in self._listeners:
+            self.channel.watch(listener.fileno(), events, partial(self._accept, listener))
+
+    def _accept(self, listener: socket.socket, events: int) -> None:
         try:
-            peer = peers.accept(self._listener)
+            peer = peers.accept(listener, any_user=listener is not self._listeners[0])
         except BlockingIOError:
             return
         except OSError:  # out of descriptors: the caller stays in the backlog, and `tick` tries again
-            self.channel.watch(self._listener.fileno(), 0, self._accept)
+            self._watch_listeners(0)
             return
         if peer is not None:
             Caller(self, peer)
@@ -323,7 +329,7 @@ class Server:
         """Report the calls that take long as started, and resume accepting connections."""
         if self._is_closed:
             return
-        self.channel.watch(self._listener.fileno(), select.POLLIN, self._accept)
+        self._watch_listeners(select.POLLIN)
         for call in self._running:
             if not call.announced:
                 self._announce(call)
@@ -359,9 +365,9 @@ def _report_unless_interrupted(loop: asyncio.AbstractEventLoop, context: dict[st
         loop.default_exception_handler(context)
 
 
-def serve(cls: type, construct: Callable[[], object], listener: socket.socket, actor_id: str) -> NoReturn:
+def serve(cls: type, construct: Callable[[], object], listeners: list[socket.socket], actor_id: str) -> NoReturn:
     """Construct the actor and serve its calls, in the main thread. Raises: Interrupted, when the actor is ended."""
-    server = Server(cls, listener, actor_id)
+    server = Server(cls, listeners, actor_id)
     monitor.watch_actor(server)
     try:
         if any(inspect.iscoroutinefunction(getattr(cls, name, None)) for name in method_names(cls)):

@@ -27,7 +27,7 @@ from zcluster.admin.directory import prepare_start
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Error, NoQuorum, NotRunning, Timeout
 from zcluster.status import ChangeStep, ClusterStatus, text
-from zcluster.system import deployments, fence, run_files
+from zcluster.system import deployments, fence, guests, run_files
 from zcluster.system import process as system
 from zcluster.system.ask import Connections, ask, ask_status
 from zcluster.system.control import START_TIMEOUT_S, collect_supervisors, spawn_supervisor, typed_error
@@ -46,6 +46,8 @@ ANSWER_MARGIN_S: Final = 10.0
 
 RUN_FILE_S: Final = 2.0
 """A supervisor older than this has written its run file; one that is ending holds its lock for less."""
+
+_MANAGE: Final = "stop, change or manage it"
 
 
 class Control:
@@ -91,6 +93,7 @@ class Control:
     def ensure(self, *, owner: str | None = None) -> Process:
         """The supervisor; started if processes run without one. Raises: NotRunning, when nothing runs."""
         fence.check(self.directory)
+        guests.require_owner(self.directory, _MANAGE)
         give_up = time.monotonic() + START_TIMEOUT_S
         while True:
             found = self.supervisor()
@@ -152,6 +155,7 @@ class Control:
             Conflict (a setting that cannot change), InvalidInput, Error.
         """
         fence.check(self.directory)
+        guests.require_owner(self.directory, "start it")
         held: list[int] = []
         try:
             with suppress(OSError):  # not ours to write: `prepare_start` says so
@@ -182,6 +186,7 @@ class Control:
 
         Returns: whether it is ours. Raises: Error.
         """
+        guests.require_owner(self.directory, "start it")
         began = time.monotonic()
         while True:
             try:
@@ -221,6 +226,8 @@ class Control:
             progress: called with a description of the current step.
         Raises: NotRunning, Timeout, and the supervisor's errors.
         """
+        if verb == "status" and guests.is_guest(self.directory):
+            return self._status_for_guest(timeout)
         if verb in ("stop", "restart", "down"):
             timeout += self._extra_grace_s()
         give_up = time.monotonic() + timeout
@@ -252,6 +259,25 @@ class Control:
             if time.monotonic() >= give_up:
                 raise Timeout(f"the supervisor of {spec.name!r} did not answer {verb!r} within {timeout:g} s")
 
+    def _status_for_guest(self, timeout: float) -> dict[str, Any]:
+        """Ask for the status without starting or replacing a supervisor. Raises: NotRunning, NoPermission, Timeout."""
+        spec, give_up = load_spec(self.directory), time.monotonic() + timeout
+        while time.monotonic() < give_up:
+            if not self.running():
+                raise NotRunning(f"cluster {spec.name!r} is not running; its owner can start it")
+            guests.require_reachable(spec)
+            identity = run_files.read_run_file(self.directory, "supervisor")
+            if identity is None or system.living(identity) is None:
+                guests.require_owner(self.directory, "replace its supervisor, which has died (`status` does that)")
+            attempt_end = min(give_up, time.monotonic() + ANSWER_S)
+            answer = self._exchange(spec, None, wire.encode(["status", {}]), attempt_end, lambda *_: give_up)
+            if answer is not None:
+                ok, result = answer
+                if ok:
+                    return dict(result)
+                raise typed_error(*result)
+        raise Timeout(f"the supervisor of {spec.name!r} did not answer 'status' within {timeout:g} s")
+
     def _extra_grace_s(self) -> float:
         return deployments.extra_grace_s(deployments.read_valid(self.directory))
 
@@ -263,7 +289,7 @@ class Control:
     def _exchange(
         self,
         spec: ClusterSpec,
-        supervisor: Process,
+        supervisor: Process | None,
         body: bytes,
         give_up: float,
         heard: Callable[..., float],
@@ -277,7 +303,8 @@ class Control:
         socket = make_socket(context, zmq.DEALER, connect=endpoint, security=Security.load(spec))
         try:
             poller = zmq.Poller()
-            poller.register(supervisor.pidfd, zmq.POLLIN)
+            if supervisor is not None:
+                poller.register(supervisor.pidfd, zmq.POLLIN)
             poller.register(socket, zmq.POLLOUT)
             while (left_s := give_up - time.monotonic()) > 0:
                 ready = dict(poller.poll(system.poll_ms(left_s)))
@@ -291,7 +318,7 @@ class Control:
                     if answer[0] is not None:
                         return answer
                     give_up = heard(*answer[1:])
-                elif supervisor.pidfd in ready:
+                elif supervisor is not None and supervisor.pidfd in ready:
                     return None
             return None
         finally:

@@ -26,6 +26,7 @@ from zcluster.node.backup import BARRIER, manifest_of, open_for_backup
 from zcluster.storage import backup_file
 from zcluster.storage.backup_file import Manifest, Progress
 from zcluster.storage.disk import PosixDisk
+from zcluster.system import guests
 from zcluster.system.ask import ask
 from zcluster.types import Index
 
@@ -44,6 +45,7 @@ def backup(
     Args:
         target: a file to be made, or a pipe or the like that is open for writing.
     """
+    guests.require_files(access.directory, "back it up")
     if isinstance(target, Path):
         target = target.expanduser().absolute()
         if target.is_fifo():

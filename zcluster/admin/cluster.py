@@ -24,8 +24,8 @@ from zcluster.admin.operations import Progress, look, resolve, transfer, wait_he
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput, NoQuorum, NotSupported, Timeout
 from zcluster.status import ChangeStep, text
+from zcluster.system import guests, run_files
 from zcluster.system import process as system
-from zcluster.system import run_files
 from zcluster.system.ask import ask
 from zcluster.system.control import CHANGE_S
 
@@ -395,6 +395,7 @@ class Cluster(Access):
         from zcluster.api import new_client
 
         self.control.take_over()
+        guests.require_reachable(self.spec)
         return new_client(self.spec)
 
     # -- waiting ------------------------------------------------------------------------------------------------------

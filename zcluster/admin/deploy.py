@@ -17,7 +17,7 @@ from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
 from zcluster.errors import Conflict, Error, InvalidInput, NotSupported
 from zcluster.jobs.definition import locate_module
-from zcluster.system import deployments, run_files
+from zcluster.system import deployments, guests, run_files
 from zcluster.system.deployments import Deployment
 from zcluster.system.inputs import read_env_file
 from zcluster.system.process import read_environment
@@ -114,6 +114,7 @@ def undeploy(cluster: Cluster, modules: Sequence[str] = ()) -> list[str]:
     This also works while the cluster is stopped. Returns: the modules that were undeployed.
     Raises: InvalidInput (a module is not deployed), Conflict.
     """
+    guests.require_owner(cluster.directory, "undeploy jobs")
     modules = [locate_module(module)[0] for module in modules]
     if not cluster.running:
         return _undeploy_stopped(cluster.directory, modules)

@@ -15,11 +15,11 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster import config, platform
+from zcluster import config, permissions, platform
 from zcluster.config import ClusterSpec, NodeSpec, Settings, load_spec, make_settings, save_spec
-from zcluster.errors import Conflict, Error, InvalidInput, NotRunning
+from zcluster.errors import Conflict, Error, InvalidInput, NoPermission, NotRunning
+from zcluster.system import deployments, guests, run_files
 from zcluster.system import process as system
-from zcluster.system import run_files
 from zcluster.system.ports import allocate
 
 CHANGEABLE: Final = frozenset(
@@ -31,6 +31,7 @@ CHANGEABLE: Final = frozenset(
         "checkpoint_seconds",
         "verify_seconds",
         "preferred_leader",
+        "group",
         "watchers_max",
         "quota_bytes",
         "streams_max",
@@ -46,6 +47,7 @@ _PRIVATE: Final = "zcluster-private-"
 STAGING: Final = ".planting-"
 """`<this><pid>-<random>`: where that process makes a cluster, under the name MADE."""
 MADE: Final = "cluster"
+_IN_USE: Final = "in-use"
 ASIDE: Final = "aside"
 """In a staging directory: what becomes of the cluster that the new one replaces."""
 
@@ -69,6 +71,10 @@ def create(name: str, settings: Settings, *, directory: Path | None = None, ephe
     config.check_name(name)
     config.check_accept_quorum(settings)
     path = (directory if directory is not None else config.cluster_directory(name)).absolute()
+    if settings.group:
+        permissions.group_id(settings.group)
+    if directory is None:
+        guests.refuse_sudo(path)
     existed = path.exists()
     try:
         held = _lock_creation(path)
@@ -279,11 +285,13 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
     different = differences(spec.settings, given)
     if not set(different) <= CHANGEABLE:
         refuse_differences(spec, {k: v for k, v in different.items() if k not in CHANGEABLE}, running=False)
-    merged = {**msgspec.structs.asdict(spec.settings), **given}
+    settings = make_settings(**{**msgspec.structs.asdict(spec.settings), **given})
+    if settings.group:
+        permissions.group_id(settings.group)
     prepared = msgspec.structs.replace(
         spec,
-        settings=make_settings(**merged),
-        socket_directory=str(config.socket_directory(spec.path)),
+        settings=settings,
+        socket_directory=str(config.socket_directory(spec.path, settings.group)),
         place=config.place_of(spec.path),
         balance_paths=_balance_paths(spec, given.get("balance")),
         worker_numbers={},
@@ -297,11 +305,26 @@ def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
             (spec.path / "run" / of_last_run).unlink(missing_ok=True)
         if prepared.settings.transport == "tcp":
             prepared = msgspec.structs.replace(prepared, ports=allocate(prepared))
+        if spec.settings.group:  # closed first: an interruption must not leave the previous group admitted
+            _set_group(spec.path, "")
         if not config.is_saved(prepared):
             save_spec(prepared)
+        if settings.group:
+            _set_group(spec.path, settings.group)
     except OSError as error:
         raise run_files.unwritable(spec.path, error) from None
     return prepared
+
+
+def _set_group(directory: Path, group: str) -> None:
+    """Admit a group to a stopped cluster, or with "" only its owner. Raises: OSError."""
+    permissions.set_access(directory, group, permissions.GROUP_READS)
+    permissions.set_access(directory / "keys", group, permissions.GROUP_READS)
+    permissions.set_access(directory / "run", group, permissions.GROUP_WRITES)
+    for path in (directory / "cluster.json", *directory.glob(deployments.FILE), *directory.glob("keys/*")):
+        if group:
+            os.chown(path, -1, permissions.group_id(group))
+        path.chmod(0o640 if group else 0o600)
 
 
 @contextmanager
@@ -310,25 +333,43 @@ def staging_directory(parent: Path) -> Iterator[Path]:
 
     Raises: InvalidInput (it cannot be made).
     """
+    if parent == config.home():
+        guests.refuse_sudo(parent)
     try:
         parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         remove_stale_staging(parent)
         place = Path(tempfile.mkdtemp(prefix=f"{STAGING}{os.getpid()}-", dir=parent))
+        held = run_files.lock(place / _IN_USE)
     except OSError as error:
         raise run_files.unwritable(parent, error) from None
     try:
         yield place
     finally:
-        run_files.remove_tree(place)
+        try:
+            run_files.remove_tree(place)
+        finally:
+            run_files.unlock(held)
 
 
 def remove_stale_staging(parent: Path) -> None:
     """Remove what is left in a directory of those who made clusters there (`restore.seed_cluster`) and died at it."""
     for left in parent.glob(f"{STAGING}*"):
         pid = left.name.removeprefix(STAGING).partition("-")[0]
-        if pid.isdigit() and system.read_stat(int(pid)) is None and _bring_out(left):
+        if pid.isdigit() and system.read_stat(int(pid)) is None and _is_abandoned(left) and _bring_out(left):
             _remove_empty_sockets(left / MADE)
             run_files.remove_tree(left)
+
+
+def _is_abandoned(staging: Path) -> bool:
+    """Return whether a staging directory is this user's and unlocked. Its process may be in another container."""
+    try:
+        if staging.stat().st_uid != os.geteuid():
+            return False
+        if (staging / _IN_USE).exists():
+            run_files.unlock(run_files.lock(staging / _IN_USE))
+    except (OSError, Conflict):
+        return False
+    return True
 
 
 def _bring_out(staging: Path) -> bool:
@@ -411,6 +452,8 @@ def find() -> list[tuple[str, ClusterSpec | Error]]:
         names = sorted(os.listdir(config.home()))
     except (FileNotFoundError, NotADirectoryError):
         return []
+    except PermissionError:
+        raise NoPermission(f"no permission to list {config.home()}; set ZCLUSTER_HOME to another directory") from None
     for name in names:
         try:
             spec = load_spec(config.home() / name)

@@ -39,6 +39,7 @@ from zcluster.jobs.runner import JobRunner, require_workers
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
 from zcluster.system.inputs import read_env_file
+from zcluster.transport import marks
 from zcluster.transport.liveness import exit_with_owner
 
 EXIT_S: Final = 3
@@ -142,6 +143,7 @@ def main(arguments: list[str]) -> int:
     directory, name = Path(arguments[0]), arguments[1]
     deployment = msgspec.json.decode(arguments[2], type=Deployment)
     exit_with_owner()
+    marks.hold(directory)
     try:
         module, functions, fork, warnings = _load(load_spec(directory), deployment)
     except Exception as error:

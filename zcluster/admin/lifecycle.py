@@ -30,13 +30,15 @@ from zcluster.admin.directory import (
 from zcluster.admin.operations import Progress, look
 from zcluster.api import find_directory
 from zcluster.config import ClusterSpec, load_spec, make_settings
-from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NotRunning
+from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NoPermission, NotRunning
+from zcluster.system import guests, run_files
 from zcluster.system import process as system
-from zcluster.system import run_files
 from zcluster.system.cleanup import end_processes
 
 DAMAGED: Final = "damaged"
 """In `clusters`: the description of this one cannot be read."""
+NO_PERMISSION: Final = "no permission"
+"""In `clusters`: this one is closed to the current user."""
 
 
 def up(
@@ -79,7 +81,7 @@ def up(
         if progress is not None:
             progress("found" if found else "started", {"created": created})
         cluster = Cluster(directory)
-        changed = _bring_back(cluster) if found else {}
+        changed = _bring_back(cluster) if found and not guests.is_guest(directory) else {}
     except NotRunning:  # another process has just stopped or removed it
         return up(name, settings_given, wait_s, progress)
     status = cluster.wait_healthy(wait_s, progress, check_data=False)
@@ -145,6 +147,7 @@ def down(name: str, timeout: float = 10.0, *, purge: bool = False) -> bool:
     Returns: whether anything ran. Raises: Conflict (`purge`: the directory holds what is not ours), StorageError.
     """
     directory = find_directory(name).absolute()
+    guests.require_owner(directory, "stop or remove it")
     if purge:
         remove_stale_staging(directory.parent)
     try:
@@ -209,6 +212,6 @@ def clusters() -> list[dict[str, Any]]:
             one |= {"nodes": len(spec.nodes), "engine": settings.engine}
             one |= {"durability": settings.durability, "transport": settings.transport}
         else:
-            one |= {"state": DAMAGED, "problem": str(spec)}
+            one |= {"state": NO_PERMISSION if isinstance(spec, NoPermission) else DAMAGED, "problem": str(spec)}
         found.append(one)
     return found

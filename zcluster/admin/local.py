@@ -64,6 +64,7 @@ class OtherSettings(TypedDict, total=False):
     attempts_max: int
     worker_memory_bytes: int
     quota_bytes: int
+    group: str
 
 
 class LocalCluster(Cluster):

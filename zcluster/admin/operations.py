@@ -19,7 +19,7 @@ from zcluster.admin.report import tell_difference
 from zcluster.config import LEAVING, ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning, Timeout
 from zcluster.status import ChangeStep, ClusterStatus, Fix, text
-from zcluster.system import run_files
+from zcluster.system import guests, run_files
 from zcluster.system.ask import Connections, ask
 from zcluster.system.deployments import JOBS
 from zcluster.system.run_files import has_room
@@ -58,6 +58,8 @@ def look(access: Access, *, measured: bool, jobs: bool = False) -> dict[str, Any
     answers = access.ask_status(able)
     job_queues = _job_queues(spec, find_leader(spec, answers)[0]) if jobs else None
     found = report.describe(spec, supervisor, answers, measured=measured, job_queues=job_queues)
+    if guests.is_unseen_by(spec.path, "supervisor"):
+        _drop_measurements(access, found)
     if jobs and (spec.path / "run" / "actors").exists():  # a cluster without actors needs none of their imports
         from zcluster import overview
 
@@ -66,6 +68,15 @@ def look(access: Access, *, measured: bool, jobs: bool = False) -> dict[str, Any
     if verified is not None and not verified["equal"]:
         tell_difference(access.directory, verified["index"], verified["odd"])
     return found
+
+
+def _drop_measurements(access: Access, status: dict[str, Any]) -> None:
+    """Correct a status that was made in another container, where its pids belong to other processes."""
+    for process in (*status["nodes"], *status["workers"], *status["routers"]):
+        if process["pid"] is not None:
+            identity = access.identity(process["name"])
+            process["uptime_seconds"] = round(identity.age_seconds, 1) if identity is not None else 0.0
+            process |= {name: 0 for name in ("cpu_seconds", "cpu_percent", "rss_bytes") if name in process}
 
 
 def _job_queues(spec: ClusterSpec, leader: str | None) -> list[dict[str, Any]] | None:

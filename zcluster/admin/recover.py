@@ -43,6 +43,7 @@ from zcluster.owned_files import OwnedFile
 from zcluster.status import ClusterStatus, text
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, file_name
+from zcluster.system import guests
 from zcluster.system.process import boot_id
 from zcluster.types import PAXOS, Index, Term
 
@@ -96,6 +97,7 @@ def force_new(
     Returns: as `lifecycle.up`, with the names of the `lost_files` in the report, and where the old cluster is kept.
     Raises: InvalidInput (no such node), Conflict (it runs), StorageError (its data cannot be read): nothing changed.
     """
+    guests.require_owner(cluster.directory, "recover it")
     replica_id = cluster.spec.replica_id(node)
     _refuse_running(cluster)
     finding, rebuilt = _examine(cluster.spec, node)

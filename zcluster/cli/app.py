@@ -120,6 +120,14 @@ class App:
 
         return Cluster(find_directory(self.cluster_given))
 
+    def cluster_with_files(self, action: str) -> Cluster:
+        """Like `cluster`, for an `action` that reads logs or data. Raises: NoPermission, for a member of its group."""
+        from zcluster.system.guests import require_files
+
+        cluster = self.cluster()
+        require_files(cluster.directory, action)
+        return cluster
+
     def running_cluster(self, waits_for: str = "") -> Cluster:
         """The chosen cluster, to be asked for something.
 

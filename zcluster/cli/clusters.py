@@ -29,6 +29,7 @@ SETTING_FLAGS: Final = (
     "durability",
     "balance",
     "transport",
+    "group",
     "preferred_leader",
     "quota_bytes",
 )
@@ -56,6 +57,11 @@ SERVICE_VARIABLES: Final = ("INVOCATION_ID", "NOTIFY_SOCKET", "SUPERVISOR_ENABLE
     "module:function.",
 )
 @click.option("--transport", metavar="KIND", help="Socket type: ipc (default), tcp.")
+@click.option(
+    "--group",
+    metavar="GROUP",
+    help="Unix group, by name or number, whose members may connect. They can run code as you (default: none).",
+)
 @click.option(
     "--preferred-leader", metavar="NODE", help="Node that takes the leadership whenever it can (default: none)."
 )
@@ -96,6 +102,10 @@ def up(app: App, /, wait_s: float, foreground: bool, config_file: Path | None, *
         return _start(app, _settings(app, flags, config_file), wait_s, foreground)
 
     if foreground:
+        from zcluster.api import find_directory
+        from zcluster.system.guests import require_owner
+
+        require_owner(find_directory(app.name).absolute(), "run it in the foreground")
         run_in_foreground(app, start)
         return
     try:
@@ -115,9 +125,23 @@ def _start(app: App, given: dict[str, Any], wait_s: float, foreground: bool) -> 
     cluster, report = lifecycle.up(app.name, given, wait_s, StepReporter(app))
     if "balance" not in given and not report["already_running"]:
         _warn_of_lost_policy(app, cluster)
+    if not report["already_running"]:
+        _tell_of_group(app, cluster)
     app.emit(report)
     show_ending(app, cluster, report, time.monotonic() - began, foreground)
     return cluster
+
+
+def _tell_of_group(app: App, cluster: Cluster) -> None:
+    """Say who is admitted, and warn if a directory above the cluster keeps them out."""
+    from zcluster.permissions import closed_parent
+
+    spec = cluster.spec
+    if not (group := spec.settings.group):
+        return
+    app.say(f"the members of group {group} may connect, and can run code as this user")
+    if closed := closed_parent(spec.path, group) or closed_parent(Path(spec.socket_directory), group):
+        app.say(f"warning: they may not enter {closed}; change its mode, or move ZCLUSTER_HOME out of it")
 
 
 def _warn_of_lost_policy(app: App, cluster: Cluster) -> None:
@@ -142,7 +166,7 @@ def _settings(app: App, flags: dict[str, Any], config_file: Path | None) -> dict
     from zcluster.cli.settings import gather
 
     found = gather({name: flags[name] for name in SETTING_FLAGS}, config_file=config_file)
-    exists = (find_directory(app.name) / "cluster.json").exists()
+    exists = os.path.exists(find_directory(app.name) / "cluster.json")
     return {key: sourced.value for key, sourced in found.items() if sourced.explicit or not exists}
 
 

@@ -580,7 +580,7 @@ def recover(app: App, node: str | None, wait_s: float) -> None:
     from zcluster.cli.clusters import StepReporter, show_ending
     from zcluster.errors import InvalidInput
 
-    cluster = app.cluster()
+    cluster = app.cluster_with_files("recover it")
     if node is not None:
         cluster.spec.replica_id(node)
     app.transient("   reading the data of all nodes …")

@@ -54,7 +54,7 @@ def events(app: App, follow: bool, count: int) -> None:
     """
     from zcluster.events import FILE, parse, read
 
-    cluster = app.cluster()
+    cluster = app.cluster_with_files("read its logs")
     if app.json and not follow:
         app.emit({"cluster": cluster.name, "events": read(cluster.directory, count)})
         return
@@ -343,7 +343,7 @@ def logs(app: App, nodes: tuple[str, ...], follow: bool, count: int) -> None:
     """Show the logs of nodes with their workers, or of single processes (n1.w1, router, supervisor, jobs)."""
     if follow and app.json:
         raise click.UsageError("--json prints one object, so it cannot be used with --follow")
-    cluster = app.cluster()
+    cluster = app.cluster_with_files("read its logs")
     files = log_files(cluster, nodes)
     follower = Follower(files) if follow else None  # first: what is added while the rest is read is not lost
     lines = recent(files, count)

@@ -50,7 +50,7 @@ def inspect(app: App, node: str, count: int) -> None:
     from zcluster.admin import inspect as replicas
     from zcluster.cli.history import log_files, recent
 
-    cluster = app.cluster()
+    cluster = app.cluster_with_files("read its data files")
     app.notice("   waiting for the nodes to answer …")
     name = _one_node(cluster, node)
     found = replicas.inspect(cluster, name, partial(_show_reading, app))

@@ -8,7 +8,6 @@ that have ended. It starts late, so that a short turn costs no request.
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 import time
 import weakref
@@ -34,6 +33,7 @@ from zcluster.coordination.steps import (
     run_async,
 )
 from zcluster.errors import Closed, Error
+from zcluster.transport import liveness
 
 ROUND_S: Final = 0.05
 ROUND_S_PER_LOCK: Final = 0.0001
@@ -292,7 +292,7 @@ def _reset_after_fork() -> None:
     _registry, _registry_mutex = weakref.WeakValueDictionary(), threading.RLock()
 
 
-os.register_at_fork(after_in_child=_reset_after_fork)
+liveness.after_fork(_reset_after_fork)
 
 
 def holdings_of(client: Any, loop: asyncio.AbstractEventLoop | None) -> Holdings:

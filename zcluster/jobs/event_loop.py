@@ -6,7 +6,6 @@ overlapping jobs it runs all the time (see `host`). Dask calls tasks from severa
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Coroutine
 from contextlib import suppress
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from zcluster.jobs import stacks
 from zcluster.tasks import interrupt
+from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     import asyncio
@@ -41,7 +41,7 @@ def _forget() -> None:
         get.cache_clear()
 
 
-os.register_at_fork(after_in_child=_forget)
+liveness.after_fork(_forget)
 
 
 def run(coroutine: Coroutine[Any, Any, T], context: Context | None = None) -> T:

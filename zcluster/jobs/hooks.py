@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from zcluster.errors import WrongType
 from zcluster.jobs import event_loop
+from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     from zcluster.jobs.run import Run
@@ -99,7 +100,7 @@ def defined() -> tuple[Hooks, Hooks]:
 # -- on_start ---------------------------------------------------------------------------------------------------------
 _started: Final[dict[str, ExitStack]] = {}
 _starting: Final = threading.Lock()
-os.register_at_fork(after_in_child=_started.clear)
+liveness.after_fork(_started.clear)
 
 
 def start_process(hooks: Hooks) -> None:

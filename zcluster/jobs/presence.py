@@ -9,12 +9,12 @@ looks for the run's. So either the run does not start, or the successor waits fo
 
 from __future__ import annotations
 
-import os
 import weakref
 from hashlib import blake2b
 from typing import Final
 
 from zcluster import platform
+from zcluster.transport import liveness
 
 
 def runner_mark(runner: str) -> int:
@@ -66,4 +66,4 @@ def _close_inherited() -> None:
         presence._marks.close(inherited=True)
 
 
-os.register_at_fork(after_in_child=_close_inherited)
+liveness.after_fork(_close_inherited)

@@ -19,6 +19,7 @@ from zcluster.jobs.definition import Function, JobSpec, required_spec, stored_sp
 from zcluster.jobs.records import FORMAT, INLINE_BYTES_MAX, RESERVE, JobRecord, Parent, QueueKeys
 from zcluster.jobs.transitions import Write
 from zcluster.jobs.values import PLAIN, UNTYPED, signature_of
+from zcluster.transport import liveness
 
 
 class EnqueueOptions(TypedDict, total=False):
@@ -101,7 +102,7 @@ class Clock:
     def __init__(self) -> None:
         self._last = 0
         self._reset()
-        os.register_at_fork(after_in_child=self._reset)
+        liveness.after_fork(self._reset)
 
     def _reset(self) -> None:
         self._lock = threading.Lock()

@@ -22,6 +22,7 @@ from zcluster.jobs.loop import QueueLoop
 from zcluster.jobs.presence import Presence, runner_mark
 from zcluster.jobs.records import ADAPTER_OPERATIONS_MAX, FORMAT, HOOK_PREFIX, RunnerRecord
 from zcluster.jobs.scheduler import Deployed, Scheduler
+from zcluster.transport import liveness
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -42,7 +43,7 @@ def _end_inherited() -> None:
         runner._ended.set()
 
 
-os.register_at_fork(after_in_child=_end_inherited)
+liveness.after_fork(_end_inherited)
 
 
 class Code:

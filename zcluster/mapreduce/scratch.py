@@ -22,6 +22,7 @@ from zcluster.errors import Conflict, StorageError
 from zcluster.mapreduce import files
 from zcluster.system import run_files
 from zcluster.system.mounts import IN_MEMORY, file_system
+from zcluster.transport import liveness
 
 PREFIX: Final = ".zcluster-mapreduce"
 LEFTOVER_AGE_S: Final = 60
@@ -107,4 +108,4 @@ def _disown_guards() -> None:
     _guards.clear()
 
 
-os.register_at_fork(after_in_child=_disown_guards)
+liveness.after_fork(_disown_guards)

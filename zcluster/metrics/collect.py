@@ -23,6 +23,7 @@ from zcluster.errors import Error, NotRunning
 from zcluster.escaping import escape
 from zcluster.histogram import TASKS_MS
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
+from zcluster.system import guests
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
 from zcluster.tasks.queries import GetAccounts, ask_router
@@ -245,6 +246,8 @@ def _of_processes(spec: ClusterSpec, status: Map) -> Iterator[Sample]:
 
 def _runner_of(spec: ClusterSpec, worker: Map) -> int:
     """Return the pid of the worker's current runner, or 0 if it has none."""
+    if guests.is_guest(spec.path):
+        return 0
     record = read_record(spec.path / "run", worker["name"], worker["pid"])
     if record is None:
         return 0

@@ -33,6 +33,7 @@ from zcluster.platform import Wakeup
 from zcluster.status import DISK_FULL
 from zcluster.storage.disk import Disk, PosixDisk, is_full
 from zcluster.storage.writer import Writer
+from zcluster.transport import marks
 from zcluster.transport.limits import raise_open_files
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import exit_with_owner, start_ticks
@@ -80,6 +81,7 @@ def prepare(spec: ClusterSpec, node: str, *, create: bool) -> Server:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     raise_open_files()
     exit_with_owner()
+    marks.hold(spec.path)
     disk: Disk = PosixDisk()
     boot_id = platform.boot_id()
     limits = start.core_settings(spec)

@@ -80,10 +80,13 @@ def message_listener(descriptor: int) -> socket.socket:
     return portable
 
 
-def accept(listener: socket.socket) -> socket.socket | None:
-    """Return the next connection; None if it came from another user. Raises: OSError."""
+def accept(listener: socket.socket, *, any_user: bool = False) -> socket.socket | None:
+    """Return the next connection; None if it came from another user. Raises: OSError.
+
+    `any_user` is for a socket file, whose permissions have decided already.
+    """
     peer, _ = listener.accept()
-    if not _is_same_user(peer):
+    if not any_user and not _is_same_user(peer):
         peer.close()
         return None
     peer.setblocking(True)
@@ -109,7 +112,12 @@ def connect(address: str, *, stream: bool = False) -> socket.socket:
     raise refusal
 
 
-def _connect(address: str, stream: bool, *, portable: bool) -> socket.socket:
+def connect_file(path: str) -> socket.socket:
+    """Connect a stream to a socket file in a trusted directory, whichever user listens. Raises: OSError."""
+    return _connect(path, True, portable=False, any_user=True)
+
+
+def _connect(address: str, stream: bool, *, portable: bool, any_user: bool = False) -> socket.socket:
     if portable and address[0] == "\0":
         from zcluster.platform.portable.sockets import path_of
 
@@ -118,7 +126,7 @@ def _connect(address: str, stream: bool, *, portable: bool) -> socket.socket:
     try:
         peer.setblocking(True)  # whatever the program has given to `socket.setdefaulttimeout`
         peer.connect(address)
-        if not _is_same_user(peer):
+        if not any_user and not _is_same_user(peer):
             raise PermissionError("the program belongs to another user")
     except OSError:
         peer.close()

@@ -40,11 +40,12 @@ from zcluster.errors import Conflict, Error, InvalidInput, StorageError
 from zcluster.events import encode, new_event
 from zcluster.storage.disk import is_full
 from zcluster.supervisor.children import GONE, Child, Fleet, Note
+from zcluster.system import guests, run_files
 from zcluster.system import process as system
-from zcluster.system import run_files
 from zcluster.system.control import DEFAULT_COMMANDS, Commands, report_ready, spawn_supervisor
 from zcluster.system.deployments import JOBS, Deployment
 from zcluster.system.process import Process
+from zcluster.transport import marks
 from zcluster.transport.limits import raise_open_files
 from zcluster.types import MS, SECOND
 
@@ -640,7 +641,9 @@ def main(arguments: list[str], commands: Commands | None = None) -> int:
         if "--commands" in options:
             commands = msgspec.json.decode(options["--commands"], type=Commands)
         spec = load_spec(directory)
+        guests.require_owner(spec.path, "start a supervisor")
         held = run_files.lock(spec.path / "lock")
+        marks.hold(directory)
         os.chdir(directory)
         owner_path = spec.path / "run" / "owner"
         owner = options.get("--owner") or (owner_path.read_text() if owner_path.exists() else None)

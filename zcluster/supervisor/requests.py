@@ -54,7 +54,7 @@ class Requests:
         sockets = Path(spec.socket_directory)
         self.sockets_were_gone = spec.settings.transport == "ipc" and not sockets.exists()
         if self.sockets_were_gone:
-            config.make_private(sockets)
+            config.make_socket_directory(sockets, spec.settings.group)
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._authentication = serve_authentication(self.context, security)
         endpoint = spec.endpoint("supervisor", config.CONTROL)

@@ -24,6 +24,7 @@ import msgspec
 from zcluster import platform
 from zcluster.errors import Error, InvalidInput
 from zcluster.platform import Stat
+from zcluster.transport import marks
 from zcluster.transport.limits import check_closable
 from zcluster.transport.liveness import works_in
 
@@ -47,7 +48,7 @@ def require_platform() -> None:
 
 
 # -- identity ---------------------------------------------------------------------------------------------------------
-class Identity(msgspec.Struct, frozen=True, kw_only=True):
+class Identity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One run of one process; the content of its run file. `started_ms` is wall-clock time."""
 
     name: str
@@ -57,6 +58,9 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str
     run_id: str
     started_ms: int
+    namespace: str = ""  # the PID namespace; an older zcluster names neither this nor the user
+    user: int = -1
+    mark: str = ""  # never stored: `read_run_file` names the mark of a process that this one cannot inspect
 
     @property
     def age_seconds(self) -> float:
@@ -82,6 +86,10 @@ def read_usage(pid: int, *, children: bool = False) -> tuple[float, int]:
 
 def living(identity: Identity) -> Stat | None:
     """The state of exactly that process, or None when it is dead (or its pid belongs to another one by now)."""
+    if identity.mark:
+        if marks.life(Path(identity.mark)) is platform.Life.DEAD:
+            return None
+        return Stat(dead=False, paused=False, session=identity.pid, start_ticks=identity.start_ticks)
     if identity.boot_id != boot_id():
         return None
     stat = read_stat(identity.pid)
@@ -207,8 +215,8 @@ class Process:
 
     @classmethod
     def adopt(cls, identity: Identity) -> Process | None:
-        """A handle on a living process known from its run file; None when it is dead."""
-        if living(identity) is None:
+        """A handle on a living process known from its run file; None when it is dead, or cannot be signalled."""
+        if identity.mark or living(identity) is None:
             return None
         pidfd = _open_pidfd(identity.pid, identity.start_ticks)
         return None if pidfd is None else cls(identity, pidfd, own=False)
@@ -383,6 +391,8 @@ def _identity(pid: int, stat: Stat, name: str, kind: str, run_id: str) -> Identi
         start_ticks=stat.start_ticks,
         boot_id=boot_id(),
         run_id=run_id,
+        namespace=platform.pid_namespace(),
+        user=os.geteuid(),
         started_ms=(time.time_ns() // 1_000_000) - int(stat.age_seconds * 1000),
     )
 

@@ -16,8 +16,10 @@ import msgspec
 
 from zcluster import config, platform
 from zcluster.errors import Conflict, InvalidInput, StorageError
+from zcluster.permissions import share
 from zcluster.storage.disk import is_full
 from zcluster.system.process import Identity, runs_elsewhere
+from zcluster.transport import marks
 
 LOG_BYTES_MAX: Final = 8 << 20
 """A log above this is copied to `<name>.log.1` (at most this much of its end) and emptied."""
@@ -34,6 +36,7 @@ def write_file(path: Path, data: bytes) -> None:
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         temporary.write_bytes(data)
+        share(temporary)
         os.replace(temporary, path)
     except OSError:
         temporary.unlink(missing_ok=True)  # half of it, on a full disk
@@ -66,6 +69,9 @@ def read_run_file(directory: Path, name: str) -> Identity | None:
         identity = msgspec.json.decode((directory / "run" / f"{name}.json").read_bytes(), type=Identity)
     except (OSError, msgspec.MsgspecError):
         return None
+    if marks.is_foreign(identity.namespace) or identity.user not in (-1, os.geteuid()):
+        mark = marks.path_of(directory, identity.pid, identity.start_ticks, identity.namespace)
+        return msgspec.structs.replace(identity, mark=str(mark))
     return None if runs_elsewhere(identity, directory) else identity
 
 

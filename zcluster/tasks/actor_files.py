@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from zcluster.permissions import share
 from zcluster.tasks.actor_records import ActorRecord
 from zcluster.tasks.protocol import Assignment, Buffers, Context, Definition
 
@@ -37,6 +38,13 @@ class Recipe(msgspec.Struct, array_like=True, frozen=True):
 
 _decode_record: Final = msgspec.json.Decoder(ActorRecord).decode
 _decode_recipe: Final = msgspec.msgpack.Decoder(Recipe).decode
+
+
+def remove_sockets(socket_directory: str, actor_id: str) -> None:
+    """Remove the socket files of an actor that has no process; see `actor_records.socket_file_of`."""
+    with suppress(OSError):
+        for path in Path(socket_directory).glob(f"actor-{actor_id}-*"):
+            path.unlink()
 
 
 class ActorFiles:
@@ -87,9 +95,12 @@ class ActorFiles:
 
     def write_recipe(self, actor_id: str, recipe: Recipe) -> None:
         """Write the recipe of an actor that the router does not know yet. Raises: OSError."""
-        self._directory.mkdir(mode=0o700, exist_ok=True)
+        with suppress(FileExistsError):
+            self._directory.mkdir(mode=0o700)
+            share(self._directory)
         try:
             self._recipe_path(actor_id).write_bytes(msgspec.msgpack.encode(recipe))
+            share(self._recipe_path(actor_id))
         except BaseException:
             self.remove_recipe(actor_id)
             raise

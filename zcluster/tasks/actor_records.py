@@ -36,6 +36,7 @@ class ProcessId(msgspec.Struct, frozen=True):
 
     pid: int
     ticks: int
+    namespace: str = ""  # of the pid, if that may differ from the cluster's; see `transport.marks`
 
 
 class ActorRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +76,11 @@ class ActorRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 def address_of(actor_id: str, pid: int) -> str:
     return f"\0zcluster-actor-{actor_id}-{pid}"
+
+
+def socket_file_of(socket_directory: str, actor_id: str, pid: int) -> str:
+    """Return an actor's second address, which other users and network namespaces can reach."""
+    return f"{socket_directory}/actor-{actor_id}-{pid}"
 
 
 class Placement(msgspec.Struct, array_like=True, frozen=True):

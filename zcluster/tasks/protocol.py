@@ -286,6 +286,7 @@ class Hello(msgspec.Struct, array_like=True, frozen=True):
     pid: int
     ticks: int  # start time of the process, which guards against a reused pid
     forked: bool = False  # its runners are forks of it, so they have its Python whichever the cluster has
+    namespace: str = ""  # the PID namespace of `pid`; see `transport.marks`
 
 
 class Report(msgspec.Struct, array_like=True, frozen=True):

@@ -5,6 +5,7 @@
     faults      network faults that a replica injects into its own links on request
     datagrams   the short cut for small messages from and to clients
     liveness    proof that another process has exited
+    marks       the same across PID namespaces
     limits      staying within the system's limits on open files and threads
     waiting     how an event loop sleeps and is woken
 

@@ -26,6 +26,7 @@ from contextlib import suppress
 from typing import Final
 
 from zcluster import platform, wire
+from zcluster.permissions import share
 from zcluster.types import MS, Nanoseconds
 
 DATAGRAM_BYTES_MAX: Final = 64 << 10
@@ -71,6 +72,7 @@ class DatagramReceiver(_Datagrams):
         except OSError:
             self._socket.close()
             raise
+        share(self._path)
 
     def fileno(self) -> int:
         return self._socket.fileno()

@@ -24,6 +24,8 @@ from typing import Final
 from zcluster import platform
 from zcluster.config import command
 from zcluster.errors import LimitReached
+from zcluster.permissions import share
+from zcluster.transport import marks
 from zcluster.transport.liveness import start_ticks
 
 OPEN_FILES_VARIABLE: Final = "ZCLUSTER_OPEN_FILES"
@@ -97,6 +99,7 @@ class Admission:
             text = f"{os.getpid()} {start_ticks(os.getpid()) or 0} {_soft_limit()}"
             with suppress(OSError, RuntimeError):  # then the next client tries
                 self._note.write_text(text)
+                share(self._note)
                 self._waiting = threading.Thread(target=self._wait_for_room, name="admission", daemon=True)
                 self._waiting.start()
 
@@ -114,7 +117,7 @@ def check_admission(directory: Path, processes: Iterable[str]) -> None:
             pid, ticks, limit = map(int, _note(directory, process).read_text().split())
         except (OSError, ValueError):
             continue
-        if start_ticks(pid) == ticks:  # else it was killed
+        if start_ticks(pid) == ticks or marks.is_held_anywhere(directory, pid, ticks):  # else it was killed
             zcluster = command(directory)
             raise LimitReached(
                 f"{process} has as many clients as its limit of {limit:,} open files allows. Close some, let threads "

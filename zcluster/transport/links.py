@@ -215,6 +215,9 @@ class ClientSocket:
                 break
             message, path = received
             client = self._clients.get(path)
+            if client is None:  # a client in another container may have mounted the directory at another path
+                path = self.datagrams.client_path(os.fsencode(path.rpartition("-")[2])) or path
+                client = self._clients.get(path)
             if client is None or len(message) < wire.HEAD_BYTES:
                 self.dropped += 1
                 self.datagrams.answer(path, b"")  # make the client fall back to its connection

@@ -10,7 +10,8 @@ import os
 import select
 import sys
 import threading
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from zcluster import platform
 
@@ -20,12 +21,57 @@ pool_task: object = None
 """Stands for the pool's task that this process is running, if any. A lock that a task holds ends with the task."""
 
 
-def _count_fork() -> None:
-    global forks
-    forks += 1
+_fork_count = 0
+_pid = os.getpid()
+_fork_hooks: Final[list[Callable[[], object]]] = []
+_uwsgi: Final[Any] = sys.modules.get("uwsgi")  # that server forks in C, and by default runs none of Python's hooks
 
 
-os.register_at_fork(after_in_child=_count_fork)
+def after_fork(hook: Callable[[], object]) -> None:
+    """Call `hook` in each forked child, even if the fork bypasses `os.register_at_fork`, as uWSGI's does."""
+    _fork_hooks.append(hook)
+
+
+def _notice_fork() -> int:
+    """Count a fork that has happened since the last call, and run the hooks. Returns: `forks`."""
+    global _fork_count, _pid, forks
+    pid = os.getpid()
+    if pid != _pid:
+        _pid, _fork_count = pid, _fork_count + 1
+        if _uwsgi is None:
+            forks = _fork_count
+        for hook in _fork_hooks:
+            hook()
+    return _fork_count
+
+
+def _handle_fork() -> None:
+    global _pid
+    _pid = 0  # the first process of a new PID namespace may have its parent's id
+    _notice_fork()
+
+
+def _follow_uwsgi() -> None:
+    """Hook into uWSGI's forks. The application may replace its one hook, so each read of `forks` checks as well."""
+    earlier = getattr(_uwsgi, "post_fork_hook", lambda: None)
+
+    def post_fork_hook() -> None:
+        _notice_fork()
+        earlier()
+
+    def read_missing(name: str) -> int:
+        if name != "forks":
+            raise AttributeError(name)
+        return _notice_fork()
+
+    _uwsgi.post_fork_hook = post_fork_hook
+    del globals()["forks"]
+    globals()["__getattr__"] = read_missing
+
+
+os.register_at_fork(after_in_child=_handle_fork)
+if _uwsgi is not None:
+    _follow_uwsgi()
 
 OWNER_VARIABLE: Final = "ZCLUSTER_OWNER"
 """From the supervisor of a private cluster to its children: "pid:start ticks" of the process that it belongs to."""

@@ -20,6 +20,7 @@ from zmq.backend import Socket as RawSocket
 
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Corrupt, LimitReached
+from zcluster.permissions import share
 from zcluster.transport.limits import check_context
 
 if TYPE_CHECKING:
@@ -108,6 +109,8 @@ def make_socket(
     try:
         if bind is not None:
             socket.bind(bind)
+            if bind.startswith("ipc://"):
+                share(bind.removeprefix("ipc://"))
         if connect is not None:
             socket.connect(connect)
     except zmq.ZMQError:

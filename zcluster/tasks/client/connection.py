@@ -15,7 +15,6 @@ The channel's lock guards all state, including that of the link's parts: `call` 
 from __future__ import annotations
 
 import logging
-import os
 import random
 import sys
 import time
@@ -31,6 +30,7 @@ from zcluster.client.log import LOGGER
 from zcluster.client.lookup import find_successor, why_silent
 from zcluster.config import CLIENT, ClusterSpec, command
 from zcluster.errors import Closed, Conflict, Error, Timeout
+from zcluster.system import guests
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call, CallTable
 from zcluster.tasks.client.callbacks import Callbacks
@@ -45,9 +45,8 @@ from zcluster.tasks.shared_files import ClientFiles
 from zcluster.tasks.shipping.definitions import Kind
 from zcluster.tasks.shipping.payload import HANDED_OVER, load_if_urgent
 from zcluster.tasks.worker import runner
-from zcluster.transport import liveness
+from zcluster.transport import liveness, marks
 from zcluster.transport.limits import prepare_client
-from zcluster.transport.liveness import start_ticks
 from zcluster.transport.sockets import Security
 from zcluster.types import MS, NEVER, Nanoseconds
 
@@ -310,7 +309,8 @@ class Link:
         return self.files
 
     def _open_files(self) -> None:
-        if self.spec.settings.transport == "ipc":
+        # The router removes the files of clients that it cannot see.
+        if self.spec.settings.transport == "ipc" and not guests.is_unseen_by(self.spec.path, "router"):
             self.files.open(self.spec.directory, self.spec.socket_directory)
 
     def _gather_or_flush(self) -> None:
@@ -550,10 +550,10 @@ class Link:
         self._connected = True
         self._hello_again_at = time.monotonic_ns() + HELLO_NS
         self._granted = self._submitted = 0
-        pid = os.getpid()
-        hello = p.Hello(
-            p.PROTOCOL, self.spec.cluster_id, self.id, p.PYTHON, pid, start_ticks(pid) or 0, self._is_forked
-        )
+        pid, ticks, namespace = marks.own_id()
+        if guests.is_unseen_by(self.spec.path, "router"):
+            marks.hold(self.spec.path)
+        hello = p.Hello(p.PROTOCOL, self.spec.cluster_id, self.id, p.PYTHON, pid, ticks, self._is_forked, namespace)
         if not self._send_frame(p.pack(p.HELLO, hello)):
             self._hello_again_at = NEVER
             self._lost_connection()

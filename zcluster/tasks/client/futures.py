@@ -11,7 +11,6 @@ lock is always taken before a condition.
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -39,7 +38,7 @@ FINISHED = "FINISHED"
 CANCEL_WAIT_S = 2.0
 
 _state_lock = threading.Lock()
-os.register_at_fork(after_in_child=_state_lock._at_fork_reinit)  # type: ignore[attr-defined]
+liveness.after_fork(_state_lock._at_fork_reinit)  # type: ignore[attr-defined]
 
 
 class ClusterFuture(TaskFuture[T]):

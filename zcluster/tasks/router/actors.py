@@ -14,10 +14,11 @@ from typing import Final
 
 from zcluster.tasks import actor_records as a
 from zcluster.tasks import protocol as p
-from zcluster.tasks.actor_files import ActorFiles
+from zcluster.tasks.actor_files import ActorFiles, remove_sockets
 from zcluster.tasks.actor_records import ActorRecord, ProcessId
 from zcluster.tasks.router.backend import Backend, WorkerPeer
 from zcluster.tasks.router.registry import Registry
+from zcluster.transport import marks
 from zcluster.transport.liveness import ProcessWatch
 from zcluster.types import MS, SECOND, Nanoseconds
 
@@ -81,12 +82,14 @@ class Actors:
             registry.place(self._usable_workers(), now)
         self._store()
         self._send()
-        if now >= self._sweep_at:
+        if sweeps := now >= self._sweep_at:
             self._sweep_at = now + SWEEP_NS
             self._files.remove_unclaimed_recipes(registry.records)
         is_stuck = registry.changed or registry.next_due() <= now
         self.due = now + RETRY_NS if is_stuck else min(self._sweep_at, registry.next_due())
         self._update_watches()
+        if sweeps:  # only now: a watch must have seen the mark of its process
+            marks.remove_dead(self._backend.spec.path)
 
     def _usable_workers(self) -> dict[ProcessId, str]:
         workers = self._backend.dispatcher.workers
@@ -108,6 +111,8 @@ class Actors:
                 if record.alive:
                     continue
                 self._files.remove(record.id)  # this also tells its callers that it is dead
+            if record.state in (a.RESTARTING, a.DEAD):
+                remove_sockets(self._backend.spec.socket_directory, record.id)
             del changed[record.id]
             if record.state == a.DEAD:
                 self._dead.append(record.id)
@@ -130,7 +135,9 @@ class Actors:
             deaths.unwatch(watch)
             watch.close()
         for process in wanted - self._watches.keys():
-            watch = self._watches[process] = ProcessWatch(process.pid, process.ticks)
+            watch = self._watches[process] = marks.watch(
+                self._backend.spec.path, process.pid, process.ticks, process.namespace
+            )
             if watch.dead:
                 self._on_death(process)
             else:

@@ -17,6 +17,7 @@ from zcluster.tasks.router.actors import Actors
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.queries import Reporter
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
+from zcluster.transport import marks
 from zcluster.transport.liveness import ProcessWatch
 from zcluster.types import MS, NEVER, Nanoseconds
 
@@ -151,7 +152,7 @@ class Frontend(PeerSocket):
             self._backend.timeline.programs[hello.client] = hello.pid
         peer = self._peers.get(hello.client)
         if peer is None:
-            watch = ProcessWatch(hello.pid, hello.ticks)
+            watch = marks.watch(self.spec.path, hello.pid, hello.ticks, hello.namespace)
             if watch.dead:
                 watch.close()
                 return
@@ -209,6 +210,7 @@ class Frontend(PeerSocket):
     def tick(self, now: Nanoseconds) -> None:
         """Retry unsent messages, and drop clients that have disconnected without BYE. Called once a second."""
         self.reporter.measure_rate(now)
+        self.deaths.check()
         shared_files.sweep(self.spec.directory, self.spec.socket_directory, self._peers)
         for peer in list(self._peers.values()):
             self._send_waiting(peer)

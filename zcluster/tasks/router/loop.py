@@ -32,6 +32,7 @@ from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.frontend import Frontend
 from zcluster.tasks.router.policy import make_policy
 from zcluster.tasks.router.sockets import Common, Deaths
+from zcluster.transport import marks
 from zcluster.transport.limits import Admission, raise_open_files
 from zcluster.transport.liveness import exit_with_owner
 from zcluster.transport.sockets import Security, serve_authentication
@@ -187,6 +188,7 @@ def main(arguments: list[str]) -> int:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     raise_open_files()
     exit_with_owner()
+    marks.hold(spec.path)
     router = Router(spec)
 
     def terminate(number: int, frame: FrameType | None) -> None:

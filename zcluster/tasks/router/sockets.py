@@ -41,13 +41,22 @@ class Deaths:
     def __init__(self, poller: platform.Poller) -> None:
         self._poller = poller
         self._callbacks: dict[int, Callable[[], None]] = {}
+        self._without_descriptor: dict[ProcessWatch, Callable[[], None]] = {}
 
     def watch(self, process: ProcessWatch, callback: Callable[[], None]) -> None:
         if process.fd >= 0:
             self._callbacks[process.fd] = callback
             self._poller.register(process.fd, select.POLLIN)
+        else:
+            self._without_descriptor[process] = callback
+
+    def check(self) -> None:
+        """Check the processes that have no descriptor, such as those of other containers. Called once a second."""
+        for process in [process for process in self._without_descriptor if process.check()]:
+            self._without_descriptor.pop(process)()
 
     def unwatch(self, process: ProcessWatch) -> None:
+        self._without_descriptor.pop(process, None)
         if process.fd >= 0 and self._callbacks.pop(process.fd, None) is not None:
             self._poller.unregister(process.fd)
 

@@ -15,8 +15,12 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping.script import is_installed
 from zcluster.tasks.shipping.setup.environment import EnvironmentDescription
+from zcluster.transport.liveness import start_ticks
+from zcluster.transport.marks import own_id
 
 _MAIN_ATTRIBUTES: Final = ("__name__", "__file__", "__doc__", "__package__")
+_PROCESS: Final = "__zcluster_process__"
+"""Carries `own_id` among the attributes, because the runners of the previous release reject another field."""
 
 unchanging_address = ""
 """Set just before the fork of an `unchanging` program, whose runners are to take the process as they find it."""
@@ -60,7 +64,7 @@ def describe(
         Startup(os.getpid(), process.name, fork_address, keep, coverage_file),
         environment,
         tasks_max,
-        main_attributes={name: main[name] for name in _MAIN_ATTRIBUTES if name in main},
+        main_attributes={name: main[name] for name in _MAIN_ATTRIBUTES if name in main} | {_PROCESS: own_id()},
         main_spec=getattr(main.get("__spec__"), "name", None),
         authkey=bytes(process.authkey),
         preload=[] if fork_address else modules_in_use(),
@@ -85,7 +89,15 @@ def describe_shared(environment: EnvironmentDescription) -> ProgramDescription:
 def read(blob: bytes) -> ProgramDescription:
     """Return the description in the blob of a program's definition."""
     program: ProgramDescription = pickle.loads(blob)
+    program.main_attributes.pop(_PROCESS, None)
     return program
+
+
+def read_process(blob: bytes) -> tuple[int, int, str] | None:
+    """Return the id, start time and PID namespace of a program's process; None if many processes share the program."""
+    program: ProgramDescription = pickle.loads(blob)
+    pid = program.startup.pid
+    return program.main_attributes.get(_PROCESS) or ((pid, start_ticks(pid) or 0, "") if pid else None)
 
 
 def modules_in_use() -> list[str]:

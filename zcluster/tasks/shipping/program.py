@@ -54,6 +54,7 @@ from zcluster.tasks.shipping.pickling.value_types import is_frozen
 from zcluster.tasks.shipping.setup import logs
 from zcluster.tasks.shipping.setup.environment import Environment
 from zcluster.tasks.shipping.setup.preparation import SetupDescriber
+from zcluster.transport import liveness
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -654,7 +655,7 @@ def _after_fork() -> None:
         program._reset()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+liveness.after_fork(_after_fork)
 
 
 def _weak_reference(value: Any, table: dict[int, Target]) -> Callable[[], Any]:

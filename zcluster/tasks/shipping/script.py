@@ -157,6 +157,8 @@ def _makes_unseeded(node: ast.expr) -> bool:
 
 
 def _top_frame() -> types.FrameType | None:
+    if "uwsgi" in sys.modules:  # it runs no script, and its forks keep dead threads whose frames crash the interpreter
+        return None
     main = vars(sys.modules["__main__"])
     frame, top = sys._current_frames().get(threading.main_thread().ident or 0), None
     while frame is not None:

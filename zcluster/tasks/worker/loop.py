@@ -41,6 +41,7 @@ from zcluster.tasks.worker.outbox import RESULT_DELAY_NS, Frames, Outbox
 from zcluster.tasks.worker.output import OutputRelay
 from zcluster.tasks.worker.runner_process import Ending, Finished, RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, Runners
+from zcluster.transport import marks
 from zcluster.transport.liveness import exit_with_owner, start_ticks
 from zcluster.transport.sockets import (
     SHARED_BYTES,
@@ -436,6 +437,7 @@ def main(arguments: list[str]) -> int:
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     exit_with_owner()
+    marks.hold(spec.path)
     try:
         record = RunningTask.create(spec.path / "run", name)
     except OSError as error:

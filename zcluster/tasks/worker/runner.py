@@ -374,7 +374,7 @@ def main(
 
     global inside, record, _worker, _namespace
     inside, record, _worker = True, RunningTask(record_file), connection
-    settings = description.read(program).startup
+    settings, startup.program = description.read(program).startup, description.read_process(program)
     if not settings.fork_address:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     _open_streams()

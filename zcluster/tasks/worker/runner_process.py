@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from zcluster import platform
+from zcluster.permissions import share
 from zcluster.platform import peers
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
@@ -190,6 +191,7 @@ class RunnerProcess:
         with ExitStack() as opened:
             loan_socket = opened.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
             loan_socket.bind(path)
+            share(path)
             try:
                 rp.send_with_descriptors(self._connection, message, [loan_socket.fileno()])
             except BlockingIOError:

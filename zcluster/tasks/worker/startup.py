@@ -12,13 +12,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from zcluster import platform
+from zcluster.transport.marks import is_foreign
 
 if TYPE_CHECKING:
     from zcluster.tasks.shipping.description import Startup
 
 worker_name = ""  # for example "n1.w2"
 directory = ""  # of the worker's cluster
-program_pid = 0  # of the program whose tasks run here; 0 if many processes share the program
+program: tuple[int, int, str] | None = None  # the process whose tasks run here; see `description.read_process`
 actor_id = ""  # of the actor that this process is, if it is one
 set_up_by_executor = False
 _worker_number: int | None = None
@@ -48,8 +49,8 @@ def run_as_worker_process(loop: Callable[[], None], startup: Startup, worker: st
     """Call `loop` as the body of a child process of `multiprocessing`. Returns: the exit code."""
     from multiprocessing.process import BaseProcess
 
-    global set_up_by_executor, worker_name, directory, program_pid, _worker_number
-    set_up_by_executor, worker_name, directory, program_pid = startup.keep, worker, cluster, startup.pid
+    global set_up_by_executor, worker_name, directory, _worker_number
+    set_up_by_executor, worker_name, directory = startup.keep, worker, cluster
     _worker_number = _number_of(worker)
     _start_coverage(startup)
     if not startup.fork_address:  # a fork has inherited the program's tracker
@@ -59,7 +60,8 @@ def run_as_worker_process(loop: Callable[[], None], startup: Startup, worker: st
     process._start_method = "fork" if startup.fork_address else None
     process._parent_name, process._parent_pid = startup.process_name, startup.pid or os.getppid()
     try:
-        sentinel = platform.open_process(process._parent_pid)
+        # A program that cannot be seen counts as alive: the router ends its runners when it has exited.
+        sentinel = os.pipe()[0] if program and is_foreign(program[2]) else platform.open_process(process._parent_pid)
     except OSError:  # the program has exited: use a descriptor that is always readable
         sentinel = os.open(os.devnull, os.O_RDONLY)
     code: int = process._bootstrap(sentinel)

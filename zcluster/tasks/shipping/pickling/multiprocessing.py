@@ -37,6 +37,7 @@ import msgspec
 from zcluster import platform
 from zcluster.errors import Unpicklable
 from zcluster.platform import peers
+from zcluster.transport import liveness
 
 MESSAGE_MAX: Final = 4096
 POLL_S: Final = 0.5
@@ -199,7 +200,7 @@ def _after_fork() -> None:
         _own = None
 
 
-os.register_at_fork(after_in_child=_after_fork)
+liveness.after_fork(_after_fork)
 
 
 # -- pickling ---------------------------------------------------------------------------------------------------------

@@ -12,7 +12,6 @@ Not here: which records take this way (`logs`).
 from __future__ import annotations
 
 import logging
-import os
 import pickle
 import socket
 import sys
@@ -24,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster import platform
 from zcluster.platform import peers
+from zcluster.transport import liveness
 
 _LENGTH_BYTES: Final = 4
 _PLAIN: Final = frozenset((str, int, float, bool, bytes, type(None)))
@@ -216,4 +216,4 @@ def _after_fork() -> None:
         table.clear()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+liveness.after_fork(_after_fork)

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import itertools
 import logging
-import os
 import pickle
 import sys
 import time
@@ -27,6 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping.setup import log_channel
 from zcluster.tasks.shipping.setup.log_channel import Token
+from zcluster.transport import liveness
 
 _STREAMS: Final = ("stdout", "stderr")
 _NO_TOKEN: Final = Token("", 0)
@@ -104,7 +104,7 @@ def _after_fork() -> None:
     _registered.clear()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+liveness.after_fork(_after_fork)
 
 
 def _token(owner: Any, parts: tuple[object, ...]) -> Token:

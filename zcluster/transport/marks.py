@@ -1,0 +1,116 @@
+"""Proof of life for processes whose ids mean nothing here, because they are in another PID namespace.
+
+    <cluster>/run/NAMESPACE.PID.TICKS.alive     an empty file, which that process has locked
+
+Every process of a cluster holds such a mark, and so does a task client that the router cannot see. The lock is a POSIX
+record lock: the kernel drops it when the process dies, a forked child does not inherit it, and a test does not take
+it. A process also loses it by closing any descriptor of the file, so it never opens its own mark a second time.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zcluster import platform
+from zcluster.permissions import share
+from zcluster.platform import Life
+from zcluster.transport.liveness import ProcessWatch, start_ticks
+
+SUFFIX: Final = ".alive"
+
+_held: Final[dict[Path, int]] = {}  # descriptors of this process's marks, and of those of its ancestors by fork
+
+
+def path_of(directory: Path | str, pid: int, ticks: int, namespace: str) -> Path:
+    return Path(directory, "run", f"{namespace}.{pid}.{ticks}{SUFFIX}")
+
+
+def own_id() -> tuple[int, int, str]:
+    """Return this process's id, start time and PID namespace."""
+    return os.getpid(), start_ticks(os.getpid()) or 0, platform.pid_namespace()
+
+
+def is_foreign(namespace: str) -> bool:
+    """Return whether this is another PID namespace than ours. An older zcluster names none."""
+    return namespace not in ("", platform.pid_namespace())
+
+
+def hold(directory: Path | str) -> None:
+    """Hold this process's mark in a cluster until it exits. Idempotent. After a failure, its life is unknown."""
+    path = path_of(directory, *own_id())
+    temporary = path.with_name(f".{path.stem}.{threading.get_ident()}")
+    with suppress(OSError):
+        if path.exists():
+            return
+        descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            os.lockf(descriptor, os.F_TLOCK, 0)
+            share(temporary)
+            os.link(temporary, path)  # it appears locked, and never replaces the mark that another thread has made
+        except OSError:
+            os.close(descriptor)
+            raise
+        finally:
+            temporary.unlink()
+        if path in _held:  # the cluster has removed it when it stopped
+            os.close(_held[path])
+        _held[path] = descriptor
+
+
+def life(path: Path) -> Life:
+    """Return what a mark proves. A missing one is DEAD: marks are removed only after their process has died."""
+    if path.name == path_of("", *own_id()).name:
+        return Life.ALIVE
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    except FileNotFoundError:
+        return Life.DEAD
+    except OSError:
+        return Life.UNKNOWN
+    try:
+        return Life.ALIVE if _is_locked(descriptor) else Life.DEAD
+    finally:
+        os.close(descriptor)
+
+
+def is_held_anywhere(directory: Path, pid: int, ticks: int) -> bool:
+    """Return whether a process with this id and start time, in whichever namespace, holds its mark."""
+    return any(life(path) is Life.ALIVE for path in directory.glob(f"run/*.{pid}.{ticks}{SUFFIX}"))
+
+
+def _is_locked(descriptor: int) -> bool:
+    try:
+        os.lockf(descriptor, os.F_TEST, 0)
+    except OSError:
+        return True
+    return False
+
+
+def remove_dead(directory: Path) -> None:
+    with suppress(OSError):
+        for path in (directory / "run").glob(f"*{SUFFIX}"):
+            if life(path) is Life.DEAD:
+                path.unlink(missing_ok=True)
+
+
+class MarkWatch(ProcessWatch):
+    """Watches a process by its mark. There is no `fd`, so the caller must `check` it from time to time."""
+
+    def __init__(self, directory: Path, pid: int, ticks: int, namespace: str) -> None:
+        super().__init__(pid, ticks, namespace)
+        self._path = path_of(directory, pid, ticks, namespace)
+        self._has_mark = os.path.exists(self._path)  # a client on a read-only volume has none
+        self.check()
+
+    def check(self) -> bool:
+        self.dead = self.dead or (self._has_mark and life(self._path) is Life.DEAD)
+        return self.dead
+
+
+def watch(directory: Path, pid: int, ticks: int, namespace: str) -> ProcessWatch:
+    """Watch a process of any PID namespace that uses the cluster in `directory`."""
+    return MarkWatch(directory, pid, ticks, namespace) if is_foreign(namespace) else ProcessWatch(pid, ticks)
