@@ -365,7 +365,7 @@ class Shield:
             if isinstance(outer, Shield):
                 self._outer = (outer, outer._shut)
                 outer._shut = True
-            elif callable(previous):
+            elif callable(previous) and not liveness.UNDER_UWSGI:  # its own handler, unknown to Python, ends workers
                 self._previous = previous
                 _signal.signal(_signal.SIGINT, self._hold)
         return self

@@ -25,6 +25,7 @@ _fork_count = 0
 _pid = os.getpid()
 _fork_hooks: Final[list[Callable[[], object]]] = []
 _uwsgi: Final[Any] = sys.modules.get("uwsgi")  # that server forks in C, and by default runs none of Python's hooks
+UNDER_UWSGI: Final = _uwsgi is not None
 
 
 def after_fork(hook: Callable[[], object]) -> None:

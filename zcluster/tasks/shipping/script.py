@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zcluster import platform
+from zcluster.transport.liveness import UNDER_UWSGI
 
 DottedName = tuple[str, ...]
 """A name and the attributes that follow it: `a.b.c`."""
@@ -157,7 +158,7 @@ def _makes_unseeded(node: ast.expr) -> bool:
 
 
 def _top_frame() -> types.FrameType | None:
-    if "uwsgi" in sys.modules:  # it runs no script, and its forks keep dead threads whose frames crash the interpreter
+    if UNDER_UWSGI:  # it runs no script, and its forks keep dead threads whose frames crash the interpreter
         return None
     main = vars(sys.modules["__main__"])
     frame, top = sys._current_frames().get(threading.main_thread().ident or 0), None
