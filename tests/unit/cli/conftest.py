@@ -173,7 +173,9 @@ class FakeCluster:
         self.spec = SimpleNamespace(
             cluster_id="c",
             nodes=tuple(self.nodes.values()),
-            settings=SimpleNamespace(workers=1, nodes=3, preferred_leader="", engine="raft", balance="round_robin"),
+            settings=SimpleNamespace(
+                group="", workers=1, nodes=3, preferred_leader="", engine="raft", balance="round_robin"
+            ),
             leader_word="leader",
             worker_names=lambda node: [f"{node}.w1"],
         )

@@ -415,7 +415,7 @@ def test_unreadable_cluster(run: Run, home: Path, monkeypatch: pytest.MonkeyPatc
     assert done.stderr.startswith(f"error: cannot read {home}/default/cluster.json: Permission denied; it belongs to")
     listed = os.listdir
     monkeypatch.setattr(os, "listdir", lambda path: refuse(path) if Path(path).name == "run" else listed(path))
-    assert [found["state"] for found in json.loads(run("ls", "--json").stdout)["clusters"]] == ["damaged"]
+    assert [found["state"] for found in json.loads(run("ls", "--json").stdout)["clusters"]] == ["no permission"]
 
 
 def test_down_all_continues_after_error(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
