@@ -43,6 +43,7 @@ TYPED = {
     **programs("docs/streams.md"),
     **programs("docs/consumer-groups.md"),
     **programs("docs/jobs.md"),
+    **programs("docs/job-controls.md"),
     **programs("docs/map-reduce.md"),
     **programs("docs/actors.md"),
 }

@@ -12,7 +12,8 @@ Read in this order:
     records       the keys, and the stored format
     transitions   the ways in which a job's record changes
     backlog       the jobs of a queue in memory: which could start, and which are due for deletion. Pure
-    scheduler     the decisions of a job runner: what to write, start and stop. Pure
+    scheduler     the decisions of a job runner: what to write, start and stop. Pure, like its parts: `workload`
+                  (its own runs), `timetable` (schedules), `sweeper` (deletions) and `figures`
     loop, runner  the I/O around one scheduler; `JobRunner`, with one loop for each queue
     launch        where a run goes: to a worker as a task, or to one of the job runner's own `processes` (`host`)
     execute, run  the task that runs a job; `Run`, with the steps of a workflow
@@ -20,11 +21,13 @@ Read in this order:
     calls         the client's calls, written once for `client` (blocking) and `aio`; also `enqueueing`, `bulk` (purging
                   and cancelling many jobs) and `controls` (pauses and stored schedules)
 
-In a job's process: `hooks` (`on_start` and `around`), `event_loop` and `stacks` (where a job hung).
+In a job's process: `hooks` (`on_start` and `around`), `failure_hooks`, `retries`, `event_loop` and `stacks`
+(where a job hung).
 
 The others serve these: `definition` (the decorator), `schedule` (cron), `values`, `packing` and `difference`
 (arguments and results), `exceptions` and `replay` (their stored forms), `direct` (a call without a job), `options`
-and `request` (a new job), `presence` (proof of death), `rate`, `logs`, and `info` and `overview` (reports).
+and `request` (a new job), `presence` (proof of death), `rate`, `room` (a full store), `logs`,
+and `info` and `overview` (reports).
 """
 
 from __future__ import annotations

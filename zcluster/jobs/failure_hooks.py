@@ -28,6 +28,7 @@ RETRIES: Final = 8
 BACKOFF: Final = 5 * SECOND
 """A hook that raises an exception is tried again for about twenty minutes."""
 DATA_FIELDS: Final = ("args", "kwargs", "progress", "steps", "attempts")
+TIMEOUT: Final = 600 * SECOND
 
 _hooks: Final[dict[str, Function]] = {}
 """The job functions that call this program's hooks, by name."""
@@ -50,7 +51,7 @@ def on_failure(hook: H) -> H:
     name = records.HOOK_PREFIX + definition.default_name(hook)
     if hook.__name__ == "<lambda>" and name in _hooks:
         raise Conflict("two hooks of on_failure are lambdas, so they have the same name; use def")
-    spec = JobSpec(name, retries=RETRIES, backoff=BACKOFF, keep=0, hide_arguments=True)
+    spec = JobSpec(name, retries=RETRIES, backoff=BACKOFF, timeout=TIMEOUT, keep=0, hide_arguments=True)
     _hooks[name] = definition.mark_job(_caller(hook), spec)
     return hook
 

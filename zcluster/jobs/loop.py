@@ -354,9 +354,9 @@ class QueueLoop:
                 scheduler.sweeper.parent_gone(parent)
         for runner_id in self._dead_runners():
             scheduler.runner_died(runner_id)
-        for job_id in scheduler.overdue_runs(time.time_ns()):
+        for job_id in scheduler.workload.overdue(time.time_ns()):
             if self._waits_for_worker(job_id):
-                scheduler.not_begun(job_id)
+                scheduler.workload.not_begun(job_id)
         orphans = scheduler.orphans()
         for entry in orphans:
             runner_id = entry.record.runner

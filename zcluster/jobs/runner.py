@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal, Self
 from zcluster.config import ClusterSpec, Settings, command, load_spec
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, WrongType
 from zcluster.jobs import definition, failure_hooks, options, room
-from zcluster.jobs.definition import Function, required_spec
+from zcluster.jobs.definition import Function, JobSpec, required_spec
 from zcluster.jobs.journal import LOGGER
 from zcluster.jobs.launch import Fork, Launchers
 from zcluster.jobs.loop import QueueLoop
@@ -142,8 +142,8 @@ class JobRunner:
             present=self._presence is not None,
             imported=frozenset(specs.keys() - code.own),
         )
-        if self._spec is None:  # on Dask and Ray, each run takes a worker
-            specs = {function: spec._replace(overlap=1) for function, spec in specs.items()}
+        if self._spec is None:
+            specs = {function: _for_adapter(spec) for function, spec in specs.items()}
         scheduler = Scheduler(
             name,
             self.id,
@@ -298,6 +298,11 @@ def require_workers(spec: ClusterSpec) -> None:
     if not load_spec(spec.path).settings.workers:
         add = f"add some: {command(spec.path)} scale --workers 1"
         raise Conflict(f"cluster {spec.name!r} has no workers, so it cannot run jobs; {add}")
+
+
+def _for_adapter(spec: JobSpec) -> JobSpec:
+    """On Dask and Ray each run takes a worker, and nothing has a timeout. One that the user has set is an error."""
+    return spec._replace(overlap=1, timeout=0 if spec.name.startswith(HOOK_PREFIX) else spec.timeout)
 
 
 def stop_runners(client: Client) -> None:

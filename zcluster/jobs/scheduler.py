@@ -21,34 +21,25 @@ Rules:
 from __future__ import annotations
 
 import heapq
+import math
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from zcluster.jobs import rate, records, transitions
 from zcluster.jobs.backlog import Backlog, Deadlines, Entry, Rank, ready_rank
 from zcluster.jobs.definition import JobSpec
-from zcluster.jobs.records import (
-    JobRecord,
-    QueueKeys,
-    RunnerRecord,
-)
+from zcluster.jobs.records import JobRecord, QueueKeys, RunnerRecord
 from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.jobs.sweeper import Sweeper
 from zcluster.jobs.timetable import Declared, Timetable
-from zcluster.jobs.transitions import FRESH_CLAIM, SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Write
+from zcluster.jobs.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Write
+from zcluster.jobs.workload import SHARED, SLOT, Actions, Workload
 from zcluster.types import MS, SECOND
 
-SLOT: Final = 8 * MS
-"""The work that is claimed for each worker. A job counts as its function's measured duration, at most as this."""
-WEIGHT_MIN: Final = SLOT // 256
-STUCK: Final = 250 * MS
-"""Jobs that were claimed ahead as short ones, and are still there after this long, are given back."""
-PARK_AFTER: Final = FRESH_CLAIM + 10 * MS
 HOUSEKEEPING_INTERVAL: Final = 500 * MS
 """The time between summaries, and between deletions of expired jobs."""
 REFUSAL_PAUSE: Final = SECOND
@@ -73,14 +64,6 @@ class Deployed(NamedTuple):
         shared = {name: getattr(spec, name) for name in Policy._fields if name != "start_interval"}
         policy = Policy(start_interval=interval, **shared)
         return cls(policy, spec.schedule if spec.queue == queue else None, spec.priority)
-
-
-class Actions(NamedTuple):
-    """The tasks to submit and to cancel. A run in `recall` is cancelled only if it has not started."""
-
-    start: list[Entry]
-    stop: list[str]
-    recall: list[str]
 
 
 class Batch:
@@ -122,19 +105,6 @@ class Batch:
             self._bytes += len(value or b"")
 
 
-class LocalRun(msgspec.Struct, gc=False):
-    """A claim of this job runner, from its start until its outcome is stored or has become irrelevant."""
-
-    function: str
-    weight: int
-    since: int
-    claim: bytes
-    outcome: Outcome | None = None
-    duration: int = 0
-    stopped: bool = False
-    recalled: bool = False
-
-
 class Scheduler:
     """One job runner's view of one queue.
 
@@ -166,12 +136,17 @@ class Scheduler:
         self.id = runner_id
         self.key = self.keys.runners + runner_id
         self.workers = workers
-        expires = {name: one.policy.expires for name, one in functions.items() if one.policy.expires}
-        self.backlog = Backlog(skip_delays, expires)
+        self._values: dict[str, bytes] = {}  # the keys of the queue, except its jobs
+        policies = {name: one.policy for name, one in functions.items()}
+        declared = {name: Declared(one.schedule, one.priority) for name, one in functions.items() if one.schedule}
+        self.backlog = Backlog(skip_delays, {name: one.expires for name, one in policies.items() if one.expires})
+        self.workload = Workload(runner_id, policies, self.backlog.jobs)
+        self.sweeper = Sweeper(self.keys, self._values, self.backlog)
+        self._timetable = Timetable(self.keys, policies, declared, self._values, self.backlog)
         self.registration: bytes | None = None
         self.in_sync = False
         self.runners: dict[str, RunnerRecord] = {}
-        self.runs: dict[str, LocalRun] = {}
+        self.runs = self.workload.runs
         self.owned: list[str] = []
         self.is_senior = False
         hidden = frozenset(name for name, one in functions.items() if one.policy.hide_arguments)
@@ -180,35 +155,21 @@ class Scheduler:
         self._operations_max = self._writes_max = operations_max
         self._attempts_max = attempts_max
         self._registrations = self._turns = 0
-        self._values: dict[str, bytes] = {}  # the keys of the queue, except its jobs
         self._echoes: Counter[str] = Counter()  # own writes that the watch has yet to deliver
-        self._touched: dict[str, None] = {}  # jobs whose record and local run may disagree
-        self._finished: dict[str, LocalRun] = {}
-        # A function with `overlap` has processes of its own, and so a lane of its own. The others share the lane "".
-        self._lanes = {name: name if one.policy.overlap > 1 else "" for name, one in functions.items()}
-        self._loads = dict.fromkeys(self._lanes.values(), 0)
         self._hooks = sorted(name for name in functions if name.startswith(records.HOOK_PREFIX))
-        self._unchecked: dict[str, LocalRun] = {}  # runs that may not have begun, oldest first
-        self._to_park: dict[str, LocalRun] = {}
-        self._parked: dict[str, Entry] = {}
-        self._unstartable: dict[str, str] = {}
+        self._unstartable: dict[str, str] = {}  # function -> why its latest run could not begin
         self._unpaused = transitions.unpaused(self.keys)
-        self._durations: dict[str, int] = {}
         self._not_before: dict[str, int] = {}  # function -> no claim before this time
         self._passed_over: list[Entry] = []
         self._refused: dict[str, int] = {}  # key -> no write before this time
         self._lean: set[str] = set()  # jobs whose latest write found no room
-        self._expire_later: list[Entry] = []
+        self._expire_later: list[Entry] = []  # expired jobs whose cancellation was not stored
         self._dead_runners: set[str] = set()
         self._ended_orphans: dict[str, Entry] = {}
-        self.sweeper = Sweeper(self.keys, self._values, self.backlog)
-        policies = {name: one.policy for name, one in functions.items()}
-        declared = {name: Declared(one.schedule, one.priority) for name, one in functions.items() if one.schedule}
-        self._timetable = Timetable(self.keys, policies, declared, self._values, self.backlog)
         self._own_summary: bytes | None = None
         self._housekeeping_at = 0
         self._summary_is_stale = True
-        self._is_housekeeping_due = self._recall_all = False
+        self._is_housekeeping_due = False
 
     # -- staying in sync ----------------------------------------------------------------------------------------------
     def register(self) -> bytes:
@@ -280,7 +241,7 @@ class Scheduler:
         if self._lean:
             self._lean.discard(self.keys.jobs + job_id)
         if job_id in self.runs or (record is not None and record.runner == self.id):
-            self._touched[job_id] = None
+            self.workload.touched[job_id] = None
         self._summary_is_stale = True
 
     def _apply_runner(self, runner_id: str, record: RunnerRecord | None) -> None:
@@ -308,25 +269,15 @@ class Scheduler:
         """Hand all functions over, and give back the claims that have not started."""
         if not self.draining:
             self._identity = replace(self._identity, draining=True)
-            self.owned, self.is_senior, self._recall_all = [], False, True
+            self.owned, self.is_senior = [], False
+            self.workload.drain()
             self.lose_sync()
 
     def finished(self, job_id: str, outcome: Outcome, duration: int | None = None) -> None:
         """Take the outcome of a run whose task has ended. `duration` is the time that its function took."""
-        run = self.runs[job_id]
-        if run.outcome is None:
-            self._loads[self._lanes[run.function]] -= run.weight
-            self._unchecked.pop(job_id, None)
-        run.outcome = outcome
-        self._finished[job_id] = run
-        self._touched[job_id] = None
-        if duration is not None:  # the estimate rises at once and falls slowly
-            run.duration = duration
+        run = self.workload.finish(job_id, outcome, duration)
+        if duration is not None and self._unstartable:
             self._unstartable.pop(run.function, None)
-            before = self._durations.get(run.function, duration)
-            self._durations[run.function] = (
-                (duration + before) // 2 if duration > before else (duration + 7 * before) // 8
-            )
         if isinstance(outcome, NotStarted) and outcome.pause_until:
             self._not_before[run.function] = outcome.pause_until
             if outcome.reason:
@@ -351,19 +302,6 @@ class Scheduler:
         if self.is_senior:
             self.sweeper.give_way(fill, now)
 
-    def overdue_runs(self, now: int) -> list[str]:
-        """Return the jobs that were claimed a while ago. Tell `not_begun` of those that still wait for a worker."""
-        overdue = []
-        while self._unchecked and self._next_check() <= now:
-            job_id = next(iter(self._unchecked))
-            del self._unchecked[job_id]
-            overdue.append(job_id)
-        return overdue
-
-    def not_begun(self, job_id: str) -> None:
-        """Take the proof that a run has not begun, and will confirm its claim when it does."""
-        self._to_park[job_id] = self.runs[job_id]
-
     # -- planning -----------------------------------------------------------------------------------------------------
     def plan(self, now: int) -> Batch | None:
         """Return the next transaction, if there is one. Answer with `committed`, `refused` or `rejected`."""
@@ -375,11 +313,9 @@ class Scheduler:
         batch = Batch(self._operations_max, self._writes_max, WRITE_OPERATIONS_MAX + 2 * len(self._hooks))
         self._add_all(batch, self._settle(now))
         self._add_all(batch, self._recover(now))
-        while self._expire_later:
-            if (entry := self._expire_later.pop()).current:
-                self.backlog.expiring[entry.record.function].add(entry)
+        self._restore_expired()
         self._add_all(batch, self._expire(batch, now))
-        self._add_all(batch, self._park())
+        self._add_all(batch, (transitions.park(self.keys, entry) for entry in self.workload.claims_to_park()))
         self._add_all(batch, self._timetable.writes(self.owned, now))
         if self._is_housekeeping_due and self.is_senior:
             self._keep_house(batch, now)
@@ -408,7 +344,7 @@ class Scheduler:
                 batch.add(write)
 
     def _settle(self, now: int) -> Iterator[Write]:
-        for job_id, run in self._finished.items():
+        for job_id, run in self.workload.finished.items():
             entry = self.backlog.jobs.get(job_id)
             if entry is not None and entry.record.runner == self.id and run.outcome is not None:
                 policy = self._functions[run.function].policy
@@ -443,17 +379,14 @@ class Scheduler:
                     self._expire_later.append(batch.expired.pop())
                 yield write
 
+    def _restore_expired(self) -> None:
+        while self._expire_later:
+            if (entry := self._expire_later.pop()).current:
+                self.backlog.expiring[entry.record.function].add(entry)
+
     def _expiring(self) -> Iterator[tuple[str, Deadlines]]:
         expiring = self.backlog.expiring
         return ((function, expiring[function]) for function in (self.owned if expiring else ()) if function in expiring)
-
-    def _park(self) -> Iterator[Write]:
-        for job_id, run in list(self._to_park.items()):
-            entry = self.backlog.jobs.get(job_id)
-            if entry is not None and entry.value == run.claim and run.outcome is None:
-                yield transitions.park(self.keys, entry)
-            else:
-                del self._to_park[job_id]
 
     def _claim(self, batch: Batch, now: int) -> None:
         """Claim the most urgent jobs that the limits allow, until the workers have enough."""
@@ -464,7 +397,7 @@ class Scheduler:
             return
         firsts: list[tuple[Rank, Entry]] = []
         claimed: Counter[str] = Counter()
-        loads = self._loads.copy()
+        loads = self.workload.loads.copy()
         for function in self.owned:
             if self._has_room(function, loads):
                 self._push_first(firsts, function, 0, now)
@@ -488,7 +421,7 @@ class Scheduler:
                 self._passed_over.append(entry)
             else:
                 self._add_claim(batch, entry, policy, now)
-                loads[self._lanes[record.function]] += self._weight(record.function)
+                loads[self.workload.lanes[record.function]] += self.workload.weight(record.function)
                 claimed[record.function] += 1
                 has_suspect = has_suspect or is_suspect
             self._push_first(firsts, record.function, claimed[record.function], now)
@@ -505,7 +438,7 @@ class Scheduler:
             batch.turn = self._next_turn()
 
     def _has_room(self, function: str, loads: Mapping[str, int]) -> bool:
-        return loads[self._lanes[function]] < self.workers * SLOT * self._functions[function].policy.overlap
+        return loads[self.workload.lanes[function]] < self.workers * SLOT * self._functions[function].policy.overlap
 
     def _push_first(self, firsts: list[tuple[Rank, Entry]], function: str, claimed: int, now: int) -> None:
         """Add a function's next job to the candidates, if its limits allow one more than those `claimed` already."""
@@ -522,12 +455,6 @@ class Scheduler:
     def _next_turn(self) -> Write:
         self._turns += 1
         return Write(self.keys.turn, self._values.get(self.keys.turn), f"{self.id} {self._turns:016x}".encode())
-
-    def _weight(self, function: str) -> int:
-        policy = self._functions[function].policy
-        if policy.start_interval or not policy.rerun or policy.overlap > 1:
-            return SLOT
-        return max(WEIGHT_MIN, min(SLOT, self._durations.get(function, SLOT)))
 
     def _summarize(self) -> Iterator[Write]:
         if self._summary_is_stale:
@@ -579,99 +506,33 @@ class Scheduler:
     # -- runs ---------------------------------------------------------------------------------------------------------
     def take_actions(self, now: int) -> Actions:
         """Bring the local runs in line with the records, and return what that takes."""
-        actions = Actions([], [], [])
         if not self.in_sync:
-            return actions
-        touched, self._touched = self._touched, {}
-        for job_id in touched:
-            entry, run = self.backlog.jobs.get(job_id), self.runs.get(job_id)
-            if entry is not None and entry.record.runner != self.id:
-                entry = None
-            is_wanted = entry is not None and (entry.record.state == "running" or entry.record.parked)
-            if entry is not None and entry.record.parked and run is not None and run.outcome is None:
-                self._parked[job_id] = entry
-            elif self._parked:
-                self._parked.pop(job_id, None)
-            if run is None and entry is not None:
-                self._add_run(entry, now)
-                if is_wanted and not self.draining:
-                    actions.start.append(entry)
-                else:
-                    self.finished(job_id, NotStarted())
-            elif run is not None and run.outcome is not None and entry is None:
-                del self.runs[job_id], self._finished[job_id]
-            elif run is not None and run.outcome is None and not is_wanted and not run.stopped:
-                run.stopped = True
-                actions.stop.append(job_id)
-        if self._recall_all or now >= self._stuck_at():
-            actions.recall.extend(self._recall())
-        if self._parked:
-            actions.recall.extend(self._recall_parked(now))
+            return Actions([], [], [])
+        actions = self.workload.take_actions(now)
+        if self.workload.parked:
+            actions.recall.extend(self.workload.recall_parked(math.inf if self.is_paused else self._top_priority(now)))
         return actions
 
-    def _add_run(self, entry: Entry, now: int) -> None:
-        function = entry.record.function
-        lane, weight = self._lanes[function], self._weight(function)
-        self.runs[entry.id] = run = LocalRun(function, weight, now, entry.value)
-        self._loads[lane] += weight
-        if not lane:
-            self._unchecked[entry.id] = run
-
-    def _next_check(self) -> int:
-        return next(iter(self._unchecked.values())).since + PARK_AFTER if self._unchecked else NEVER
-
-    def _recall_parked(self, now: int) -> list[str]:
-        """Give back all parked claims of a paused queue, or the least urgent one if a job should overtake it."""
-        parked = [entry for entry in self._parked.values() if not self.runs[entry.id].recalled]
-        if not self.is_paused:
-            if len(parked) < len(self._parked):  # one at a time: the claim that follows shows whether more must go
-                return []
-            parked = [last] if self._is_overtaken(last := max(parked, key=ready_rank), now) else []
-        for entry in parked:
-            self.runs[entry.id].recalled = True
-        return [entry.id for entry in parked]
-
-    def _is_overtaken(self, parked: Entry, now: int) -> bool:
-        """Return whether a job of a higher priority could be claimed if this claim were given back."""
+    def _top_priority(self, now: int) -> float:
+        """Return the highest priority among the jobs that could have a worker if the parked claims were given back."""
+        parked = [run.claim.record for run in self.workload.parked.values()]
         firsts: list[tuple[Rank, Entry]] = []
         for function in self.owned:
-            is_same = function == parked.record.function
-            if is_same or not (self._lanes[function] or self._has_room(function, self._loads)):
-                self._push_first(firsts, function, -is_same, now)
-        is_free = self._has_room(parked.record.function, self._loads)
-        if is_free and not self._functions[parked.record.function].policy.concurrency:
-            return False  # the next plan claims such a job anyway
-        return bool(firsts) and firsts[0][1].record.priority > parked.record.priority
-
-    def _stuck_at(self) -> int:
-        """Return the time at which the oldest job that was claimed as a short one is overdue."""
-        for run in self.runs.values():
-            if run.weight < SLOT and run.outcome is None:
-                return run.since + STUCK
-        return NEVER
-
-    def _recall(self) -> Iterator[str]:
-        for job_id, run in self.runs.items():
-            if run.outcome is None and not run.recalled and (self._recall_all or run.weight < SLOT):
-                self._loads[self._lanes[run.function]] += SLOT - run.weight
-                run.weight, run.recalled = SLOT, True
-                self._durations.pop(run.function, None)
-                yield job_id
-        self._recall_all = False
+            if self.workload.lanes[function] == SHARED and (entry := self.backlog.peek_ready(function)) is not None:
+                freed = sum(one.function == function and one.priority < entry.record.priority for one in parked)
+                self._push_first(firsts, function, -freed, now)
+        return firsts[0][1].record.priority if firsts else -math.inf
 
     # -- time ---------------------------------------------------------------------------------------------------------
     def next_deadline(self, now: int) -> int:
         """Return when to call `plan` even if nothing happens, provided that it has just returned None."""
         if not self.in_sync:
             return NEVER
-        if self._touched:
-            return now
-        times = [self.backlog.next_due(), self._stuck_at(), self._next_housekeeping(), *self._refused.values()]
+        times = [self.backlog.next_due(), self.workload.next_deadline(now), self._next_housekeeping()]
         times += [until for until in self._not_before.values() if until > now]
         times += [expiring.next_time() for _, expiring in self._expiring()]
-        return min(
-            *times, self._timetable.next_time(self.owned, now), self.sweeper.next_parent_check(), self._next_check()
-        )
+        times += [self._timetable.next_time(self.owned, now), self.sweeper.next_parent_check()]
+        return min(*times, *self._refused.values())
 
     def is_idle(self) -> bool:
         """Return whether no job runs here or waits for this job runner, provided that `plan` has just returned None."""

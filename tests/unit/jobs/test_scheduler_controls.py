@@ -228,6 +228,20 @@ def test_a_job_that_waits_for_a_worker_is_overtaken(concurrency: int) -> None:
     assert (world.running, world.jobs["j"].attempt) == (["urgent"], 0)
 
 
+def test_an_urgent_job_passes_all_that_wait_for_a_worker_although_there_is_room_to_claim_it() -> None:
+    world = started(4)
+    world.workers_are_busy = True
+    for job_id, priority in (("a", 0), ("b", 0), ("urgent", 1)):
+        world.enqueue(job_id, priority=priority)
+        world.settle()
+    world.settle(1)
+    for process in [process for process in world.processes if process.recalled]:
+        world.end(process, NotStarted())
+    world.settle()
+    world.settle(1)
+    assert [(run.id, run.recalled) for run in world.processes] == [("urgent", False), ("a", False), ("b", False)]
+
+
 def test_the_outcome_of_a_run_counts_if_it_was_parked_as_it_ended() -> None:
     world = parked()
     world.finish("j", Returned(b"1"))

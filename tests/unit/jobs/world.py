@@ -90,9 +90,9 @@ class Runner:
             owner = world.runners[entry.record.runner]
             if owner.alive or not any(run.runner is owner and run.id == entry.id for run in world.processes):
                 scheduler.orphan_ended(entry)
-        for job_id in scheduler.overdue_runs(world.now):
+        for job_id in scheduler.workload.overdue(world.now):
             if any(run.runner is self and run.id == job_id and not run.has_begun for run in world.processes):
-                scheduler.not_begun(job_id)
+                scheduler.workload.not_begun(job_id)
         for parent in scheduler.sweeper.parents_to_check(world.now):
             if KEYS.jobs + parent.id not in world.store:
                 scheduler.sweeper.parent_gone(parent)

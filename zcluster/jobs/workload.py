@@ -1,0 +1,190 @@
+"""The runs of one job runner in one queue: how many more the workers can take, and which to start or give back. Pure.
+
+A run follows its job's record. It starts once the record names this job runner, and is stopped when it no longer does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from zcluster.jobs.backlog import Entry
+from zcluster.jobs.schedule import NEVER
+from zcluster.jobs.transitions import FRESH_CLAIM, NotStarted, Outcome, Policy
+from zcluster.types import MS
+
+SLOT: Final = 8 * MS
+"""The work that is claimed for each worker. A job counts as its function's measured duration, at most as this."""
+WEIGHT_MIN: Final = SLOT // 256
+STUCK: Final = 250 * MS
+"""Jobs that were claimed ahead as short ones, and are still there after this long, are given back."""
+PARK_AFTER: Final = FRESH_CLAIM + 10 * MS
+SHARED: Final = ""
+"""The lane of the workers. A function with `overlap` has processes of its own, and so a lane with its name."""
+
+
+class Actions(NamedTuple):
+    """The tasks to submit and to cancel. A run in `recall` is cancelled only if it has not started."""
+
+    start: list[Entry]
+    stop: list[str]
+    recall: list[str]
+
+
+class LocalRun(msgspec.Struct, gc=False):
+    """A claim of this job runner, from its start until its outcome is stored or has become irrelevant."""
+
+    function: str
+    weight: int
+    since: int
+    claim: Entry
+    outcome: Outcome | None = None
+    duration: int = 0
+    stopped: bool = False
+    recalled: bool = False
+
+
+class Workload:
+    """A job runner's claims.
+
+    Args:
+        jobs: the backlog's.
+    Attributes:
+        runs: by job id, oldest first.
+        finished: those of them that have an outcome.
+        parked: those without one whose claim is parked.
+        touched: the jobs whose record and run may disagree.
+        lanes: function -> its lane.
+        loads: lane -> the weights of its runs.
+    """
+
+    def __init__(self, runner_id: str, policies: Mapping[str, Policy], jobs: Mapping[str, Entry]) -> None:
+        self.runs: dict[str, LocalRun] = {}
+        self.finished: dict[str, LocalRun] = {}
+        self.parked: dict[str, LocalRun] = {}
+        self.touched: dict[str, None] = {}
+        self.lanes = {name: name if policy.overlap > 1 else SHARED for name, policy in policies.items()}
+        self.loads = dict.fromkeys(self.lanes.values(), 0)
+        self._runner_id = runner_id
+        self._policies = policies
+        self._jobs = jobs
+        self._durations: dict[str, int] = {}
+        self._unchecked: dict[str, LocalRun] = {}  # runs that may not have begun, oldest first
+        self._not_begun: dict[str, LocalRun] = {}
+        self._is_draining = self._recall_all = False
+
+    def weight(self, function: str) -> int:
+        policy = self._policies[function]
+        if policy.start_interval or not policy.rerun or policy.overlap > 1:
+            return SLOT
+        return max(WEIGHT_MIN, min(SLOT, self._durations.get(function, SLOT)))
+
+    def drain(self) -> None:
+        """Start no more runs, and give back those that have not begun."""
+        self._is_draining = self._recall_all = True
+
+    def finish(self, job_id: str, outcome: Outcome, duration: int | None = None) -> LocalRun:
+        run = self.runs[job_id]
+        if run.outcome is None:
+            self.loads[self.lanes[run.function]] -= run.weight
+            self._unchecked.pop(job_id, None)
+        run.outcome = outcome
+        self.finished[job_id] = run
+        self.touched[job_id] = None
+        if duration is not None:  # the estimate rises at once and falls slowly
+            run.duration = duration
+            before = self._durations.get(run.function, duration)
+            self._durations[run.function] = (
+                (duration + before) // 2 if duration > before else (duration + 7 * before) // 8
+            )
+        return run
+
+    def take_actions(self, now: int) -> Actions:
+        """Bring the runs in line with the records, and return what that takes."""
+        actions = Actions([], [], [])
+        touched, self.touched = self.touched, {}
+        for job_id in touched:
+            entry, run = self._jobs.get(job_id), self.runs.get(job_id)
+            if entry is not None and entry.record.runner != self._runner_id:
+                entry = None
+            is_wanted = entry is not None and (entry.record.state == "running" or entry.record.parked)
+            if entry is not None and entry.record.parked and run is not None and run.outcome is None:
+                self.parked[job_id] = run
+            elif self.parked:
+                self.parked.pop(job_id, None)
+            if run is None and entry is not None:
+                self._add(entry, now)
+                if is_wanted and not self._is_draining:
+                    actions.start.append(entry)
+                else:
+                    self.finish(job_id, NotStarted())
+            elif run is not None and run.outcome is not None and entry is None:
+                del self.runs[job_id], self.finished[job_id]
+            elif run is not None and run.outcome is None and not is_wanted and not run.stopped:
+                run.stopped = True
+                actions.stop.append(job_id)
+        if self._recall_all or now >= self._stuck_at():
+            actions.recall.extend(self._recall())
+        return actions
+
+    def _add(self, entry: Entry, now: int) -> None:
+        function = entry.record.function
+        lane, weight = self.lanes[function], self.weight(function)
+        self.runs[entry.id] = run = LocalRun(function, weight, now, entry)
+        self.loads[lane] += weight
+        if lane == SHARED:
+            self._unchecked[entry.id] = run
+
+    def next_deadline(self, now: int) -> int:
+        return now if self.touched else min(self._stuck_at(), self._next_check())
+
+    # -- short jobs that turn out long --------------------------------------------------------------------------------
+    def _stuck_at(self) -> int:
+        """Return the time at which the oldest job that was claimed as a short one is overdue."""
+        for run in self.runs.values():
+            if run.weight < SLOT and run.outcome is None:
+                return run.since + STUCK
+        return NEVER
+
+    def _recall(self) -> Iterator[str]:
+        for job_id, run in self.runs.items():
+            if run.outcome is None and not run.recalled and (self._recall_all or run.weight < SLOT):
+                self.loads[self.lanes[run.function]] += SLOT - run.weight
+                run.weight, run.recalled = SLOT, True
+                self._durations.pop(run.function, None)
+                yield job_id
+        self._recall_all = False
+
+    # -- runs that wait for a worker ----------------------------------------------------------------------------------
+    def overdue(self, now: int) -> list[str]:
+        """Return the jobs that were claimed a while ago. Tell `not_begun` of those that still wait for a worker."""
+        overdue = []
+        while self._next_check() <= now:
+            overdue.append(next(iter(self._unchecked)))
+            del self._unchecked[overdue[-1]]
+        return overdue
+
+    def _next_check(self) -> int:
+        return next(iter(self._unchecked.values())).since + PARK_AFTER if self._unchecked else NEVER
+
+    def not_begun(self, job_id: str) -> None:
+        """Take the proof that a run has not begun, and will confirm its claim when it does."""
+        self._not_begun[job_id] = self.runs[job_id]
+
+    def claims_to_park(self) -> list[Entry]:
+        waiting = self._not_begun.items()
+        self._not_begun = {job_id: run for job_id, run in waiting if run.claim.current and run.outcome is None}
+        return [run.claim for run in self._not_begun.values()]
+
+    def recall_parked(self, priority: float) -> list[str]:
+        """Give back the parked claims below this priority, and those that stand before a more urgent run."""
+        recalled = []
+        for job_id, run in reversed(self.runs.items()):
+            if run.outcome is None and not run.recalled and self.lanes[run.function] == SHARED:
+                if job_id in self.parked and run.claim.record.priority < priority:
+                    run.recalled = True
+                    recalled.append(job_id)
+                priority = max(priority, run.claim.record.priority)
+        return recalled[::-1]
