@@ -21,15 +21,17 @@ from tests.e2e.jobs import shop
 from tests.e2e.jobs.shop import notes
 from tests.polling import Polling, until
 from zcluster.admin.cluster import ProcessHandle
+from zcluster.jobs.records import JOB, QueueKeys
 from zcluster.system.process import find_processes
 from zcluster.tasks.running import read_record
 
 ROOT = Path(__file__).parents[3]
 WAIT_S = 120
+WATCHED = "tests.e2e.jobs.watched"
 RUNNER = """
 import sys, zcluster, zcluster.jobs.loop
 zcluster.jobs.loop.LEASE_S = float(sys.argv[2])
-zcluster.connect(sys.argv[1]).jobs.run("tests.e2e.jobs.shop").wait()
+zcluster.connect(sys.argv[1]).jobs.run(sys.argv[3]).wait()
 """
 
 pytestmark = pytest.mark.slow
@@ -38,12 +40,13 @@ pytestmark = pytest.mark.slow
 class Runners:
     """The job runner processes of one test. Their lease is long by default, so only proof can replace them."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, module: str = shop.__name__) -> None:
         self._directory = directory
+        self._module = module
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, lease_s: float = 600) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-c", RUNNER, str(self._directory), str(lease_s)]
+        command = [sys.executable, "-c", RUNNER, str(self._directory), str(lease_s), self._module]
         self._processes.append(subprocess.Popen(command, cwd=ROOT))
         return self._processes[-1]
 
@@ -207,6 +210,66 @@ def test_limits_hold_across_a_restart_and_hold_up_no_other_function(tmp_path: Pa
     assert min(later - earlier for earlier, later in zip(starts, starts[10:], strict=False)) > 0.9
 
 
+def test_hooks_hear_of_every_kind_of_final_failure(cluster: zcluster.LocalCluster, client: zcluster.Client) -> None:
+    for how in ("abort", "listed", "unlisted", "die"):
+        client.jobs.options(id=how).enqueue(f"{WATCHED}:fail", how, bytes(5000))
+    client.jobs.options(id="hang").enqueue(f"{WATCHED}:hang")
+    runners = Runners(cluster.directory, WATCHED)
+    try:
+        runners.start()
+        until(lambda: client.kv.count("hooked/") == client.kv.count("stumbled/") == 5, WAIT_S)
+        until(lambda: [job.id for job in client.jobs.list()] == ["hang"], WAIT_S)  # the others have keep_failed=0
+    finally:
+        runners.kill()
+    assert client.kv.list("hooked/") == {
+        "hooked/abort": b"failed 1 2 zcluster.jobs.retries.Abort True",
+        "hooked/listed": b"failed 3 2 builtins.OSError True",
+        "hooked/unlisted": b"failed 1 2 builtins.ValueError True",
+        "hooked/die": b"failed 3 2 zcluster.errors.WorkerDied False",
+        "hooked/hang": b"failed 1 0 zcluster.errors.TaskTimeout True",
+    }
+
+
+def test_a_job_behind_other_work_is_waiting(client: zcluster.Client, tmp_path: Path) -> None:
+    """Plain tasks occupy the workers, so the job runner claims jobs that cannot begin."""
+
+    def enqueue(name: str, priority: int) -> zcluster.Job[None]:
+        job = client.jobs.options(priority=priority).enqueue(shop.mark, tmp_path, name)
+        key = QueueKeys("default").jobs + job.id
+        until(lambda: JOB.read(key, client.kv.get(key)).parked, WAIT_S)
+        return job
+
+    busy = [client.submit(shop.wait_for_file, tmp_path, name) for name in ("go", "later", "later")]
+    with client.jobs.run(shop.mark):
+        until(lambda: all(task.running() for task in busy), WAIT_S)
+        cancelled, bulk = enqueue("cancelled", 0), enqueue("bulk", 0)
+        assert (cancelled.info().state, cancelled.cancel()) == ("waiting", True)
+        urgent = enqueue("urgent", 1)
+        until(lambda: JOB.read("", client.kv.get(QueueKeys("default").jobs + bulk.id)).serial >= 5, WAIT_S)  # reclaimed
+        (tmp_path / "go").touch()
+        assert [job.wait(WAIT_S).attempt for job in (urgent, bulk)] == [1, 1]
+        (tmp_path / "later").touch()
+    assert notes(tmp_path) == ["urgent", "bulk"]
+
+
+def test_history_gives_way_to_new_jobs_and_failed_ones_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zcluster.jobs.sweeper.SPARED", 0)
+    monkeypatch.setattr("zcluster.jobs.room.GAUGE_S", 0.05)
+    page = bytes(100_000)
+    with zcluster.LocalCluster(nodes=1, workers=1, quota_bytes=1 << 20) as cluster, cluster.connect() as client:
+        for number in range(25):  # without a job runner
+            client.jobs.options(id=f"j{number:02}").enqueue(shop.echo, page).cancel()
+        assert [job.id for job in client.jobs.list()] == [f"j{number}" for number in range(15, 25)]
+        assert client.kv.get(QueueKeys("default").gave_way) is not None
+        with client.jobs.run(shop.echo):
+            until(lambda: client.jobs.list()[0].id != "j15", WAIT_S)
+            assert client.jobs.list()[-1].id == "j24"
+            with pytest.raises(zcluster.LimitReached, match="jobs purge failed"):
+                for _ in range(25):
+                    client.jobs.enqueue(f"{shop.__name__}:echo", page, "too many").wait(WAIT_S)
+        assert {info.state for info in client.jobs.describe()} == {"failed"}
+
+
 def test_a_job_runner_is_refused_without_workers() -> None:
     cluster = zcluster.LocalCluster(nodes=1, workers=0)
     with cluster, cluster.connect() as client, pytest.raises(zcluster.Conflict, match="no workers"):
@@ -256,17 +319,41 @@ def kill_everything(directory: Path) -> None:
                 os.kill(pid, number)
 
 
+def enqueue_mixture(client: zcluster.Client, place: Path, count: int) -> None:
+    """Enqueue plain, overlapping and failing jobs in turn, and store a schedule."""
+    for first in range(0, count, 20):
+        plain, overlapping = range(first, first + 10), range(first + 10, first + 20)
+        client.jobs.enqueue_many(shop.count, [(place, number, 10 / count) for number in plain])
+        client.jobs.options(id=f"fail {first}").enqueue(f"{WATCHED}:fail", "abort")
+        client.jobs.enqueue_many(f"{WATCHED}:count_overlapping", [(str(place), one, 80 / count) for one in overlapping])
+    client.jobs.options(priority=1).schedule("tick", f"{WATCHED}:tick", str(place), every=0.2)
+
+
+def check_mixture(client: zcluster.Client, count: int) -> None:
+    until(lambda: counted(client) >= count, 10 * WAIT_S)
+    ticks = client.kv.count("ticked/")
+    until(lambda: client.kv.count("ticked/") > ticks, WAIT_S)  # the schedule has survived
+    assert client.jobs.unschedule("tick")
+    until(lambda: {info.state for info in client.jobs.describe()} == {"done"}, WAIT_S)
+    infos = client.jobs.describe()
+    assert sorted(info.result for info in infos if ":count" in info.function) == list(range(count))
+    assert list(client.kv.list("counted/").values()) == [b"1"] * count
+    assert client.kv.list("ticked/") == {f"ticked/{info.id}": b"1" for info in infos if ":tick" in info.function}
+    assert client.kv.count("hooked/") == client.kv.count("stumbled/") == count // 20
+
+
 @pytest.mark.deep(keep=["400"])
 @pytest.mark.parametrize("count", [400, 10_000])
 def test_no_job_is_lost_or_overlaps_under_random_kills(tmp_path: Path, count: int) -> None:
     chooser, directory = random.Random(SEED), tmp_path / "data"
-    faults = ["process", "worker", "job runner", "leader", "router", "everything"] * (1 if count < 1000 else 2)
+    faults = ["process", "shared process", "worker", "job runner", "leader", "router", "everything"]
+    faults *= 1 if count < 1000 else 2
     chooser.shuffle(faults)
     start = partial(zcluster.LocalCluster, workers=1 if count < 1000 else 4, data_dir=directory, attempts_max=20)
-    cluster, runners = start(), Runners(directory)
+    cluster, runners = start(), Runners(directory, WATCHED)
     client = cluster.connect()
     try:
-        client.jobs.enqueue_many(shop.count, [(tmp_path, number, 10 / count) for number in range(count)])
+        enqueue_mixture(client, tmp_path, count)
         runners.start()
         for number, fault in enumerate(faults, 1):
             goal = max(counted(client) + 1, number * count // (len(faults) + 3))
@@ -286,15 +373,14 @@ def test_no_job_is_lost_or_overlaps_under_random_kills(tmp_path: Path, count: in
                 runners.start()
             elif fault == "leader":
                 cluster.start(*cluster.kill("leader"))
+            elif fault == "shared process":
+                (tmp_path / "kill").touch()  # the next overlapping job kills its process
             elif fault == "process":
                 kill_task_runner(directory, chooser.choice(cluster.workers))
             else:
                 process = chooser.choice(cluster.workers if fault == "worker" else cluster.routers)
                 os.kill(process.pid, signal.SIGKILL)
-        until(lambda: counted(client) >= count, 10 * WAIT_S)
-        until(lambda: client.jobs.queues()[0].counts["done"] == count, WAIT_S)
-        assert sorted(info.result for info in client.jobs.describe()) == list(range(count))
-        assert list(client.kv.list("counted/").values()) == [b"1"] * count
+        check_mixture(client, count)
         assert notes(tmp_path) == []
     finally:
         runners.kill()
