@@ -55,7 +55,11 @@ def _to_plain(value: Any) -> object:
         return msgspec.msgpack.Ext(_ZONED, f"{MARK}{value.moment.isoformat()} {_zone_name(value.moment)}".encode())
     if not is_model(value):
         raise TypeError(f"a {type(value).__name__} cannot be stored")
-    form, notes = value.model_dump(mode="json", by_alias=True, round_trip=True), _notes_of(value)
+    try:
+        form = value.model_dump(mode="json", by_alias=True, round_trip=True)
+    except ValueError:  # JSON has no form for bytes that are not text
+        form = value.model_dump(by_alias=True, round_trip=True)
+    notes = _notes_of(value)
     return form if not notes else {**(form if isinstance(form, dict) else {_ROOT: form}), MARK: notes}
 
 

@@ -72,6 +72,10 @@ class User(pydantic.BaseModel):
     user_id: UUID = pydantic.Field(alias="id")
 
 
+class Attachment(pydantic.BaseModel):
+    content: bytes
+
+
 class Token(pydantic.BaseModel):
     secret: pydantic.SecretStr
 
@@ -149,6 +153,7 @@ NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
         (Decimal, Decimal("1.10")),
         (Path, Path("a/b")),
         (dict[str, User], {"ada": User(id=UUID(int=1))}),
+        (Attachment, Attachment(content=b"\xff")),
         (float, 3),
         (Any, nested(DEPTH_MAX)),
         (tuple[str, bytes], (MARK, MARK.encode())),
