@@ -15,6 +15,7 @@ import pytest
 
 import zcluster
 from tests.adapters.promises import JOBS, fresh, promise
+from tests.polling import until
 from zcluster.jobs.runner import JobRunner
 
 PATIENCE_S = 120
@@ -191,6 +192,24 @@ def schedules(client: zcluster.Client) -> None:
 
     with client.kv.watch(key) as changes, client.jobs.run(tick):
         assert [changes.next(PATIENCE_S).value for _ in range(2)] == [b"1", b"2"]
+
+
+@promise("`unique=…`, `pause`, `schedule`, `cancel_all`, `purge`, `updates`", JOBS)
+def controls(client: zcluster.Client) -> None:
+    queue = f"q{uuid.uuid4().hex}"
+    jobs = client.jobs.options(queue=queue)
+    assert jobs.pause()
+    with client.jobs.run(double, queues=[queue]):
+        job = jobs.options(unique="once").enqueue(double, 1)
+        assert jobs.options(unique="once").enqueue(double, 2) == job
+        jobs.enqueue_many("absent:function", [(bytes(2000),)] * 60)
+        assert (jobs.cancel_all(function="absent:function"), jobs.purge("cancelled")) == (60, 60)
+        assert job.info().state == "waiting" and jobs.resume()
+        assert list(job.updates(PATIENCE_S))[-1].result == 2
+        jobs.schedule(queue, double, 3, every=0.2)
+        until(lambda: 6 in [info.result for info in jobs.describe("done", queue=queue)], PATIENCE_S)
+        assert jobs.unschedule(queue)
+    jobs.cancel_all(running=True)
 
 
 @promise("`timeout=…`", JOBS, refused=dict.fromkeys(JOBS[1:], "limit the time in the function"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import sys
 import time
 from collections.abc import Callable
 from datetime import datetime
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from zcluster.errors import Conflict, NotSupported
 from zcluster.jobs import options
-from zcluster.jobs.definition import DEFAULT_QUEUE, JobSpec, defined, required_spec
+from zcluster.jobs.definition import JobSpec, defined, required_spec
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.info import failure, job_info
 from zcluster.jobs.records import FORMAT, JobRecord, Wait
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from zcluster.jobs.journal import Journal
 
 _LOCAL: Final = "__zcluster_run__"
-_DJANGO_CALLS: Final = {("django.tasks.base", "call"), ("django.tasks.base", "acall")}
 
 
 def current_job() -> Run:
@@ -49,15 +49,23 @@ def _direct_run() -> Run | None:
     frame: FrameType | None = inspect.currentframe()
     while frame is not None:
         function = functions.get(frame.f_code)
-        if function is not None or (frame.f_globals.get("__name__"), frame.f_code.co_name) in _DJANGO_CALLS:
+        spec = _django_spec(frame) if function is None else required_spec(function)
+        if spec is not None:
             names = frame.f_locals
             if _LOCAL not in names:
-                spec = required_spec(function) if function else JobSpec(names["self"].module_path, DEFAULT_QUEUE)
                 names[_LOCAL] = DirectRun(spec)
             run: Run = names[_LOCAL]
             return run
         frame = frame.f_back
     return None
+
+
+def _django_spec(frame: FrameType) -> JobSpec | None:
+    """Recognize a call of a Django task, as by the immediate backend. A task is always an attribute of its module."""
+    tasks, task = sys.modules.get("django.tasks"), frame.f_globals.get(frame.f_code.co_name)
+    if tasks is None or task is None or not issubclass(type(task), tasks.Task):
+        return None
+    return JobSpec(f"{task.func.__module__}:{task.name}", task.queue_name)
 
 
 def _needs_cluster(what: str) -> NoReturn:

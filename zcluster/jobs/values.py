@@ -95,7 +95,7 @@ def _check_shape(data: bytes) -> None:
     """Raise WrongType for a value that a program without its annotation could not decode and display."""
     try:
         plain = decode_plain(data)
-    except msgspec.DecodeError:
+    except (msgspec.DecodeError, TypeError):
         raise WrongType("the keys of a dict must not be dataclasses or models; use a list of pairs") from None
     if len(data) > DEPTH_MAX and _is_deeper(plain, DEPTH_MAX):
         raise WrongType(f"{_TOO_DEEP}; pass it as a string, such as JSON")

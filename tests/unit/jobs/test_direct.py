@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -61,3 +63,14 @@ def test_what_needs_a_cluster_names_the_fixture(use) -> None:
 def test_a_thread_of_a_job_is_not_taken_for_a_direct_call() -> None:
     with ThreadPoolExecutor(1) as thread, pytest.raises(zcluster.Conflict, match="pass the job's Run"):
         calling(lambda run: thread.submit(zcluster.current_job).result())
+
+
+def test_a_django_task_counts_as_a_job_function(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Task(SimpleNamespace):
+        pass
+
+    namespace = {"zcluster": zcluster, "__name__": "shop"}
+    exec("async def send(): return zcluster.current_job().function", namespace)
+    task = namespace["send"] = Task(func=namespace["send"], name="send", queue_name="mail")
+    monkeypatch.setitem(sys.modules, "django.tasks", SimpleNamespace(Task=Task))
+    assert asyncio.run(task.func()) == "shop:send"

@@ -205,6 +205,15 @@ def test_a_model_keeps_its_defaults_and_which_fields_were_set() -> None:
         assert shown(data) == Converter(dict | list).decode(data) == value.model_dump(mode="json")
 
 
+def test_the_stored_forms_of_zones_and_unset_fields_stay_readable() -> None:
+    moment = Converter().decode(b"\xc7\x2d\x01\x00zcluster2027-07-01T09:00:00+09:00 Asia/Tokyo")
+    assert repr(moment) == repr(datetime(2027, 7, 1, 9, tzinfo=ZoneInfo("Asia/Tokyo")))
+    notes = {"": ["city", "removed"], "since": "Asia/Tokyo", "removed": {0: "UTC"}}
+    stored = msgspec.msgpack.encode({"city": "Kobe", "since": "2027-07-01T09:00:00+09:00", "\0zcluster": notes})
+    address = Converter(Address).decode(stored)
+    assert (address.city, repr(address.since), address.model_fields_set) == ("Kobe", repr(moment), {"since"})
+
+
 def test_any_stored_value_can_be_shown() -> None:
     args, kwargs = shown_arguments(msgspec.msgpack.encode(([1, nested(520)], {"b": msgspec.Raw(b"\x81\x80\x00")})))
     assert (args[0], "levels deep" in args[1], "cannot be decoded" in kwargs["b"]) == (1, True, True)
