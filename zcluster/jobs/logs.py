@@ -69,23 +69,6 @@ def _label_if_unhandled(record: logging.LogRecord) -> bool:
 
 
 # -- failed attempts --------------------------------------------------------------------------------------------------
-def error_scope(journal: Journal) -> AbstractContextManager[None]:
-    """If the program uses Sentry, give a run a scope of its own, so that no report has the tags of an earlier job."""
-    sentry = sys.modules.get("sentry_sdk")
-    return _sentry_scope(sentry, journal) if sentry is not None and hasattr(sentry, "isolation_scope") else _NO_SCOPE
-
-
-@contextmanager
-def _sentry_scope(sentry: Any, journal: Journal) -> Iterator[None]:
-    with sentry.isolation_scope() as scope:
-        scope.clear_breadcrumbs()
-        for name, value in _fields(
-            journal.id, journal.record.function, journal.keys.queue, journal.record.attempt
-        ).items():
-            scope.set_tag(name, value)
-        yield
-
-
 def report_exception(journal: Journal, error: BaseException, outcome: Outcome, retries: int) -> Outcome:
     """Log the exception that has ended a run, in the job's process. Return the outcome, marked if it was logged."""
     if not isinstance(outcome, Raised) or isinstance(error, Interrupted):
@@ -135,6 +118,7 @@ def stored_exception(text: str, error_type: str, traceback: str) -> Exception:
 def _log(queue: str, job_id: str, record: JobRecord, is_last: bool, text: str, error: BaseException | None) -> bool:
     """Return False if one of the program's handlers or filters has raised an exception, which must harm no job."""
     level, ending = (logging.ERROR, "has failed") if is_last else (logging.WARNING, "will run again")
+    fields = _fields(job_id, record.function, queue, record.attempt)
     LOGGER.disabled = False  # by default, `dictConfig` disables every logger that it does not name
     try:
         LOGGER.log(
@@ -145,8 +129,38 @@ def _log(queue: str, job_id: str, record: JobRecord, is_last: bool, text: str, e
             record.attempt,
             text,
             exc_info=None if error is None else (type(error), error, error.__traceback__),
-            extra=_fields(job_id, record.function, queue, record.attempt),
+            extra=fields,
         )
+        if is_last and error is not None:
+            _tell_sentry(error, fields)
     except Exception:
         return False
     return True
+
+
+# -- Sentry, if the program has imported it ---------------------------------------------------------------------------
+def error_scope(journal: Journal) -> AbstractContextManager[None]:
+    """Give a run a scope of its own, so that no report has the tags or breadcrumbs of an earlier job."""
+    return _NO_SCOPE if (sentry := _sentry()) is None else _sentry_scope(sentry, journal)
+
+
+def _sentry() -> Any:
+    sentry = sys.modules.get("sentry_sdk")
+    return sentry if sentry is not None and hasattr(sentry, "isolation_scope") else None  # version 2 or later
+
+
+@contextmanager
+def _sentry_scope(sentry: Any, journal: Journal) -> Iterator[None]:
+    record = journal.record
+    with sentry.isolation_scope() as scope:
+        scope.clear_breadcrumbs()
+        scope.set_tags(_fields(journal.id, record.function, journal.keys.queue, record.attempt))
+        yield
+
+
+def _tell_sentry(error: BaseException, fields: Mapping[str, object]) -> None:
+    """Report a final failure, unless Sentry reads the log. From version 3 on, it does that only on request."""
+    if (sentry := _sentry()) is not None and sentry.get_client().get_integration("logging") is None:
+        with sentry.new_scope() as scope:
+            scope.set_tags(fields)
+            sentry.capture_exception(error)

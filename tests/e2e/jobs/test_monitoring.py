@@ -26,23 +26,24 @@ import zcluster
 tags = {}
 
 @contextlib.contextmanager
-def isolation_scope():
-    yield types.SimpleNamespace(set_tag=tags.__setitem__, clear_breadcrumbs=lambda: None)
+def scope():
+    yield types.SimpleNamespace(set_tags=tags.update, clear_breadcrumbs=lambda: None)
     tags.clear()
 
-sys.modules["sentry_sdk"] = types.SimpleNamespace(isolation_scope=isolation_scope, flush=lambda timeout: None)
+def capture_exception(error):
+    with open("errors", "a") as file:
+        print(json.dumps([tags["job_id"], type(error).__name__, "customer" in tags]), file=file)
 
-def track(record):
-    if record.levelno >= logging.ERROR:
-        with open("errors", "a") as file:
-            print(json.dumps([record.job_id, record.exc_info[0].__name__, tags.get("job_id")]), file=file)
-    return True
-
-logging.getLogger("zcluster.jobs").addFilter(track)
+client = types.SimpleNamespace(get_integration=lambda name: None)
+sys.modules["sentry_sdk"] = types.SimpleNamespace(
+    isolation_scope=scope, new_scope=scope, capture_exception=capture_exception, get_client=lambda: client, flush=bool
+)
 
 @zcluster.job(retries=1)
 def charge(number):
     logging.getLogger("shop").info("charging %d", number)
+    if number == 0:
+        tags["customer"] = "ada"
     raise ValueError("no such customer")
 
 @zcluster.job(timeout=0.5)
@@ -75,16 +76,17 @@ def output(cluster: zcluster.LocalCluster, *words: str) -> str:
     return in_process("-c", str(cluster.directory), *words).stdout
 
 
-def test_each_final_failure_is_one_error_with_its_exception(cluster: zcluster.LocalCluster, place: Path) -> None:
+def test_each_final_failure_is_reported_once_with_its_own_tags(cluster: zcluster.LocalCluster, place: Path) -> None:
     until(lambda: '"slow"' in (place / "errors").read_text(), WAIT_S)
     errors = sorted(map(json.loads, (place / "errors").read_text().splitlines()))
-    raised = [[f"order-{n}", "ValueError", f"order-{n}"] for n in range(FAILURES)]
-    assert errors == [*raised, ["slow", "TaskTimeout", None]]
+    raised = [[f"order-{n}", "ValueError", n == 0] for n in range(FAILURES)]
+    assert errors == [*raised, ["slow", "TaskTimeout", False]]
 
 
 def test_log_lines_carry_the_id_of_their_job(cluster: zcluster.LocalCluster) -> None:
     line = "INFO shop [job order-3]: charging 3"
     until(lambda: output(cluster, "logs", "jobs", "-n", "10000").count(line) == 2, WAIT_S)
+    until(lambda: "ERROR zcluster.jobs: job 'slow' (shop:slow)" in output(cluster, "logs", "jobs", "-n", "10000"))
 
 
 def test_metrics_commands_and_dashboard_agree(cluster: zcluster.LocalCluster) -> None:
