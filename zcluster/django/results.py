@@ -116,8 +116,10 @@ def result_of(task: Task, info: JobInfo) -> TaskResult:
 
 
 def _errors(info: JobInfo) -> list[TaskError]:
-    """A job keeps only its last error."""
-    errors = []
+    """A job keeps the traceback of its last error only, and forgets it once it is done."""
+    raised = [one for one in info.attempts if one.error_type]
+    earlier = raised[:-1] if info.error_type and raised and raised[-1].error == info.error else raised
+    errors = [TaskError(exception_class_path=one.error_type, traceback=f"{one.error}\n") for one in earlier]
     if info.error_type:
         errors.append(TaskError(exception_class_path=info.error_type, traceback=info.traceback or info.error))
     if info.state == "cancelled":

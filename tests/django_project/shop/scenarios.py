@@ -143,6 +143,7 @@ class Deployed(TransactionTestCase):
         result = finished(work.succeed_on_attempt.using(queue_name="mail", priority=3).enqueue(3))
         assert result.return_value == [result.id, "RUNNING", "mail", 3, [3]]
         assert result.attempts == 3
+        assert [error.exception_class for error in result.errors] == [LookupError, LookupError]
         assert result.started_at < result.last_attempted_at
         assert signals_of(result)[1::2] == ["READY JobsBackend", "READY JobsBackend", "SUCCESSFUL JobsBackend"]
 
