@@ -53,7 +53,8 @@ class Page:
 
     def click(self, name: str) -> None:
         """The button of that name, once it can be clicked."""
-        find = f"[...document.querySelectorAll('button')].find(b => b.textContent === {name!r} && !b.disabled)"
+        usable = "!b.disabled && b.checkVisibility()"
+        find = f"[...document.querySelectorAll('button')].find(b => b.textContent === {name!r} && {usable})"
         self.wait(lambda: self.ask(f"Boolean({find})"), f"button {name}")
         self.ask(f"{find}.click()")
 

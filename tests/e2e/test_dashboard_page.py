@@ -36,21 +36,26 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[zcluster.LocalCluster]:
 
 
 @pytest.fixture
-def page(browser: Page, cluster: zcluster.LocalCluster) -> Iterator[Page]:
-    """The dashboard of `cluster`, as soon as it shows something; at the end nothing may have gone wrong in it."""
-    with Dashboard(cluster, Language("zcluster", sentence)) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.05,))
+def server(cluster: zcluster.LocalCluster) -> Iterator[Dashboard]:
+    with Dashboard(cluster, Language("zcluster", sentence)) as made:
+        thread = threading.Thread(target=made.serve_forever, args=(0.05,))
         thread.start()
-        server.pulse.start()
-        browser.complaints()
-        browser.look(1280, 900)
-        browser.driver.get(server.url)
-        browser.wait(lambda: browser.text("#state") == "Healthy", "a healthy cluster")
-        yield browser
-        assert browser.complaints() == []
-        browser.driver.get("about:blank")
-        server.shutdown()
+        made.pulse.start()
+        yield made
+        made.shutdown()
         thread.join()
+
+
+@pytest.fixture
+def page(browser: Page, server: Dashboard) -> Iterator[Page]:
+    """The dashboard of `cluster`, as soon as it shows something; at the end nothing may have gone wrong in it."""
+    browser.complaints()
+    browser.look(1280, 900)
+    browser.driver.get(server.url)
+    browser.wait(lambda: browser.text("#state") == "Healthy", "a healthy cluster")
+    yield browser
+    assert browser.complaints() == []
+    browser.driver.get("about:blank")
 
 
 def roles(page: Page) -> dict[str, str]:
@@ -227,7 +232,7 @@ def yearly() -> None:
 
 
 @pytest.mark.parametrize("cluster", [(1, 1)], indirect=True)
-def test_jobs_and_streams(page: Page, cluster: zcluster.LocalCluster, tmp_path: Path) -> None:
+def test_jobs_and_streams(page: Page, server: Dashboard, cluster: zcluster.LocalCluster, tmp_path: Path) -> None:
     assert page.text("[role=tab][aria-selected=true]") == "Cluster"
     gate = tmp_path / "gate"
     with cluster.connect() as client, client.jobs.run(charge, yearly):
@@ -260,7 +265,11 @@ def test_jobs_and_streams(page: Page, cluster: zcluster.LocalCluster, tmp_path: 
         assert MARKUP in page.text("#job-list") and delayed.id not in page.text("#job-list")
 
         gate.touch()
+        page.click("Pause")
+        page.wait(lambda: "queue default is paused" in page.text("#problems"), "the pause")
         page.click("Retry")
+        page.wait(lambda: page.text("#queues [data-state=waiting]") == "2", "the job that the pause holds")
+        page.click("Resume")
         page.wait(lambda: page.text("#queues [data-state=done]") == "1", "the retried job's end")
         assert failed.info().state == "done"
         page.ask("document.querySelector('#queues [data-state=waiting]').click()")
@@ -268,3 +277,11 @@ def test_jobs_and_streams(page: Page, cluster: zcluster.LocalCluster, tmp_path: 
         page.click("Cancel")
         page.wait(lambda: page.text("#job-title") == "Waiting jobs in default: none", "an empty list")
         assert delayed.info().state == "cancelled"
+
+        server.read_only = True
+        page.driver.refresh()
+        page.wait(lambda: page.text("#job-list summary"), "the jobs")
+        changes = "[...document.querySelectorAll('button:not([data-state], [role=tab])')]"
+        assert page.ask(f"{changes}.filter(b => b.checkVisibility()).map(b => b.textContent)") == []
+        page.click("Cluster")
+        assert page.ask("$('ring').checkVisibility() && !$('do-kill').checkVisibility()")

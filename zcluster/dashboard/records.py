@@ -1,4 +1,4 @@
-"""The jobs and streams that the page lists, and its buttons that retry and cancel a job.
+"""The jobs and streams that the page lists, and its buttons for a job and for a queue.
 
 Each call opens a client of its own, so the cluster may stop and start between two of them.
 """
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from zcluster.jobs.records import State
 
 JOBS_LISTED: Final = 20
+UNFINISHED: Final = ("waiting", "running")
+"""Of these jobs, the oldest are listed."""
 PAGE: Final = 500
 CHARACTERS_MAX: Final = 1_000
 ANSWER_S: Final = 2.0
@@ -40,6 +42,10 @@ JOB_ACTIONS: Final[Mapping[str, JobAction]] = {
     "retry_job": JobAction("retried", lambda job: job.retry()),
     "cancel_job": JobAction("cancelled", lambda job: job.cancel()),
     "interrupt_job": JobAction("interrupted", lambda job: job.cancel(running=True)),
+}
+QUEUE_ACTIONS: Final[Mapping[str, Callable[[Client, str], object]]] = {
+    "pause_queue": lambda client, queue: client.jobs.pause(queue),
+    "resume_queue": lambda client, queue: client.jobs.resume(queue),
 }
 
 
@@ -70,19 +76,20 @@ def list_jobs(directory: Path, search: Search) -> Map:
         elif search.state == "failed" and not search.function:
             order, found = "latest", _latest_failures(client, queues)
         else:
-            order, found = "oldest", _scan(client, queues, search)
+            order, found = "oldest" if search.state in UNFINISHED else "newest", _scan(client, queues, search)
     return {"jobs": [_summary(info) for info in found], "order": order if len(found) == JOBS_LISTED else ""}
 
 
 def _scan(client: Client, queues: list[QueueInfo], search: Search) -> list[JobInfo]:
     """Read the queues whose counts promise a match."""
     infos: list[JobInfo] = []
+    newest = search.state not in UNFINISHED
     for queue in queues:
         counts = queue.functions.get(search.function, {}) if search.function else queue.counts
         if any(count for state, count in counts.items() if search.state in ("", state)):
             state, function = cast("State", search.state) or None, search.function or None
-            infos += client.jobs.describe(state, queue=queue.name, function=function, limit=JOBS_LISTED)
-    return sorted(infos, key=lambda info: info.enqueued_at)[:JOBS_LISTED]
+            infos += client.jobs.describe(state, queue=queue.name, function=function, limit=JOBS_LISTED, newest=newest)
+    return sorted(infos, key=lambda info: info.enqueued_at, reverse=newest)[:JOBS_LISTED]
 
 
 def _with_id(client: Client, queues: list[str], search: Search) -> list[JobInfo]:
@@ -124,6 +131,7 @@ def show_job(directory: Path, queue: str, job_id: str) -> Map:
     with connect(directory) as client:
         info = client.jobs.get(job_id, queue=queue).info()
     facts = {label: _text(value) for label, value in overview.job_values(info).items()}
+    facts |= {f"attempt {one.attempt}": _text(one.error) for one in info.attempts}
     return _summary(info) | {"facts": facts, "traceback": escape_lines(info.traceback or "")}
 
 
@@ -153,6 +161,12 @@ def change_job(directory: Path, verb: str, selector: str) -> None:
         job = client.jobs.get(job_id, queue=queue)
         if not action.do(job):
             raise Conflict(f"job {escape(job_id)} was not {action.done}: its state is {job.info().state}")
+
+
+def change_queue(directory: Path, verb: str, queue: str) -> None:
+    """Carry out one of QUEUE_ACTIONS. Raises: InvalidInput."""
+    with connect(directory) as client:
+        QUEUE_ACTIONS[verb](client, queue)
 
 
 def list_streams(directory: Path) -> Map:

@@ -173,8 +173,10 @@ class Dashboard(ThreadingHTTPServer):
             ACTIONS[verb].do(self.cluster, selector)
         elif verb in records.JOB_ACTIONS:
             records.change_job(self.cluster.directory, verb, selector)
+        elif verb in records.QUEUE_ACTIONS:
+            records.change_queue(self.cluster.directory, verb, selector)
         else:
-            verbs = ", ".join([*ACTIONS, *records.JOB_ACTIONS, WRITE, WORK])
+            verbs = ", ".join([*ACTIONS, *records.JOB_ACTIONS, *records.QUEUE_ACTIONS, WRITE, WORK])
             raise InvalidInput(f"no action {verb!r}; there are {verbs}")
         self._looked = float("-inf")
 

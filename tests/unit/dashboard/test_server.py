@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from zcluster import events
-from zcluster.dashboard.records import JOB_ACTIONS
+from zcluster.dashboard.records import JOB_ACTIONS, QUEUE_ACTIONS
 from zcluster.dashboard.server import TOKEN_HEADER, WORK, WRITE, Dashboard
 from zcluster.dashboard.view import ACTIONS, Language
 from zcluster.errors import InvalidInput, NotRunning
@@ -135,7 +135,7 @@ def test_page_needs_the_whole_address(server: Dashboard) -> None:
 
 def test_read_only_server_refuses_every_action(server: Dashboard, cluster: FakeCluster) -> None:
     server.read_only = True
-    for verb in (*ACTIONS, *JOB_ACTIONS, WRITE, WORK):
+    for verb in (*ACTIONS, *JOB_ACTIONS, *QUEUE_ACTIONS, WRITE, WORK):
         status, answer = ask(server, "/act", {"verb": verb, "selector": "n1"})
         assert status == 403 and "--read-only" in json.loads(answer)["error"]
     state = json.loads(ask(server, "/state")[1])

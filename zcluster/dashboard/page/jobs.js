@@ -41,10 +41,16 @@ function drawJobs() {
 }
 
 function drawQueues(queues) {
-  drawCounts($("queues"), "queue", queues, name => [name]).forEach(([runners], i) => {
+  drawCounts($("queues"), "queue", queues, name => [name]).forEach(([runners, control], i) => {
+    const {name, paused, counts} = queues[i];
     runners.textContent = queues[i].runners.length || "none";
-    if (queues[i].paused) runners.append(" · paused");
-    runners.className = queues[i].paused || !queues[i].runners.length && queues[i].counts.waiting ? "wrong" : "";
+    runners.className = !queues[i].runners.length && counts.waiting ? "wrong" : "";
+    if (control.dataset.paused === String(paused)) return;
+    control.dataset.paused = paused;
+    const [verb, label] = paused ? ["resume_queue", "Resume queue"] : ["pause_queue", "Pause queue"];
+    const button = make("button", {type: "button", class: "small", "aria-label": `${label} ${name}`}, paused ? "Resume" : "Pause");
+    button.addEventListener("click", () => act(verb, `${label} ${name}`, name, reportJob));
+    control.replaceChildren(make("span", {class: paused ? "wrong" : ""}, paused ? "paused " : "active "), state.read_only ? "" : button);
   });
 }
 
