@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.steps import run
-from zcluster.errors import LimitReached, Unknown
+from zcluster.errors import InvalidInput, LimitReached, Unknown
 from zcluster.jobs import bulk, calls, controls, enqueueing, overview
 from zcluster.jobs.calls import Handle
 from zcluster.jobs.definition import DEFAULT_QUEUE, Function
@@ -94,7 +94,13 @@ class BaseJobs(Generic[C]):
 
     def _scope(self, queue: str | None) -> str | None:
         """Return the queue that a call names, or else that of `options`: its view must not change other queues."""
-        return self._options.queue or None if queue is None else queue
+        chosen = self._options
+        if chosen.id or chosen.key or chosen.unique or chosen.transaction is not None:
+            raise InvalidInput(
+                "id, key, unique and transaction only apply to enqueueing, and would not limit this call; "
+                "select jobs with queue=, function= and older_than="
+            )
+        return chosen.queue or None if queue is None else queue
 
     def _one_queue(self, queue: str | None) -> str:
         return self._options.queue or DEFAULT_QUEUE if queue is None else queue

@@ -165,6 +165,8 @@ def test_bulk_calls_change_only_the_selected_jobs(client: zcluster.Client, jobs_
     assert z_json(*jobs_command, "purge", "cancelled")["count"] == len(many)
     assert (client.jobs.list(), client.kv.count("zcluster/job-data/bulk/")) == ([other, elsewhere], 0)
     assert z_json(*jobs_command, "cancel", "--all", "--queue", "bulk")["count"] == 1
+    with pytest.raises(zcluster.InvalidInput, match="would not limit"):
+        client.jobs.options(key="user 7").cancel_all()
     with pytest.raises(zcluster.InvalidInput, match="cancel the others first"):
         client.jobs.purge("waiting")
 
