@@ -34,6 +34,7 @@ GAUGE_IDLE_S: Final = 60.0
 PAGE: Final = 2_000
 SHARE: Final = 0.1
 """The share of the history that a client deletes before it tries its write again."""
+SLOW_SURVEY_S: Final = 1.0
 DELETIONS_MAX: Final = 40
 """In one transaction; etcd takes no more."""
 
@@ -75,7 +76,7 @@ def with_room(step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T
     """
     if not str(refusal).startswith("the store is full"):
         raise refusal
-    history, failed = yield from _survey()
+    history, failed = yield from _SURVEYS.run()
     count = math.ceil(len(history) * SHARE)
     while history:
         yield from _delete([heapq.heappop(history) for _ in range(min(count, len(history)))])
@@ -88,6 +89,26 @@ def with_room(step: Callable[[Any, float], T], refusal: LimitReached) -> Steps[T
         advice = f"It holds {plural(failed, 'failed job')}; to delete those: zcluster jobs purge failed"
         raise LimitReached(f"{refusal}. {advice}") from None
     raise refusal
+
+
+class _Surveys:
+    """Spaces the searches for history, so that refused writes do not list a large, full store over and over."""
+
+    def __init__(self) -> None:
+        self._not_before = 0.0
+        self._failed = 0
+
+    def run(self) -> Steps[tuple[list[_Ended], int]]:
+        began = time.monotonic()
+        if began < self._not_before:
+            return [], self._failed
+        history, self._failed = yield from _survey()
+        if not history and (took_s := time.monotonic() - began) > SLOW_SURVEY_S:
+            self._not_before = began + 10 * took_s
+        return history, self._failed
+
+
+_SURVEYS: Final = _Surveys()
 
 
 def _survey() -> Steps[tuple[list[_Ended], int]]:

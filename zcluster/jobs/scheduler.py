@@ -37,7 +37,7 @@ from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.jobs.sweeper import Sweeper
 from zcluster.jobs.timetable import Declared, Timetable
 from zcluster.jobs.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Write
-from zcluster.jobs.workload import SHARED, SLOT, Actions, Workload
+from zcluster.jobs.workload import SHARED, Actions, Workload
 from zcluster.types import MS, SECOND
 
 HOUSEKEEPING_INTERVAL: Final = 500 * MS
@@ -83,15 +83,10 @@ class Batch:
         self.keys: set[str] = set()
         self.turn: Write | None = None
         self.unpaused: Write | None = None
+        self.is_full = False
         self._operations_left = operations_max - 4 - write_operations_max  # the registration and the conditions
         self._writes_max = writes_max
         self._bytes = 0
-
-    @property
-    def is_full(self) -> bool:
-        if not self.writes:
-            return False
-        return self._operations_left < 0 or self._bytes > BATCH_BYTES or len(self.writes) >= self._writes_max
 
     def all_writes(self) -> list[Write]:
         return [*self.writes, *filter(None, (self.turn, self.unpaused))]
@@ -99,10 +94,12 @@ class Batch:
     def add(self, write: Write) -> None:
         self.writes.append(write)
         self.keys.add(write.key)
-        self._operations_left -= 2 + len(write.others) + bool(write.delete_prefix)
+        self._operations_left -= 3 if write.delete_prefix else 2
         self._bytes += 2 * (len(write.key) + len(write.expected or b""))
         for _, value in write.others:
+            self._operations_left -= 1
             self._bytes += len(value or b"")
+        self.is_full = self._operations_left < 0 or self._bytes > BATCH_BYTES or len(self.writes) >= self._writes_max
 
 
 class Scheduler:
@@ -155,7 +152,7 @@ class Scheduler:
         self._operations_max = self._writes_max = operations_max
         self._attempts_max = attempts_max
         self._registrations = self._turns = 0
-        self._echoes: Counter[str] = Counter()  # own writes that the watch has yet to deliver
+        self._echoes: dict[str, int] = {}  # own writes that the watch has yet to deliver
         self._hooks = sorted(name for name in functions if name.startswith(records.HOOK_PREFIX))
         self._unstartable: dict[str, str] = {}  # function -> why its latest run could not begin
         self._unpaused = transitions.unpaused(self.keys)
@@ -194,11 +191,10 @@ class Scheduler:
 
     def change(self, key: str, value: bytes | None) -> None:
         """Take a change from the watch."""
-        if key in self._echoes:
+        if echoes := self._echoes.pop(key, 0):
             # The write compared this key, so no other change of it lies between the copy and the write.
-            self._echoes[key] -= 1
-            if not self._echoes[key]:
-                del self._echoes[key]
+            if echoes > 1:
+                self._echoes[key] = echoes - 1
             return
         self._apply(key, value)
         if key == self.key and value is not None and value == self.registration:
@@ -206,10 +202,10 @@ class Scheduler:
         elif key == self.key and self.in_sync:
             self.lose_sync()
 
-    def _apply(self, key: str, value: bytes | None, record: JobRecord | None = None) -> None:
+    def _apply(self, key: str, value: bytes | None) -> None:
         keys = self.keys
         if key.startswith(keys.jobs):
-            self._apply_job(key[len(keys.jobs) :], value, record)
+            self._apply_job(key[len(keys.jobs) :], value, None)
             return
         is_foreign_summary = key == keys.summary and value not in (self._own_summary, self._values.get(key))
         if is_foreign_summary and (summary := records.SUMMARY.try_read(value or b"")) is not None:
@@ -397,15 +393,15 @@ class Scheduler:
             return
         firsts: list[tuple[Rank, Entry]] = []
         claimed: Counter[str] = Counter()
-        loads = self.workload.loads.copy()
+        lanes, room = self.workload.lanes, self.workload.room(self.workers)
         for function in self.owned:
-            if self._has_room(function, loads):
+            if room[lanes[function]] > 0:
                 self._push_first(firsts, function, 0, now)
         has_suspect = False
         while firsts and not batch.is_full:
             _, entry = heapq.heappop(firsts)
             record, policy = entry.record, self._functions[entry.record.function].policy
-            if not self._has_room(record.function, loads):
+            if room[lanes[record.function]] <= 0:
                 continue
             backlog.pop_ready(entry)
             is_suspect = record.interruptions >= SUSPECT_INTERRUPTIONS
@@ -421,7 +417,7 @@ class Scheduler:
                 self._passed_over.append(entry)
             else:
                 self._add_claim(batch, entry, policy, now)
-                loads[self.workload.lanes[record.function]] += self.workload.weight(record.function)
+                room[lanes[record.function]] -= self.workload.weight(record.function)
                 claimed[record.function] += 1
                 has_suspect = has_suspect or is_suspect
             self._push_first(firsts, record.function, claimed[record.function], now)
@@ -436,9 +432,6 @@ class Scheduler:
             self._not_before[record.function] = earliest + policy.start_interval
         if (policy.concurrency or record.key) and batch.turn is None:
             batch.turn = self._next_turn()
-
-    def _has_room(self, function: str, loads: Mapping[str, int]) -> bool:
-        return loads[self.workload.lanes[function]] < self.workers * SLOT * self._functions[function].policy.overlap
 
     def _push_first(self, firsts: list[tuple[Rank, Entry]], function: str, claimed: int, now: int) -> None:
         """Add a function's next job to the candidates, if its limits allow one more than those `claimed` already."""
@@ -468,15 +461,19 @@ class Scheduler:
     # -- the fate of a transaction ------------------------------------------------------------------------------------
     def committed(self, batch: Batch) -> None:
         """Note that the transaction was applied."""
+        echoes, jobs = self._echoes, self.keys.jobs
         for write in batch.all_writes():
             if write.is_check:
                 continue
             for key, value in write.others:
-                if key.startswith(self.keys.jobs):  # a new job of a schedule or a hook, on which the next plan depends
-                    self._echoes[key] += 1
+                if key.startswith(jobs):  # a new job of a schedule or a hook, on which the next plan depends
+                    echoes[key] = echoes.get(key, 0) + 1
                     self._apply(key, value)
-            self._echoes[write.key] += 1
-            self._apply(write.key, write.value, write.record)
+            echoes[write.key] = echoes.get(write.key, 0) + 1
+            if write.record is None:
+                self._apply(write.key, write.value)
+            else:
+                self._apply_job(write.key[len(jobs) :], write.value, write.record)
         self._writes_max = min(2 * self._writes_max, self._operations_max)
 
     def rejected(self, batch: Batch) -> None:

@@ -476,9 +476,9 @@ def _write(
     value = encode(record)
     if record.state not in ENDED:
         spare = len(job.value) - len(value)
-        if spare > _SLACK_BYTES:
+        if spare > _SLACK_BYTES or (spare < 0 and record.reserve):
             size_bytes = min(len(record.reserve) + spare, 255)  # a longer field has a longer header
-            record = replace(record, reserve=bytes(size_bytes))
+            record = replace(record, reserve=bytes(max(0, size_bytes)))
             value = encode(record)
     else:
         if record.parent is not None:

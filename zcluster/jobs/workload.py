@@ -57,7 +57,6 @@ class Workload:
         parked: those without one whose claim is parked.
         touched: the jobs whose record and run may disagree.
         lanes: function -> its lane.
-        loads: lane -> the weights of its runs.
     """
 
     def __init__(self, runner_id: str, policies: Mapping[str, Policy], jobs: Mapping[str, Entry]) -> None:
@@ -66,9 +65,12 @@ class Workload:
         self.parked: dict[str, LocalRun] = {}
         self.touched: dict[str, None] = {}
         self.lanes = {name: name if policy.overlap > 1 else SHARED for name, policy in policies.items()}
-        self.loads = dict.fromkeys(self.lanes.values(), 0)
+        self._loads = dict.fromkeys(self.lanes.values(), 0)
         self._runner_id = runner_id
         self._policies = policies
+        self._never_ahead = {
+            name for name, policy in policies.items() if policy.start_interval or not policy.rerun or policy.overlap > 1
+        }
         self._jobs = jobs
         self._durations: dict[str, int] = {}
         self._unchecked: dict[str, LocalRun] = {}  # runs that may not have begun, oldest first
@@ -76,10 +78,17 @@ class Workload:
         self._is_draining = self._recall_all = False
 
     def weight(self, function: str) -> int:
-        policy = self._policies[function]
-        if policy.start_interval or not policy.rerun or policy.overlap > 1:
+        duration = self._durations.get(function, SLOT)
+        if duration >= SLOT or function in self._never_ahead:
             return SLOT
-        return max(WEIGHT_MIN, min(SLOT, self._durations.get(function, SLOT)))
+        return duration if duration > WEIGHT_MIN else WEIGHT_MIN
+
+    def room(self, workers: int) -> dict[str, int]:
+        """Return the weight that each lane can still take."""
+        return {
+            lane: workers * SLOT * (1 if lane == SHARED else self._policies[lane].overlap) - load
+            for lane, load in self._loads.items()
+        }
 
     def drain(self) -> None:
         """Start no more runs, and give back those that have not begun."""
@@ -88,7 +97,7 @@ class Workload:
     def finish(self, job_id: str, outcome: Outcome, duration: int | None = None) -> LocalRun:
         run = self.runs[job_id]
         if run.outcome is None:
-            self.loads[self.lanes[run.function]] -= run.weight
+            self._loads[self.lanes[run.function]] -= run.weight
             self._unchecked.pop(job_id, None)
         run.outcome = outcome
         self.finished[job_id] = run
@@ -133,7 +142,7 @@ class Workload:
         function = entry.record.function
         lane, weight = self.lanes[function], self.weight(function)
         self.runs[entry.id] = run = LocalRun(function, weight, now, entry)
-        self.loads[lane] += weight
+        self._loads[lane] += weight
         if lane == SHARED:
             self._unchecked[entry.id] = run
 
@@ -151,7 +160,7 @@ class Workload:
     def _recall(self) -> Iterator[str]:
         for job_id, run in self.runs.items():
             if run.outcome is None and not run.recalled and (self._recall_all or run.weight < SLOT):
-                self.loads[self.lanes[run.function]] += SLOT - run.weight
+                self._loads[self.lanes[run.function]] += SLOT - run.weight
                 run.weight, run.recalled = SLOT, True
                 self._durations.pop(run.function, None)
                 yield job_id

@@ -1,4 +1,4 @@
-"""Stored jobs stay readable. `format-1.json` has the keys of a real queue; do not edit it."""
+"""Stored jobs stay readable. The JSON files have keys of real queues; do not edit them."""
 
 from __future__ import annotations
 
@@ -7,23 +7,32 @@ from pathlib import Path
 
 import pytest
 
+from tests.unit.jobs.world import KEYS, World, function
 from zcluster.coordination.steps import run
 from zcluster.errors import FormatTooNew, StorageError
-from zcluster.jobs import calls, overview, records
+from zcluster.jobs import calls, controls, overview, records
 from zcluster.jobs.calls import Handle
 
-SAMPLE = {
-    key: bytes.fromhex(value)
-    for key, value in json.loads(Path(__file__).with_name("format-1.json").read_text()).items()
-}
+
+def load(name: str) -> dict[str, bytes]:
+    return {key: bytes.fromhex(value) for key, value in json.loads(Path(__file__).with_name(name).read_text()).items()}
+
+
+SAMPLE = load("format-1.json")
+CONTROLS = load("format-1-controls.json")
+"""With the fields that were appended for pauses, stored schedules and the like."""
 
 
 class SampleStore:
+    def __init__(self, sample: dict[str, bytes] = SAMPLE) -> None:
+        self._sample = sample
+
     def get(self, key: str, timeout: float) -> bytes | None:
-        return SAMPLE.get(key)
+        return self._sample.get(key)
 
     def list(self, prefix: str, after: str | None, limit: int | None, timeout: float) -> dict[str, bytes]:
-        return dict([item for item in SAMPLE.items() if item[0].startswith(prefix) and item[0] > (after or "")][:limit])
+        pairs = [item for item in self._sample.items() if item[0].startswith(prefix) and item[0] > (after or "")]
+        return dict(pairs[:limit])
 
 
 def info(job_id: str):
@@ -54,6 +63,33 @@ def test_a_workflow_of_format_1_can_be_resumed() -> None:
     assert records.STEP.read("", SAMPLE[data.steps + "first"]).value == records.encode("stored")
     assert SAMPLE[data.messages + "approval"] == records.encode("yes")
     assert keys.signal(data.ref, records.sent_signal("approval")) in SAMPLE
+
+
+def test_the_waiting_jobs_of_format_1_finish_even_in_a_full_store() -> None:
+    world = World({"shop:add": function(keep_failed=10**18), "shop:flow": function()})
+    for job_id in ("waiting", "sleeping"):
+        world.change(KEYS.jobs + job_id, SAMPLE[records.QueueKeys("default").jobs + job_id])
+    world.add_runner()
+    world.is_full = True
+    world.settle(100_000_000)
+    for job_id in world.running:
+        world.finish(job_id)
+    assert [(record.state, record.attempt) for record in world.jobs.values()] == [("done", 1)] * 2
+
+
+def test_the_controls_of_format_1_open() -> None:
+    store, keys = SampleStore(CONTROLS), records.QueueKeys("default")
+    failed = run(store, calls.info(Handle("default", "failed", "")))
+    assert (failed.args, [one.error for one in failed.attempts]) == ([], ["ValueError: no"] * 2)
+    assert records.JOB.read("", CONTROLS[keys.jobs + "failed"]).keep_failed == 10**18
+    waiting = records.JOB.read("", CONTROLS[keys.jobs + "n"])
+    assert (waiting.unique, waiting.expires) == ("one", 10**18)
+    assert CONTROLS[keys.uniques + "one"] == records.reference("n", waiting.created).encode()
+    (schedule,) = run(store, controls.schedules(None))
+    assert (schedule.name, schedule.args, schedule.kwargs, schedule.timezone) == ("sum", [1], {"b": 2}, "Asia/Tokyo")
+    assert records.PAUSE.read("", CONTROLS[keys.paused]).since > 0
+    figures = records.SUMMARY.read("", CONTROLS[keys.summary]).figures["shop:fail"]
+    assert (figures.ended, figures.retried, sum(figures.run_counts)) == ({"failed": 1}, 1, 2)
 
 
 def test_a_newer_format_and_a_foreign_value_are_told_apart() -> None:
