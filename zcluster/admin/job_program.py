@@ -78,8 +78,8 @@ def load(
             )
         elif unshareable:
             warnings.append(
-                f"Each process imports {module.__name__} again, because forks cannot share what the import leaves "
-                f"open. To avoid that, open it in on_start: {unshareable}"
+                f"Each process imports {module.__name__} again, because forks cannot share {unshareable}. "
+                "To avoid that, set such things up in on_start"
             )
         if not unshareable or _LISTENER in opened:
             fork.close()
@@ -145,6 +145,8 @@ def _close_django_connections() -> None:
 
 
 def _threads() -> list[str]:
+    if (monkey := sys.modules.get("gevent.monkey")) is not None and monkey.is_module_patched("threading"):
+        return ["gevent's patches"]
     others = (thread.name for thread in threading.enumerate() if thread is not threading.main_thread())
     return [f"the thread {name}" for name in others if not name.startswith(_FORK_AWARE_THREADS)]
 

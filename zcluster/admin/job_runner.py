@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import os
+import queue
 import signal
 import sys
 import threading
@@ -21,7 +22,6 @@ import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from queue import SimpleQueue
 from types import ModuleType
 from typing import Final
 
@@ -52,7 +52,8 @@ class Signals:
     """Collects signals from its creation on, so that none is lost while a job runner starts. Main thread only."""
 
     def __init__(self, numbers: Iterable[int]) -> None:
-        self._arrived: SimpleQueue[int | None] = SimpleQueue()  # `put` is safe in a signal handler
+        # `put` is safe in a signal handler. The class is looked up late, because a module may patch it for gevent.
+        self._arrived: queue.SimpleQueue[int | None] = queue.SimpleQueue()
         for number in numbers:
             signal.signal(number, lambda arrived, frame: self._arrived.put(arrived))
 

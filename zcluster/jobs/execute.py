@@ -14,6 +14,7 @@ import os
 import pickle
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cache, lru_cache, partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -35,6 +36,7 @@ from zcluster.jobs.values import NONE, signature_of
 from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.shipping.program import NAME_ATTRIBUTE
+from zcluster.tasks.shipping.setup.environment import working_directory
 from zcluster.tasks.worker import runner
 from zcluster.transport import liveness
 from zcluster.types import SECOND
@@ -112,7 +114,8 @@ def execute(fields: tuple[Any, ...], job_id: str, claim: bytes) -> bytes:
 
 def unstartable(error: BaseException) -> NotStarted:
     """Return the outcome of a run that could not begin."""
-    return NotStarted(time.time_ns() + UNSTARTABLE_PAUSE, f"it could not be started: {describe(error).error}")
+    reason = describe(error).error.removeprefix("NotReady: ")  # see `processes`
+    return NotStarted(time.time_ns() + UNSTARTABLE_PAUSE, f"it could not be started: {reason}")
 
 
 def has_leaked(first_bytes: int, bytes_now: int, bytes_max: int) -> bool:
@@ -159,6 +162,8 @@ class JobTask:
         self._presence = _presence(target.directory) if target.directory else None
         start_hooks, self._around = target.hooks or hooks.defined()
         hooks.start_process(start_hooks)
+        # A job that leaves the directory must not take later ones along. Overlapping jobs cannot own the directory.
+        self._directory = working_directory() if target.hooks is None and self._spec.overlap == 1 else ""
         if self._spec.timeout:
             interrupt.note_stack_at_signal()
 
@@ -179,6 +184,9 @@ class JobTask:
                 current.reset(token)
         finally:
             self._clear_mark(mark)
+            if self._directory:
+                with suppress(OSError):
+                    os.chdir(self._directory)
 
     def _attempt(self, journal: Journal, run: Run, arguments: bytes) -> Report:
         forks, began = liveness.forks, time.monotonic_ns()

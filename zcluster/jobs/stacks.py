@@ -64,6 +64,9 @@ def as_traceback(stack: str, error: str) -> str:
         if file.endswith(_CALLERS):
             break
         frames.append(traceback.FrameSummary(file, int(line), function))
+    else:
+        if not stack.endswith("  ...\n"):  # it is not a deep stack that was cut off, but that of another thread
+            return ""
     if not frames:
         return ""
     return "".join(["Traceback (most recent call last):\n", *traceback.format_list(frames[::-1]), error, "\n"])

@@ -3,7 +3,6 @@
 import asyncio
 import contextvars
 import os
-import sys
 import threading
 import time
 from pathlib import Path
@@ -13,14 +12,13 @@ import psutil
 import zcluster
 from zcluster.jobs import around, on_start
 
-VERSION = "v1"
 IMPORTED_BY = os.getpid()
 set_up, leaked = [], []
 label = contextvars.ContextVar("label")
 
 
 def note(name, text=""):
-    with open(name, "a") as file:
+    with open(Path(__file__).with_name(name), "a") as file:
         file.write(f"{text or os.getpid()}\n")
 
 
@@ -53,8 +51,7 @@ async def inner(run):
 
 @zcluster.job
 def describe():
-    version = list(sys.version_info[:2])
-    return {"pid": os.getpid(), "importer": IMPORTED_BY, "label": label.get(), "code": VERSION, "python": version}
+    return {"pid": os.getpid(), "importer": IMPORTED_BY, "label": label.get(), "directory": os.getcwd()}
 
 
 @zcluster.job
@@ -64,6 +61,7 @@ async def loop_and_label():
 
 @zcluster.job
 def refuse():
+    os.chdir("/")
     raise ValueError("refused")
 
 

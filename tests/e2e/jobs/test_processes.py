@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import signal
 import socket
@@ -114,6 +115,7 @@ def test_a_job_has_the_import_and_the_hooks_of_the_deployed_program(client: Clie
 def test_a_hook_cannot_suppress_a_failure_and_the_router_counts_it(client: Client, cluster: Cluster) -> None:
     info = client.jobs.enqueue("app:refuse").wait(WAIT_S)
     assert (info.state, info.error) == ("failed", "ValueError: refused") and info.id in notes("suppressed")
+    assert client.jobs.enqueue("app:describe").result(WAIT_S)["directory"] == os.getcwd()
     shown = json.dumps(z_json("tasks"))
     assert "app:refuse" in shown and "run_job" not in shown
 
