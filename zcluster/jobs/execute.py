@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 
 MARK_POLL_S: Final = 0.005
 UNSTARTABLE_PAUSE: Final = 5 * SECOND
+FIRST_RELEASE_FIELDS: Final = 5
+"""During an upgrade, older job runners call `execute` with this many fields. They do not know AttemptFailed."""
 
 Report = tuple[Outcome, int | None]
 """The outcome of a run, and the nanoseconds that the function took."""
@@ -71,8 +73,8 @@ class Target(NamedTuple):
     runner: str
     store: bytes
     directory: str
-    memory_bytes_max: int
-    hooks: tuple[Hooks, Hooks] | None
+    memory_bytes_max: int = 0
+    hooks: tuple[Hooks, Hooks] | None = None
 
 
 class AttemptFailed(Exception):
@@ -107,7 +109,7 @@ def execute(fields: tuple[Any, ...], job_id: str, claim: bytes) -> bytes:
     report = task.run(job_id, claim)
     if task.memory_bytes_max:
         _replace_if_leaked(task.memory_bytes_max)
-    if type(report[0]) is Raised and runner.inside:
+    if type(report[0]) is Raised and runner.inside and len(fields) > FIRST_RELEASE_FIELDS:
         raise AttemptFailed(report[0].error, records.encode(report))
     return records.encode(report)
 

@@ -22,6 +22,7 @@ from zcluster.config import FRESH, ClusterSpec
 from zcluster.errors import InvalidInput
 from zcluster.supervisor.oom import MemorySamples
 from zcluster.supervisor.restart import (
+    EXIT_DATA_REFUSED,
     FULL_AGAIN_MS,
     IMPORT_AGAIN_MS,
     QUICK_DEATH_MS,
@@ -389,6 +390,8 @@ class Fleet:
             self._collect_job_runner(child)
         elif self.is_surplus(child):
             del self.children[child.name]
+        if child.kind == "worker" and code == EXIT_DATA_REFUSED:
+            self._renew_router(now)
         if child.asked_to_die or asks_again(child.kind, code):
             delay = 0
         elif child.report is not None and child.report.error:
@@ -411,6 +414,13 @@ class Fleet:
             child.quick_deaths = child.quick_deaths + 1 if quick else 1
         child.restart_at = now + delay * MS
         return child.exit_text
+
+    def _renew_router(self, now: int) -> None:
+        """Replace an adopted router that runs on another Python than this supervisor, and so refuses its workers."""
+        router = self.children[ROUTER]
+        with suppress(OSError):
+            if router.process is not None and not os.path.samefile(f"/proc/{router.process.pid}/exe", "/proc/self/exe"):
+                self.ask_to_stop(router, now + SECOND)
 
     def _collect_job_runner(self, child: Child) -> None:
         if not self.displaced:

@@ -53,9 +53,6 @@ if TYPE_CHECKING:
     from zcluster.supervisor.reconcile import Reconciler
     from zcluster.supervisor.requests import Requests
 
-RENEWAL_S: Final = 10
-"""A worker that is being replaced has this long to return its tasks."""
-
 
 class Supervisor:
     """The loop. `fleet` knows the children; this decides when to act."""
@@ -165,12 +162,16 @@ class Supervisor:
             self.handlers.kill_on_purpose([child], signal.SIGKILL)
 
     def _renew_workers(self) -> None:
-        """Adopted workers whose Python is gone cannot start processes for tasks: ours take their place."""
-        kill_at = time.monotonic_ns() + RENEWAL_S * SECOND
+        """Adopted workers whose Python is gone cannot start processes for tasks: ours take their place.
+
+        A running task is finished first, so that deleting an old release interrupts no job.
+        """
         for child in self.fleet.living():
             if child.kind == "worker" and child.process is not None and system.lacks_interpreter(child.process.pid):
                 self.note("replaced", child, code="python_gone")
-                self.fleet.ask_to_stop(child, kill_at)
+                from zcluster.tasks.running import FINISH
+
+                self.fleet.ask_to_stop(child, None, FINISH)
 
     def clean(self) -> None:
         """After the last child: remove what means nothing without processes; of an ephemeral cluster, everything."""
