@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import fcntl
 import io
+import logging
 import os
 import socket
 import stat
@@ -83,6 +84,7 @@ def load(
             )
         if not unshareable or _LISTENER in opened:
             fork.close()
+            _flush_log_handlers()
             fork = Fork(lambda: code.functions, workers, max_jobs, grace_s)
             on_error.callback(fork.close)
         try:
@@ -142,6 +144,13 @@ def _close_django_connections() -> None:
             connection.close_pool()
     if cache is not None:
         cache.caches.close_all()
+
+
+def _flush_log_handlers() -> None:
+    """Write the records that handlers have buffered, or each fork would write them again."""
+    for reference in list(vars(logging)["_handlerList"]):
+        with suppress(Exception):  # a broken handler must not stop the deploy
+            reference().flush()
 
 
 def _threads() -> list[str]:

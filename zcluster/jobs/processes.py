@@ -24,6 +24,7 @@ from zcluster.config import ClusterSpec
 from zcluster.errors import Error, OverMemory, TaskTimeout, WorkerDied
 from zcluster.jobs import host, stacks
 from zcluster.jobs.execute import has_leaked
+from zcluster.jobs.journal import LOGGER
 from zcluster.tasks import interrupt, peers
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.backend import TaskFuture
@@ -198,6 +199,17 @@ class OwnProcesses:
 
     # -- the thread ---------------------------------------------------------------------------------------------------
     def _run(self) -> None:
+        while not self._is_closing or self._processes or self._pending:
+            try:
+                self._serve()
+            except Exception as error:  # such as a lack of descriptors. No future may be left without an end
+                LOGGER.exception("a job runner ends its own processes because of an error")
+                self._refuse_pending(NotReady(f"no process can be started: {error}"))
+                for process in list(self._processes):
+                    process.runner.give_up()
+                    self._remove(process, Ending(p.DIED, f"its process could not be supervised: {error}"))
+
+    def _serve(self) -> None:
         while True:
             now = time.monotonic_ns()
             for process in self._processes:
@@ -377,7 +389,10 @@ class OwnProcesses:
         if process.connection is None and not self._is_closing:
             failure = runner.failed[0][1] if runner.failed else None
             self._refuse_pending(NotReady(failure.exception, failure.traceback) if failure else NotReady(ending.text))
-        stack = runner.noted_stack()
+        self._remove(process, ending)
+
+    def _remove(self, process: _Process, ending: Ending) -> None:
+        stack = process.runner.noted_stack()
         for descriptor in list(process.watched):
             self._unwatch(process, descriptor)
         process.opened.close()

@@ -11,7 +11,9 @@ import psutil
 
 import zcluster
 from zcluster.jobs import around, on_start
+from zcluster.tasks import protocol
 
+protocol.PYTHON = "3.99"  # to the router, this is another version of Python
 IMPORTED_BY = os.getpid()
 set_up, leaked = [], []
 label = contextvars.ContextVar("label")
