@@ -14,8 +14,8 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, OnSteps, Run, a_node
 from zcluster.cli.app import App
-from zcluster.cli.foreground import Terminated
 from zcluster.cli.clusters import SERVICE_VARIABLES
+from zcluster.cli.foreground import Terminated
 from zcluster.errors import Conflict, Timeout
 from zcluster.status import ChangeStep
 

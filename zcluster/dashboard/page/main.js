@@ -14,13 +14,13 @@ function drawHead() {
     const leads = state.leader ? `${state.leader_word} ${state.leader}` : `no ${state.leader_word}`;
     if (!stopped) $("facts").textContent = `${leads} · ${state.term} · ${state.engine} · durability ${state.durability}`;
   }
-  const text = stopped ? "The cluster is stopped; its data is kept" : problems.join("; ");
+  const text = stopped ? "The cluster is stopped; its data is kept" : problems.join(".\n");
   $("advice").className = problems.length && !stopped ? "warns" : "";
   $("problems").textContent = text ? text + "." : "All nodes are up and connected.";
-  const key = JSON.stringify(fix);
+  const key = JSON.stringify([fix, problems.length > 1]);
   if (key === drawHead.last) return;  // who is about to click, or has the focus there, is not disturbed
   drawHead.last = key;
-  $("fixes").replaceChildren(...fix.flatMap((each, i) => [i ? " or " : " Fix: ",
+  $("fixes").replaceChildren(...fix.flatMap((each, i) => [problems.length > 1 ? "\nFix: " : i ? " or " : " Fix: ",
     commandElement(each.text, each.verb && !state.read_only && (() => act(each.verb, each.text, each.selector)))]));
 }
 
