@@ -104,7 +104,7 @@ class Namespace:
             multiprocessing.process.current_process().authkey = self._program.authkey
 
     def _new_setup(self) -> SetupApplier:
-        return SetupApplier(self._binder.need, self._binder.is_binding, self._inheritance)
+        return SetupApplier(self._binder.is_binding, self._inheritance)
 
     def _make_main(self) -> None:
         main = new_module("__main__")

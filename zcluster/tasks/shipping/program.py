@@ -633,6 +633,9 @@ class Program:
                 f"To let the workers inherit them, pass {FORK} to Executor"
             ) from error
         self._variables.wanted.update(references.reads)
+        for name, value in globals_of(MAIN).copy().items():  # a runner binds these before the initializer changes them
+            if name[:2] != "__" and self._variables.exports.name_of(value) is not None:
+                self._variables.wanted[GlobalName(MAIN, name)] = None
         self._initializer_definitions = [self._variables.define(Kind.INITIALIZER, UNNAMED, data)]
         self._initializer_definitions += [handle.definition for handle in references.handles]
 

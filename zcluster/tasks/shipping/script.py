@@ -87,6 +87,8 @@ class Script:
         nodes = [] if tree is None else list(ast.walk(tree))
         self.mentioned = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
         self.mentioned |= {node.name for node in nodes if isinstance(node, ast.alias)}
+        if "*" in self.mentioned:
+            self.mentioned |= {node.id for node in nodes if isinstance(node, ast.Name)}
         functions = [node for node in nodes if isinstance(node, ast.Lambda | ast.FunctionDef | ast.AsyncFunctionDef)]
         self.names = {node.id for one in functions for node in ast.walk(one) if isinstance(node, ast.Name)}
         self.imported = {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module}

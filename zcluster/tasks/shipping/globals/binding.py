@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zcluster.tasks.shipping.definitions import MAIN, SERIAL_BYTES, GlobalName, Kind, UnpackedDefinition
 from zcluster.tasks.shipping.globals import merging
 from zcluster.tasks.shipping.pickling import rebuild
-from zcluster.tasks.shipping.pickling.modules import globals_of, is_importable
+from zcluster.tasks.shipping.pickling.modules import globals_of, is_importable, refilled
 from zcluster.tasks.shipping.pickling.placeholders import REMEDY, Unavailable, is_unavailable, unavailable_class
 from zcluster.tasks.shipping.pickling.rebuild import cell_content
 from zcluster.tasks.shipping.pickling.value_types import ABSENT, PLAIN
@@ -75,6 +75,7 @@ class Binder:
         self._functions: dict[GlobalName, _BuiltFunction] = {}
         self._scattered: dict[bytes, Any] = {}
         self._merge_bases: dict[GlobalName, UnpackedDefinition] = {}  # the next definition is merged against these
+        self._initialized = False
         self._own: set[GlobalName] = set()  # assigned by the initializer
         self._deferred: list[list[GlobalName]] = []  # for each class being built: the globals that its methods read
         self._tokens: dict[GlobalName, dict[int, Any]] = {}  # the shared objects in each global, by token
@@ -102,9 +103,13 @@ class Binder:
     @contextmanager
     def initializing(self) -> Iterator[None]:
         """Make the globals that the block assigns the runner's own: the program's values never replace them."""
+        self.need(
+            [name for name, one in self.current.items() if one.kind == Kind.IMPORTED]
+        )  # the block may change them
         main = vars(sys.modules["__main__"])
         before, bound = dict(main), set(self._bound)
         yield
+        self._initialized = True
         assigned = [variable for variable, value in main.copy().items() if before.get(variable, ABSENT) is not value]
         self._own = {GlobalName(MAIN, variable) for variable in assigned} - (self._bound.keys() - bound)
 
@@ -126,6 +131,7 @@ class Binder:
 
     def reset(self) -> None:
         """Forget everything that was bound, because the modules that held it are being replaced."""
+        self._initialized = False
         for table in (self._bound, self._functions, self._scattered, self._merge_bases, self._tokens, self._own):
             table.clear()
 
@@ -277,6 +283,8 @@ class Binder:
         if not content:
             return ours
         globals_of(definition.name.module)[definition.name.variable] = base = ours
+        if previous is None and (self._initialized or imported in refilled):
+            return ours  # it may already hold changes of the initializer or of a task
         if previous is not None and previous.kind == Kind.IMPORTED:
             previous_name, previous_content = pickle.loads(previous.data)
             if previous_name == imported and previous_content:

@@ -41,7 +41,7 @@ from zcluster.tasks.shipping.globals.changes import (
 from zcluster.tasks.shipping.globals.exports import Exports
 from zcluster.tasks.shipping.globals.reach import HARMLESS_MODULES, is_reflective, names_in_strings, track_code
 from zcluster.tasks.shipping.globals.references import Scattered, being_recorded, recording
-from zcluster.tasks.shipping.pickling import rebuild
+from zcluster.tasks.shipping.pickling import arrays, rebuild
 from zcluster.tasks.shipping.pickling.bytecode import analyze
 from zcluster.tasks.shipping.pickling.modules import (
     exported_method,
@@ -52,7 +52,14 @@ from zcluster.tasks.shipping.pickling.modules import (
     registered_modules,
 )
 from zcluster.tasks.shipping.pickling.pickler import Contents, GlobalPickler, Pickler, Root, TaskPickler
-from zcluster.tasks.shipping.pickling.placeholders import FORK, REMEDY, Unavailable, is_unavailable, unavailable_class
+from zcluster.tasks.shipping.pickling.placeholders import (
+    FORK,
+    REMEDY,
+    Unavailable,
+    is_unavailable,
+    unavailable_class,
+    warn,
+)
 from zcluster.tasks.shipping.pickling.plain import BoundedFile, Evaluated, Keep, TooBig, is_being_changed, plain_pickle
 from zcluster.tasks.shipping.pickling.rebuild import Reference
 from zcluster.tasks.shipping.pickling.value_types import ABSENT, CLASS_CACHES, CONTAINERS, PLAIN, is_frozen
@@ -393,6 +400,8 @@ class Variables:
             special = self._dump_without_content(name, variable)
             if special is not None:
                 return special
+            if self.inheritance is None and arrays.loses_sharing(value):
+                warn(f"the sharing of the memory of {name.variable}", "each worker gets a copy")
             if not frozen:  # first, so that no change after it goes unnoticed
                 variable.detector.add_snapshot(self._snapshot(value))
             if is_long_and_plain(value):

@@ -69,14 +69,35 @@ def reduce_global(array: Any) -> Any:
 
 def mapped_file(array: Any) -> MappedFile | None:
     """Return the file whose shared mapping holds the array's data, if another process can open it."""
-    owner = array.base
-    while owner is not None and not isinstance(owner, mmap.mmap):
-        owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)
+    owner = _mapping_of(array.base)
     if owner is None or not array.size or array.dtype.hasobject:
         return None
     if owner not in _files or ((file := _files[owner]) is not None and _inode(file.path) != file.inode):
         _files[owner] = _find_file(array.__array_interface__["data"][0])
     return _files[owner]
+
+
+def _mapping_of(owner: Any) -> mmap.mmap | None:
+    """Follow the owners of a view's data to a mapping. A `ctypes` object keeps its buffer among its `_objects`."""
+    while owner is not None and not isinstance(owner, mmap.mmap):
+        if hasattr(type(owner), "_b_base_"):
+            kept = owner._objects.values() if type(owner._objects) is dict else [owner._objects]
+            buffer = next((one for one in kept if type(one) is memoryview), None)
+            owner = buffer if owner._b_base_ is None else owner._b_base_
+        else:
+            owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)
+    return owner
+
+
+def loses_sharing(value: Any) -> bool:
+    """Return whether a global is a writable view of shared memory, of which a task would get a copy."""
+    if hasattr(type(value), "_b_base_"):  # of `ctypes`; `multiprocessing` wraps those that it can send
+        is_lost = _mapping_of(value) is not None and not hasattr(value, "_wrapper")
+        return is_lost and _find_mapping(sys.modules["ctypes"].addressof(value)).writable
+    if type(value) is not getattr(sys.modules.get("numpy"), "ndarray", None) or _mapping_of(value.base) is None:
+        return False
+    is_lost = value.flags.writeable and mapped_file(value) is None
+    return is_lost and _find_mapping(value.__array_interface__["data"][0]).path.startswith("/dev/zero")
 
 
 def _inode(path: str) -> int | None:
@@ -86,17 +107,23 @@ def _inode(path: str) -> int | None:
         return None
 
 
-def _find_file(address: int) -> MappedFile | None:
-    """Ask the kernel, which also knows files that were renamed, deleted or opened by descriptor."""
+def _find_mapping(address: int) -> MappedFile:
+    """Return the kernel's description of the shared mapping at an address; its path is empty if there is none."""
     with open("/proc/self/maps", "rb") as maps:
         for line in maps:
             span, permissions, offset, _, inode, *name = os.fsdecode(line).rstrip("\n").split(maxsplit=5)
             start, end = (int(bound, 16) for bound in span.split("-"))
             if start <= address < end and name and permissions.endswith("s"):
-                path = _path_of_deleted(name[0], int(inode)) if name[0].endswith(_DELETED) else name[0]
-                if (current := _inode(path)) is not None:
-                    return MappedFile(path, current, start - int(offset, 16), "w" in permissions)
-    return None
+                return MappedFile(name[0], int(inode), start - int(offset, 16), "w" in permissions)
+    return MappedFile("", 0, 0, False)
+
+
+def _find_file(address: int) -> MappedFile | None:
+    """Ask the kernel, which also knows files that were renamed, deleted or opened by descriptor."""
+    found = _find_mapping(address)
+    path = _path_of_deleted(found.path, found.inode) if found.path.endswith(_DELETED) else found.path
+    inode = _inode(path)
+    return None if inode is None else found._replace(path=path, inode=inode)
 
 
 def _path_of_deleted(name: str, inode: int) -> str:

@@ -45,6 +45,13 @@ def goes_by_value(name: str) -> bool:
     return isinstance(module, types.ModuleType) and cloudpickle_internals.is_registered(module)
 
 
+def is_library(name: str) -> bool:
+    """Return whether the module is an importable one outside the standard library, zcluster and pytest."""
+    package = name.partition(".")[0]
+    is_tool = package in ("zcluster", "pytest", "_pytest")
+    return package not in sys.stdlib_module_names and not is_tool and not goes_by_value(name)
+
+
 def module_name(namespace: dict[str, Any]) -> str:
     """Return the name under which other processes know the module that has these globals."""
     if namespace is vars(sys.modules["__main__"]):
@@ -165,6 +172,8 @@ replaced: Final[set[GlobalName]] = set()
 """In the program: (module, qualified name) of the attributes that the script assigns."""
 originals: Final[dict[GlobalName, Any]] = {}
 """In a runner: the values that those attributes had after the import."""
+refilled: Final[set[GlobalName]] = set()
+"""In a runner: the objects of modules that have received the program's content with the set-up."""
 
 
 def original_name(value: Any) -> GlobalName | None:

@@ -7,6 +7,9 @@ neither, so the program describes it. Most modules here have a half for the clie
       own_modules          the code of the program's own modules
       module_state         the program's changes to the data in modules
       replay_plan, replay  the imports and configuring calls at the top of the script: choose them, repeat them
+        top_level          what the top of the script did with modules, read from its source
+        scope, writes      which values the arguments had then
+        effects            what a library's function may change
       settings             settings of the interpreter and of well-known libraries
     environment            path, working directory, environment variables, arguments, warning filters
       logs, log_channel    the configuration of `logging`; records on their way back to the program's handlers

@@ -33,7 +33,7 @@ from zcluster.tasks.shipping.globals.changes import ChangeDetector, snapshot
 from zcluster.tasks.shipping.globals.variables import Variables
 from zcluster.tasks.shipping.pickling import rebuild
 from zcluster.tasks.shipping.pickling.bytecode import analyze, nested_code
-from zcluster.tasks.shipping.pickling.modules import original_name, originals
+from zcluster.tasks.shipping.pickling.modules import original_name, originals, refilled
 from zcluster.tasks.shipping.pickling.pickler import Contents, GlobalPickler, Root
 from zcluster.tasks.shipping.pickling.placeholders import Unavailable, is_unavailable
 from zcluster.tasks.shipping.pickling.plain import BoundedFile, TooBig, plain_pickle
@@ -383,6 +383,8 @@ class StateApplier:
                 value = merging.refill(ours, value) if slot.action is Action.REFILL else value
                 if value is not ours:
                     _assign(name, path, value)
+                if slot.action is Action.REFILL and path[1:] in ((), ("__dict__",)):
+                    refilled.add(GlobalName(name, str(path[0])))
             except Exception as error:
                 failures[path] = str(error)
         return [f"{'.'.join(map(str, (name, *path)))} ({reason})" for path, reason in failures.items()]

@@ -10,12 +10,13 @@ for the first time, and after a reload. Module attributes that the script names 
 from __future__ import annotations
 
 import importlib
+import io
 import os
 import pickle
 import sys
 import types
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -27,8 +28,9 @@ from zcluster.tasks.shipping.globals.changes import ChangeDetector
 from zcluster.tasks.shipping.globals.variables import Variables
 from zcluster.tasks.shipping.pickling import rebuild
 from zcluster.tasks.shipping.pickling.modules import goes_by_value, replaced
-from zcluster.tasks.shipping.pickling.placeholders import warn
-from zcluster.tasks.shipping.pickling.plain import plain_pickle
+from zcluster.tasks.shipping.pickling.pickler import GlobalPickler
+from zcluster.tasks.shipping.pickling.placeholders import Unavailable, warn
+from zcluster.tasks.shipping.pickling.plain import Evaluated, plain_pickle
 from zcluster.tasks.shipping.setup import module_state, own_modules, replay, settings
 from zcluster.tasks.shipping.setup.module_state import ModuleDescription, ModuleState, SlotPath
 from zcluster.tasks.shipping.setup.replay import Step
@@ -38,12 +40,13 @@ if TYPE_CHECKING:
     from zcluster.tasks.shipping.globals.inherited import Inheritance
 
 _THREAD_LIMITERS: Final = frozenset(("threadpool_limits", "ThreadpoolController"))
+_SETTINGS_OF: Final = {"pandas": "pandas options", "matplotlib": "Matplotlib settings"}
 
 
 class Baseline(NamedTuple):
     """The set-up that a process already has."""
 
-    steps: set[tuple[int, str]]
+    steps: set[tuple[int, str, int]]
     settings: dict[str, bytes]
     states: dict[str, ModuleState]
 
@@ -75,7 +78,8 @@ class SetupDescriber:
         self._plan: Plan | None = None
         self._planned_for: object = None
         self._steps: list[Step] = []
-        self._warned: set[Step] = set()
+        self._warned: set[tuple[int, str]] = set()
+        self._read_by_settings: list[GlobalName] = []
         self._settings: dict[str, bytes] = {}
         self._inherited: Baseline | None = None
 
@@ -83,7 +87,7 @@ class SetupDescriber:
         """Record the set-up just before a fork. Later definitions describe only what has changed since."""
         self.refresh()
         states = {name: described.state for name, described in self._modules.items()}
-        self._inherited = Baseline({step[:2] for step in self._steps}, self._settings, states)
+        self._inherited = Baseline({step[:3] for step in self._steps}, self._settings, states)
         _baselines[inheritance] = self._inherited
 
     def unchanged(self) -> bool:
@@ -94,10 +98,12 @@ class SetupDescriber:
         detector = ChangeDetector()
         detector.add_part(attrgetter("count"), own_modules.reloads, own_modules.reloads.count)
         own = own_modules.current()
-        plan = self._current_plan(own)
+        before, plan = self._plan, self._current_plan(own)
         self._find_assigned(plan, own)
         self._variables.exports.scan(set(own))
         self._variables.exports.own = module_state.importable_objects(own, self._assigned)
+        if plan is not None and plan is not before:
+            self._take_steps(plan, own)
         self._describe_modules(own, plan)
         self._read_settings(plan)
         main = sys.modules["__main__"]
@@ -108,13 +114,13 @@ class SetupDescriber:
         if own or named:
             self.detector = detector
         baseline = self._inherited or Baseline(set(), {}, {})
-        steps = [step for step in self._steps if step[:2] not in baseline.steps]
+        steps = [step for step in self._steps if step[:3] not in baseline.steps]
         states = {
             name: described.state
             for name, described in self._modules.items()
             if described.state.slots and (name not in baseline.states or described.state != baseline.states[name])
         }
-        reads = [read for step in steps for read in step.reads]
+        reads = [*self._read_by_settings, *(read for step in steps for read in step.reads)]
         self.reads = tuple(dict.fromkeys([*reads, *(read for name in states for read in self._modules[name].reads)]))
         parts = [
             {"sources": {name: one.source for name, one in own.items()}},
@@ -144,21 +150,33 @@ class SetupDescriber:
             if source.edited and self._plan is None:
                 warn(f"{source.file} was edited while it ran, so the set-up of libraries at its top")
             self._plan, self._planned_for = Plan(own, self._seeds), moment
-            self._steps = self._plan.steps
-            self._warn_of(self._plan.unknown)
-            if not source.body:  # a notebook, whose imports are known only by their results
-                modules = [value for value in _main_values() if type(value) is types.ModuleType]
-                self._steps = [Step(0, module.__name__) for module in modules if module.__name__ in own]
         return self._plan
 
-    def _warn_of(self, calls: list[Step]) -> None:
-        """Warn once about each call, except those whose effect a fork inherits."""
-        inheritance = self._variables.inheritance
-        for call in calls:
-            if call not in self._warned:
-                self._warned.add(call)
+    def _take_steps(self, plan: Plan, own: Container[str]) -> None:
+        """Pickle the calls of a new plan, and warn once about each that it reports and no fork inherits."""
+        inheritance, self._steps = self._variables.inheritance, []
+        for step in plan.steps:
+            call = plan.calls.get(step)
+            data, reads = self._dump((call.use.target.module, call.operations)) if call else (b"", ())
+            self._steps.append(step._replace(data=data, reads=reads))
+        if not script.current().body:  # a notebook, whose imports are known only by their results
+            modules = [value for value in _main_values() if type(value) is types.ModuleType]
+            self._steps = [Step(0, module.__name__) for module in modules if module.__name__ in own]
+        for step, reason in plan.reported.items():
+            if step[:2] not in self._warned:
+                self._warned.add(step[:2])
                 if inheritance is None or not inheritance.surveying:
-                    warn(f"any state that `{call.text}` leaves in its library", line=call.line)
+                    warn(f"any state that `{step.text}` leaves in its library", reason, step.line)
+
+    def _dump(self, value: Any) -> tuple[bytes, tuple[GlobalName, ...]]:
+        """Return a value's pickle and the globals that it refers to. If pickling fails, loading the result does."""
+        pickler = GlobalPickler(file := io.BytesIO(), self._variables.names)
+        pickler.exports = self._variables.exports
+        try:
+            pickler.dump(value)
+        except Exception as error:
+            return plain_pickle(Evaluated(bool, Unavailable(f"it cannot be pickled: {error}"))), ()
+        return file.getvalue(), tuple(pickler.reads)
 
     def _find_assigned(self, plan: Plan | None, own: Iterable[str]) -> None:
         """Collect assigned attributes. None is ever dropped, so that undoing a patch reaches the runners, too."""
@@ -199,10 +217,18 @@ class SetupDescriber:
         seed = self._settings.get("NumPy seed")
         if plan is not None and plan.seeds_numpy and seed is None:
             requested.add("NumPy seed")
-        values = settings.read(requested) | ({} if seed is None else {"NumPy seed": seed})
-        self._settings = {
-            name: data for name, data in values.items() if name in self._settings or not settings.is_default(name, data)
+        called = {call.use.target.module.partition(".")[0] for call in (plan.calls.values() if plan else ())}
+        for package, name in _SETTINGS_OF.items():
+            if package in called or (plan is None and package in sys.modules):
+                requested.add(name)
+        values = settings.read(requested).items()
+        dumped = {
+            name: self._dump(one)
+            for name, one in values
+            if name in self._settings or not settings.is_default(name, one)
         }
+        self._read_by_settings = [read for _, reads in dumped.values() for read in reads]
+        self._settings = {name: data for name, (data, _) in dumped.items()} | ({"NumPy seed": seed} if seed else {})
 
 
 def _main_values() -> list[Any]:
@@ -220,7 +246,6 @@ class SetupApplier:
     """Applies the set-up in a runner, each part once.
 
     Args:
-        need: binds globals of the script.
         is_binding: returns whether a global is being bound; the state of a module may refer to that global.
         inheritance: set if this process is a fork of the program.
 
@@ -228,15 +253,10 @@ class SetupApplier:
         pools: see `SetupDescriber`.
     """
 
-    def __init__(
-        self,
-        need: Callable[[Iterable[GlobalName]], None],
-        is_binding: Callable[[], bool],
-        inheritance: Inheritance | None,
-    ) -> None:
+    def __init__(self, is_binding: Callable[[], bool], inheritance: Inheritance | None) -> None:
         self.pools = 0
         self.states = module_state.StateApplier()
-        self._need, self._is_binding = need, is_binding
+        self._is_binding = is_binding
         self._importer = own_modules.Importer(self._imported)
         self._parts: dict[bytes, dict[str, Any]] = {}
         self._own: dict[str, own_modules.Source] = {}
@@ -282,8 +302,8 @@ class SetupApplier:
                 if name not in self._own and name in sys.modules and name not in self.states.applied:
                     self.states.assign_constants(name, state)
             for step in _received_steps:
-                if step[:2] not in self._done:
-                    self._done.add(step[:2])
+                if step[:3] not in self._done:
+                    self._done.add(step[:3])
                     self._run(step)
             self._write_settings(early=False)
         finally:
@@ -293,15 +313,14 @@ class SetupApplier:
 
     def _run(self, step: Step) -> None:
         try:
-            if step.code:
-                self._need(step.reads)
+            if step.data:
                 replay.run(step)
             elif step.text in fatal_imports:
                 raise ImportError("importing it kills the worker's process")
             else:
                 importlib.import_module(step.text)
         except (Exception, SystemExit) as error:
-            subject = f"`{step.text}`" if step.code else f"the import of {step.text}"
+            subject = f"`{step.text}`" if step.data else f"the import of {step.text}"
             warn(subject, f"{type(error).__name__}: {error}", step.line)
 
     def _write_settings(self, early: bool) -> None:
@@ -309,7 +328,7 @@ class SetupApplier:
             if settings.SETTINGS[name].early == early and self._settings.get(name) != data:
                 self._settings[name] = data
                 try:
-                    settings.write(name, data)
+                    settings.write(name, rebuild.load(data))
                 except Exception as error:
                     warn(f"the change of the {name}", f"{type(error).__name__}: {error}")
 

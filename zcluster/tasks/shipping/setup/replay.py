@@ -1,12 +1,12 @@
-"""Repeat in a runner a statement that `replay_plan` has chosen from the top of the script.
+"""Repeat in a runner a library call that `replay_plan` has chosen from the top of the script.
 
-The statement has already had its effect on the outside world, in the program. So while it is repeated, it may not write
+The call has already had its effect on the outside world, in the program. So while it is repeated, it may not write
 files, use connections, or start processes or threads. This guards against accidents; it is no sandbox.
 """
 
 from __future__ import annotations
 
-import marshal
+import importlib
 import os
 import re
 import sys
@@ -14,11 +14,9 @@ import threading
 import types
 from typing import Any, Final, NamedTuple
 
-from zcluster.tasks.shipping.definitions import MAIN, GlobalName
-from zcluster.tasks.shipping.pickling.modules import globals_of
+from zcluster.tasks.shipping.definitions import GlobalName
+from zcluster.tasks.shipping.pickling import rebuild
 
-HELPERS: Final = "_zcluster_helpers"
-"""The name under which a repeated statement finds the cut-down functions that it calls."""
 _OUTSIDE_EFFECTS: Final = re.compile(
     r"os\.(remove|rename|rmdir|mkdir|truncate|link|symlink|chmod|system|fork|exec|spawn|posix_spawn|kill)|shutil\..*"
     r"|socket\.(connect|bind|sendto)|subprocess\.Popen|sqlite3\.connect|builtins\.input|_thread\.start_\w+"
@@ -27,32 +25,41 @@ _REQUESTS: Final = frozenset(("send", "sendall", "sendmsg", "execute", "executem
 
 
 class Step(NamedTuple):
-    """An import (`code` is empty and `text` is the module), or a statement to repeat."""
+    """An import (`data` is empty and `text` is the module), or a call to repeat.
+
+    Attributes:
+        turn: tells apart the calls that one line makes.
+        data: the pickle of a module's name and of operations, each of which applies to the result of the one before.
+        reads: the globals of the script that `data` refers to.
+        tolerant: the script catches the call's exceptions.
+    """
 
     line: int
     text: str
-    code: bytes = b""
-    helpers: tuple[tuple[str, bytes], ...] = ()  # (module, definition) of the functions that were followed
+    turn: int = 0
+    data: bytes = b""
     reads: tuple[GlobalName, ...] = ()
+    tolerant: bool = False
 
 
 def run(step: Step) -> None:
-    """Repeat a statement. Raises: its exception, or PermissionError if it tries to act outside the process."""
-    helpers: list[Any] = []
-    for module, data in step.helpers:
-        defined: dict[str, Any] = {}
-        exec(marshal.loads(data), globals_of(module), defined)
-        helpers += defined.values()
-    if not _Guard.installed:  # a hook cannot be removed, so only runners with such statements get one
+    """Repeat a call. Raises: its exception, or PermissionError if it tries to act outside the process."""
+    module, operations = rebuild.load(step.data)
+    value = importlib.import_module(module)
+    if not _Guard.installed:  # a hook cannot be removed, so only runners with such calls get one
         _Guard.installed = True
         sys.addaudithook(_Guard.hook)
     _Guard.thread, profile = threading.get_ident(), sys.getprofile()
     try:
         if profile is None:  # a profiler that is written in C could not be restored
             sys.setprofile(_refuse_requests)
-        exec(marshal.loads(step.code), globals_of(MAIN), {HELPERS: helpers})
+        for operation in operations:
+            value = operation(value)
     except _Request as request:
         raise PermissionError(f"repeating it would act outside the worker's process: {request}") from None
+    except Exception as error:
+        if not step.tolerant or isinstance(error, PermissionError):
+            raise
     finally:
         _Guard.thread = 0
         if profile is None:
@@ -60,7 +67,7 @@ def run(step: Step) -> None:
 
 
 class _Guard:
-    """An audit hook that refuses effects outside the process while a statement is repeated. Imports are exempt."""
+    """An audit hook that refuses effects outside the process while a call is repeated. Imports are exempt."""
 
     thread = 0
     installed = False

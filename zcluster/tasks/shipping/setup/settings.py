@@ -9,12 +9,14 @@ from __future__ import annotations
 import gc
 import importlib
 import os
-import pickle
+import re
 import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
+
+from zcluster.tasks.shipping.pickling.placeholders import warn
 
 
 class Setting(NamedTuple):
@@ -91,12 +93,24 @@ def _write_thread_limits(threadpoolctl: Any, limits: dict[str, int]) -> None:
 
 
 def _read_print_options(numpy: Any) -> dict[str, Any]:
-    """Leave out the formatter: it may be a function of the script, and comes with the statement that sets it."""
-    return {name: value for name, value in numpy.get_printoptions().items() if not name.startswith(("format", "over"))}
+    return {name: value for name, value in numpy.get_printoptions().items() if name != "override_repr"}
 
 
-def _write_print_options(numpy: Any, options: dict[str, Any]) -> None:
-    numpy.set_printoptions(formatter=numpy.get_printoptions()["formatter"], **options)
+def _read_pandas(config: Any) -> dict[str, Any]:
+    return {
+        name: config.get_option(name) for name in config._registered_options if name not in config._deprecated_options
+    }
+
+
+def _write_pandas(config: Any, options: dict[str, Any]) -> None:
+    for name, ours in _read_pandas(config).items():
+        if options.get(name, ours) != ours:
+            config.set_option(name, options[name])
+
+
+def _read_plot_settings(matplotlib: Any) -> dict[str, Any]:
+    """Bypass the class of `rcParams`, which would choose a backend if there is none yet."""
+    return {name: value for name, value in dict.items(matplotlib.rcParams) if type(value) is not object}
 
 
 SETTINGS: Final = {
@@ -112,51 +126,52 @@ SETTINGS: Final = {
     "decimal context": Setting("decimal", _read_decimal, _write_decimal),
     "Django settings": Setting("django.conf", _read_django, _write_django),
     "NumPy error handling": Setting("numpy", lambda m: m.geterr(), lambda m, v: m.seterr(**v), early=False),
-    "NumPy print options": Setting("numpy", _read_print_options, _write_print_options, early=False),
+    "NumPy print options": Setting("numpy", _read_print_options, lambda m, v: m.set_printoptions(**v), early=False),
     "scikit-learn settings": Setting("sklearn", lambda m: m.get_config(), lambda m, v: m.set_config(**v), early=False),
+    "pandas options": Setting("pandas._config.config", _read_pandas, _write_pandas, early=False),
+    "Matplotlib settings": Setting("matplotlib", _read_plot_settings, lambda m, v: dict.update(m.rcParams, v), False),
     "thread limits": Setting("threadpoolctl", _read_thread_limits, _write_thread_limits, early=False),
     "NumPy seed": Setting("numpy.random", lambda m: m.get_state(), lambda m, v: m.set_state(v), early=False),
 }
-ON_REQUEST: Final = frozenset(("thread limits", "NumPy seed"))
-"""Read only if the script is known to set them: thread limits are slow to read, and unset seeds must differ."""
+ON_REQUEST: Final = frozenset(("thread limits", "NumPy seed", "pandas options", "Matplotlib settings"))
+"""Read only if the script may have set them: unset seeds must differ, and the others are slow to read or to write."""
+COVERED: Final = re.compile(
+    r"(numpy\.(seterr|set_printoptions)|sklearn\.set_config|socket\.setdefaulttimeout|pandas\.set_option"
+    r"|matplotlib(\.pyplot)?\.(rc|rcParams(\.update)?|style\.use)|matplotlib\.style\.use)$"
+)
+"""The calls whose whole effect is among the settings."""
 
 
-def read(requested: set[str]) -> dict[str, bytes]:
-    """Return the pickled settings of this process by name; empty bytes for one that cannot be pickled."""
+def read(requested: set[str]) -> dict[str, Any]:
+    """Return the settings of this process by name."""
     values = {}
     for name, setting in SETTINGS.items():
         module = sys.modules.get(setting.module)
         if module is not None and (name not in ON_REQUEST or name in requested):
-            with suppress(AttributeError, OSError):  # the module is still being imported, or is another of this name
-                values[name] = _dump(setting.read(module))
+            try:
+                values[name] = setting.read(module)
+            except (AttributeError, OSError) as error:  # the module is still being imported, or is another of this name
+                if name in requested:
+                    warn(f"any change of the {name}", f"{type(error).__name__}: {error}")
     return values
 
 
-def _dump(value: Any) -> bytes:
-    try:
-        return pickle.dumps(value, 5)
-    except Exception:
-        return b""
-
-
-def write(name: str, data: bytes) -> None:
-    """Apply a pickled setting. Raises: any error of the library, or of unpickling."""
-    if not data:
-        raise pickle.PicklingError("the value cannot be pickled")
+def write(name: str, value: Any) -> None:
+    """Apply a setting. Raises: any error of the library."""
     setting = SETTINGS[name]
-    setting.write(importlib.import_module(setting.module), pickle.loads(data))
+    setting.write(importlib.import_module(setting.module), value)
 
 
-def is_default(name: str, data: bytes) -> bool:
+def is_default(name: str, value: Any) -> bool:
     """Return whether a library's setting has its default value, so that a runner need not import the library."""
     default = _DEFAULTS.get(name)
-    return default is not None and bool(data) and bool(default(pickle.loads(data)))
+    return default is not None and bool(default(value))
 
 
 _DECIMAL_DEFAULT: Final = "Context(prec=28, rounding=ROUND_HALF_EVEN, Emin=-999999, Emax=999999, capitals=1, clamp=0, "
 _PRINT_DEFAULTS: Final = {
     **{"edgeitems": 3, "threshold": 1000, "floatmode": "maxprec", "precision": 8, "suppress": False},
-    **{"linewidth": 75, "nanstr": "nan", "infstr": "inf", "sign": "-", "legacy": False},
+    **{"linewidth": 75, "nanstr": "nan", "infstr": "inf", "sign": "-", "legacy": False, "formatter": None},
 }
 
 

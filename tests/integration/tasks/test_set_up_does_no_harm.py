@@ -1,0 +1,286 @@
+"""A task has the set-up that its program has, or the user is warned and the task has none of it. Nothing runs twice."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from tests.integration.tasks.forked_scripts import TAIL
+from tests.integration.tasks.test_program import ROOT, script
+
+LIBRARIES = {
+    # Its state is out of reach, as that of a C library is: only repeating the calls recreates it.
+    "hidden": """
+        def _make():
+            options = {}
+            def set_option(name, value): options[name] = value
+            def configure(given=(), **more): options.update(given, **more)
+            def forget(name): del options[name]
+            def describe(): return len(options)
+            return set_option, configure, forget, forget, describe, options.copy
+        set_option, configure, forget, remove, describe, options = _make()
+        def register(function): set_option(function.__name__ + str(len(options())), function())
+        def add_edge(graph, edge): graph.append(edge)
+        def freeze(graph): graph.append("frozen")
+        def set_dialect(given):
+            import csv
+            csv.register_dialect("given", delimiter=given.separator)
+        def on_start(function): return set_option('hook', 1) or function
+        FAST = 7
+    """,
+    "plain": """
+        table, level = {}, 1
+        def set_entry(name, value): table[name] = value
+        def drop(name): table.pop(name)
+        def set_level(new):
+            global level
+            level = new
+        class Context: digits = 15
+        context = Context()
+    """,
+    "journal": """
+        import threading
+        class Core:
+            def __init__(self): self.sinks, self.lock = [], threading.Lock()
+        class Logger:
+            def __init__(self): self.core = Core()
+            def add(self, sink): self.core.sinks = [*self.core.sinks, sink]
+            def info(self, text): return self.core.sinks
+        logger = Logger()
+    """,
+}
+OWN_MODULE = """
+import hidden
+LEVEL, _configured = 3, False
+def raise_level():
+    global LEVEL
+    LEVEL = 4
+def prepare(unit="m"):
+    global _configured
+    if _configured: return
+    hidden.set_option("unit", unit)
+    _configured = True
+"""
+HEAD = """
+import argparse, contextlib, csv, os, sys, types
+import hidden
+from hidden import set_option
+def count():
+    with open("calls", "a") as file: print(os.getpid(), file=file)
+    return 1
+def look(): return hidden.options()
+"""
+RIGHT = {
+    "a reused variable": "size = 1\nset_option('a', size)\nsize = size + 1\nset_option('b', size)\nsize = 9",
+    "one line": "size = 1; set_option('a', size); size = 2",
+    "a computed variable": "size = count()\nset_option('a', size * 2)",
+    "a dictionary": "OPTIONS = {'a': 1}\nOPTIONS['b'] = [2]\nhidden.configure(OPTIONS)\nhidden.configure(**OPTIONS)",
+    "a reused dictionary": "given = {'a': 1}\nhidden.configure(**given)\ngiven = {'b': 2}\nhidden.configure(**given)",
+    "parsed arguments": """
+        args = argparse.Namespace(size=count(), fast=True)
+        if args.fast: set_option("size", args.size)
+        def main(args): print(args.size)
+        main(args)
+    """,
+    "a class of constants": "class Config: SIZE = 3\nset_option('a', Config.SIZE)\nset_option('b', hidden.FAST)",
+    "the environment": "set_option('a', int(os.getenv('UNSET', '3')))\nset_option('b', os.environ.get('PATH'))",
+    "the platform": "if sys.platform == 'none': set_option('a', 1)\nelif hasattr(hidden, 'FAST'): set_option('b', 1)",
+    "the version": "if sys.version_info >= (3, 8) and sys.version_info.major == 3: set_option('a', len(sys.argv))",
+    "an object of a library": "set_option('a', sys.stdout)\ndef look(): return hidden.options()['a'] is sys.stdout",
+    "a value that doubles": "size = 1\n" + "size = size + size\n" * 60 + "set_option('a', size)\nsize = 0",
+    "settings with a function": """
+        import numpy
+        def show(value): return "shown"
+        numpy.set_printoptions(formatter={"float": show}, threshold=count())
+        def look(): return str(numpy.ones(1)), numpy.get_printoptions()["threshold"]
+    """,
+    "a path": "from pathlib import Path\nset_option('a', Path(__file__).parent / os.path.join('b', 'c'))",
+    "loops": "for a, b in {'x': 1, 'y': 2}.items():\n  for n in range(b): set_option(f'{a}{n}', a.upper())",
+    "a function": """
+        def prepare(size, unit="m"):
+            given = {"size": size}
+            hidden.configure(unit=unit, **given)
+            rows = count()
+        prepare(2)
+        prepare(3, unit="km")
+    """,
+    "a function of a module": "import own\nown.prepare()\nown.prepare('km')",
+    "a value of a module": "import own\nown.raise_level()\nset_option('a', own.LEVEL)",
+    "functions of the script": """
+        @hidden.register
+        def _(): return 1
+        @hidden.register
+        def _(): return 2
+        hidden.register(lambda: 3)
+    """,
+    "a caught error": "try: csv.unregister_dialect('none')\nexcept csv.Error: pass\nset_option('a', 1)",
+    "a suppressed error": "with contextlib.suppress(KeyError): set_option('a', 1)",
+    "a call that only reads": "set_option('a', 1)\nsize = hidden.describe()",
+    "calls that undo one another": """
+        csv.register_dialect("a", delimiter=";")
+        csv.unregister_dialect("a")
+        def look(): return csv.list_dialects()
+    """,
+    "state that is copied": """
+        import plain
+        plain.set_entry("a", 1)
+        plain.set_entry("b", count())
+        plain.drop("a")
+        plain.set_level(plain.level + 1)
+        def look(): return plain.table, plain.level
+    """,
+    "an object that a library keeps in sight": """
+        import plain
+        given = types.SimpleNamespace(size=1)
+        plain.set_level(given)
+        given.size = 2
+        def look(): return plain.level is given, given
+    """,
+    "data of the script": """
+        graph = []
+        hidden.add_edge(graph, "ab")
+        hidden.freeze(graph)
+        def look(): return graph, hidden.options()
+    """,
+    "a computed item": "from plain import table\ntable['a'] = count()\ntable['a'] += 1\ndef look(): return table",
+    "a star import": "from plain import *\ncontext.digits = 40\nset_level(5)\ndef look(): return context.digits",
+    "a record in a log": "from journal import logger\nlogger.info('start')\ndef look(): return logger.info('')",
+}
+MISSED = {
+    "a call as an argument": "set_option('a', count())",
+    "a call in a function": "def prepare():\n  rows = count()\n  set_option('a', rows)\nprepare()",
+    "a call as a condition": "if count(): set_option('a', 1)",
+    "a call that may raise": "try:\n  count()\n  set_option('a', 1)\nexcept OSError: pass",
+    "a return that may be taken": "def prepare():\n  if not count(): return\n  set_option('a', 1)\nprepare()",
+    "a computed variable that is reused": "size = count()\nset_option('a', size)\nsize = 5",
+    "a variable that a method assigns": """
+        class Sizer:
+            def __init__(self):
+                global size
+                size += 1
+        size = 1
+        Sizer()
+        set_option("a", size)
+        Sizer()
+    """,
+    "a dictionary that changes": "given = {'a': 1}\nset_option('a', given['a'])\ngiven['a'] = 2",
+    "a dictionary that the library keeps": "given = []\nset_option('a', given)\ngiven.append(1)",
+    "a change through a parameter": """
+        def tweak(data): data.update(a=2)
+        given = {"a": 1}
+        set_option("a", given["a"])
+        done = tweak(given)
+    """,
+    "a changed environment": "os.environ['A'] = '1'\nset_option('a', os.getenv('A'))\nos.environ['A'] = '2'",
+    "a changed value of a module": "import own\nset_option('a', own.LEVEL)\nown.raise_level()",
+    "an object of the script": "given = types.SimpleNamespace()\nset_option('a', given)",
+    "an object that a library reads": "given = types.SimpleNamespace(separator=';')\nhidden.set_dialect(given)",
+    "an option that is reset": "set_option('a', 1)\nhidden.forget('a')",
+    "an option that is removed": "set_option('a', 1)\nhidden.remove('a')",
+    "an option that is changed again": "set_option('a', 1)\nset_option('a', count() + 1)",
+    "a change whose result is kept": "set_option('a', 1)\ndef change(): set_option('a', 2)\nold = change()",
+    "a sink of a logger": "from journal import logger\nnumber = logger.add('file')\ndef use(): logger.info('')",
+    "a loop over input": "sys.stdin = open('own.py')\nfor line in sys.stdin:\n  set_option('a', 1)\n  break",
+    "a decorator": "@hidden.on_start\ndef hook(): pass",
+    "a patch that is stopped": "from unittest.mock import patch\npatch('os.sep', '').start()\npatch.stopall()",
+    "the standard library": "csv.register_dialect('a', delimiter=';' * count())",
+}
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Run all scripts, each in a directory with its name."""
+    directory = tmp_path_factory.mktemp("scripts")
+    (directory / "site-packages").mkdir()
+    for name, text in LIBRARIES.items():
+        (directory / f"site-packages/{name}.py").write_text(textwrap.dedent(text))
+    for name, text in (RIGHT | MISSED).items():
+        (directory / name).mkdir()
+        (directory / name / "own.py").write_text(OWN_MODULE)
+        (directory / name / "calls").write_text("")
+        (directory / name / "script.py").write_text(HEAD + textwrap.dedent(text) + TAIL)
+    command = [sys.executable, "-m", "tests.integration.tasks.forked_scripts", *RIGHT, *MISSED]
+    subprocess.run(command, cwd=directory, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True, timeout=300)
+    return directory
+
+
+def outcome(directory: Path) -> tuple[str, str, str]:
+    """Return what the program saw, what its task saw, and the warnings."""
+    errors = (directory / "errors").read_text()
+    assert (directory / "outcome").exists(), errors
+    assert len(set((directory / "calls").read_text().split())) <= 1, "a second process has called count()"
+    in_program, in_task = (directory / "outcome").read_text().split("\n")
+    return in_program, in_task, errors
+
+
+@pytest.mark.parametrize("name", RIGHT)
+def test_a_task_has_the_set_up_and_there_is_no_warning(directory: Path, name: str) -> None:
+    in_program, in_task, errors = outcome(directory / name)
+    assert (in_task, errors) == (in_program, "")
+
+
+@pytest.mark.parametrize("name", MISSED)
+def test_set_up_that_cannot_be_repeated_exactly_is_left_out_with_a_warning(directory: Path, name: str) -> None:
+    _, in_task, errors = outcome(directory / name)
+    assert in_task == "{}"
+    assert 'Do it in an initializer, or pass mp_context=multiprocessing.get_context("fork")' in errors
+
+
+@pytest.mark.parametrize("folder", [".", "site-packages"])
+def test_an_imported_object_keeps_what_the_initializer_did_to_it(tmp_path: Path, folder: str) -> None:
+    (tmp_path / folder).mkdir(exist_ok=True)
+    (tmp_path / folder / "shop.py").write_text(
+        "settings = {'database': 'test'}\ndef use(name): settings['database'] = name\n"
+    )
+    script(
+        tmp_path,
+        """
+        sys.path.append("site-packages")
+        from shop import settings, use
+        from zcluster.tasks.shipping.program import Program
+        settings["early"] = 1
+        runner.program = Program(initializer=use, initargs=("live",))
+        assert run(abs, -1) == 1
+        assert run(lambda: dict(settings)) == {"database": "live", "early": 1}
+        settings["late"] = 2
+        assert run(lambda: dict(settings)) == {"database": "live", "early": 1, "late": 2}
+        """,
+    )
+
+
+def test_an_imported_object_keeps_what_an_earlier_task_did_to_it(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text("seen = []\ndef note(name): seen.append(name)\n")
+    script(
+        tmp_path,
+        """
+        from shop import *
+        note("program")
+        run(note, "task")
+        assert run(lambda: seen) == ["program", "task"]
+        """,
+    )
+
+
+def test_a_view_of_shared_memory_stays_shared_or_is_reported(tmp_path: Path) -> None:
+    script(
+        tmp_path,
+        """
+        import ctypes, mmap, multiprocessing, numpy, warnings
+        raw, locked = multiprocessing.RawArray("d", 4), multiprocessing.Array("i", 2)
+        tail, numbers = numpy.frombuffer(raw)[2:], numpy.ctypeslib.as_array(locked.get_obj())
+        anonymous, cell = numpy.frombuffer(mmap.mmap(-1, 8)), ctypes.c_double.from_buffer(raw)
+        private = numpy.frombuffer(mmap.mmap(-1, 8, mmap.MAP_PRIVATE))
+        def fill(): tail[0] = numbers[1] = private[0] = 7
+        with warnings.catch_warnings(record=True) as caught:
+            run(fill)
+            assert (raw[:], locked[:], private[0], caught) == ([0, 0, 7, 0], [0, 7], 0, [])
+            run(lambda: (anonymous[0], cell.value))
+        texts = sorted(str(warning.message) for warning in caught)
+        assert len(texts) == 2 and "of anonymous" in texts[0] and "of cell" in texts[1], texts
+        """,
+    )

@@ -1,0 +1,137 @@
+"""Find in its bytecode which data of its library a function may change, so that `module_state` can send that data."""
+
+from __future__ import annotations
+
+import inspect
+import opcode
+import re
+import types
+from contextlib import suppress
+from typing import Any, Final
+
+from zcluster.tasks.shipping.globals.variables import LIGHT_ITEMS_MAX, is_light
+from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.modules import is_library, module_name
+from zcluster.tasks.shipping.pickling.rebuild import cell_content
+from zcluster.tasks.shipping.pickling.value_types import CONTAINERS, is_frozen, is_plain_instance
+from zcluster.tasks.shipping.setup.scope import ModuleAttribute
+from zcluster.tasks.shipping.setup.writes import MUTATORS
+
+DEPTH_MAX: Final = 2
+_STATELESS: Final = {"builtins", "collections", "copy", "functools", "itertools", "math", "operator", "typing"}
+_STORES: Final = frozenset(
+    opcode.opmap[f"{action}_{place}"] for action in ("STORE", "DELETE") for place in ("SUBSCR", "ATTR", "GLOBAL")
+)
+_PROGRESS_FLAG: Final = re.compile(r"init|start|load|done|ready|setup|install|register", re.IGNORECASE)
+"""Names of globals that may record that some work has been done."""
+
+
+class Effects:
+    """What a call of a library's function, or of a method of one of its objects, may change.
+
+    Attributes:
+        state: the mutable objects that its code refers to, by id, and the globals that it assigns, by name.
+        places: where the library keeps those parts of the state that can be sent.
+        writes: that code assigns, deletes or adds something, or is not written in Python.
+        opaque: it runs compiled code of a library.
+        delegates: it uses another package, which may keep state for it.
+        changes_its_object: it assigns attributes of its object, as `logger.add` does and `logger.info` does not.
+    """
+
+    def __init__(self, function: Any, owner: ModuleAttribute) -> None:
+        self.state: set[int | str] = set()
+        self.places: dict[int | str, ModuleAttribute] = {}
+        self.opaque = self.delegates = False
+        self.writes = isinstance(owner.value, types.FunctionType)  # as `patch.stopall` does
+        self._package = owner.module.partition(".")[0]
+        self._home = getattr(function, "__module__", None) or id(owner.value)
+        code = getattr(_unwrapped(function), "__code__", None)
+        is_method = type(function) is types.MethodType and not is_frozen(function.__self__)
+        self.changes_its_object = is_method and code is not None and opcode.opmap["STORE_ATTR"] in code.co_code[::2]
+        if not isinstance(owner.value, types.ModuleType | types.FunctionType):
+            self._add_object(owner.value, owner if _writes(_unwrapped(function)) else None)
+        if type(owner.value) in CONTAINERS:
+            self.writes = getattr(function, "__name__", "") in MUTATORS
+        else:
+            self._add_function(function, 0)
+
+    def overlaps(self, other: Effects) -> bool:
+        """Return whether both may change the same state. What a module's functions hide is taken to be shared."""
+        hidden = self.opaque or other.opaque or not (self.state or other.state)
+        return self is other or bool(self.state & other.state) or (hidden and self._home == other._home)
+
+    def is_visible(self) -> bool:
+        """Return whether sending the data in `places` has the whole effect of the call."""
+        return not (self.opaque or self.delegates) and self.state == self.places.keys()
+
+    def plain_places(self) -> list[ModuleAttribute]:
+        """Return the places that are safe to send whatever the call was for: registries and plain values."""
+        return [
+            place
+            for key, place in self.places.items()
+            if is_library(place.module) and (is_light(place.value, plain=True) or type(key) is int)
+            if place.path[-1] != "__dict__"
+            or all(is_frozen(one) or is_light(one, True) for one in place.value.values())
+        ]
+
+    def _add_function(self, function: Any, depth: int) -> None:
+        if not is_frozen(owner := getattr(function, "__self__", None)):
+            self.state.add(id(owner))
+        function = _unwrapped(function)
+        package = str(getattr(function, "__module__", None) or "builtins").partition(".")[0]
+        self.delegates |= package not in (self._package, *_STATELESS)
+        if type(function) is not types.FunctionType:
+            self.writes |= not depth or getattr(function, "__name__", "") in MUTATORS
+            self.opaque |= not depth or is_library(package)
+        elif not depth or package == self._package:
+            self._add_code(function, depth)
+
+    def _add_code(self, function: types.FunctionType, depth: int) -> None:
+        module, code = module_name(function.__globals__), analyze(function.__code__)
+        self.writes |= _writes(function)
+        self.delegates |= not code.imports <= _STATELESS
+        for name in code.stores:
+            self.state.add(f"{module}.{name}")
+            if depth < DEPTH_MAX and not _PROGRESS_FLAG.search(name):
+                self.places[f"{module}.{name}"] = ModuleAttribute(module, (name,))
+        read = [ModuleAttribute(module, (name,)) for name in code.reads if name not in code.stores]
+        for holder in [one for one in read if isinstance(one.value, types.ModuleType | type)]:
+            package = str(getattr(holder.value, "__module__", holder.value.__name__)).partition(".")[0]
+            self.delegates |= package not in (self._package, *_STATELESS)
+            for name in code.names & vars(holder.value).keys() if package == self._package else ():
+                read.append(ModuleAttribute(module, (*holder.path, name)))
+        cells = [(None, value) for cell in function.__closure__ or () for value in cell_content(cell)]
+        for place, value in [*cells, *((one, one.value) for one in read)]:
+            if callable(value) and not isinstance(value, type):
+                if depth < DEPTH_MAX:
+                    self._add_function(value, depth + 1)
+            elif not is_frozen(value):
+                self._add_object(value, place if depth < DEPTH_MAX and _writes(function) else None)
+
+    def _add_object(self, value: Any, place: ModuleAttribute | None) -> None:
+        """Add a registry or a plain object, or the registries in a class."""
+        if isinstance(value, type):
+            for name, attribute in vars(value).items():
+                if name[:2] != "__" and type(attribute) in CONTAINERS:
+                    self._add_object(attribute, place and ModuleAttribute(place.module, (*place.path, name)))
+            return
+        self.state.add(id(value))
+        if place and type(value) in CONTAINERS:
+            if len(value) <= LIGHT_ITEMS_MAX and "cache" not in place.dotted.lower():
+                self.places[id(value)] = place
+        elif place and is_plain_instance(value):
+            self.places[id(value)] = ModuleAttribute(place.module, (*place.path, "__dict__"))
+
+
+def _unwrapped(function: Any) -> Any:
+    function = getattr(function, "__func__", function)
+    with suppress(Exception):  # a proxy may answer to any attribute
+        return inspect.unwrap(function)
+    return function
+
+
+def _writes(function: Any) -> bool:
+    if type(function) is not types.FunctionType:
+        return True
+    code = function.__code__
+    return not _STORES.isdisjoint(code.co_code[::2]) or not {"setattr", *MUTATORS}.isdisjoint(code.co_names)
