@@ -11,6 +11,7 @@ import sys
 import time
 from collections import defaultdict
 from contextlib import suppress
+from traceback import walk_stack
 
 import zcluster
 import zcluster.objects.caller
@@ -71,7 +72,8 @@ class Signals:
         signal.signal(signal.SIGTERM, lambda *_: self.interrupt(SystemExit("terminated")))
 
     def interrupt(self, error):
-        if self.is_armed:
+        in_finalizer = any(frame.f_code.co_name == "__del__" for frame, _ in walk_stack(sys._getframe()))
+        if self.is_armed and not in_finalizer:  # Python drops a finalizer's exceptions
             self.is_armed, self.raised = False, error
             raise error
 

@@ -4,6 +4,9 @@ cloudpickle stores a class of the main script along with its instance, so that a
 it is, that class would be a copy, and its instances unequal to the script's own. So `load` uses the class of the same
 name in the running script, if there is one, as `pickle` would. The names of cloudpickle's functions below, and
 `given_class`, are part of the stored format.
+
+A stored class or function includes bytecode, which crashes other versions of Python. `stamped` puts the version behind
+the pickle's end, where older loaders ignore it.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import cloudpickle
 
@@ -28,6 +31,10 @@ _MODULES: Final = {"__mp_main__": "__main__", "pathlib._local": "pathlib"}
 _MAKE_CLASS: Final = "_make_skeleton_class"
 _MAKE_ENUM: Final = "_make_skeleton_enum"
 _FILL_CLASS: Final = "_class_setstate"
+_MAKE_FUNCTION: Final = "_make_function"
+_FILL_FUNCTION: Final = "_function_setstate"
+_MAKE_BUILTIN_TYPE: Final = "_builtin_type"
+_STAMP: Final = b" Python %d.%d" % sys.version_info[:2]
 
 
 def dump(value: object, what: str = "", *, without: type | None = None) -> bytes:
@@ -53,10 +60,23 @@ def _dump(kind: type[_Pickler | _NamingPickler], value: object, without: type | 
     return file.getvalue()
 
 
+def stamped(data: bytes) -> bytes:
+    """Add the version of Python to a pickle that holds bytecode."""
+    return data + _STAMP if _MAKE_FUNCTION.encode() in data else data
+
+
 def load(data: bytes, given: type | None = None) -> Any:
     if pickle.STACK_GLOBAL not in data:  # no class is named, so the faster plain loader will do
         return pickle.loads(data)
-    return _Unpickler(data, given).load()
+    if not data.endswith((pickle.STOP, _STAMP)):
+        return _OtherPythonUnpickler(data, given).load()
+    try:
+        return _Unpickler(data, given).load()
+    except (AttributeError, ImportError):
+        if data.endswith(pickle.STOP):  # it has no stamp, so it may come from any version
+            with suppress(pickle.UnpicklingError):
+                return _OtherPythonUnpickler(data, given).load()
+        raise
 
 
 def given_class() -> type:
@@ -99,6 +119,59 @@ class _Unpickler(pickle.Unpickler):
         if module.partition(".")[0] == "cloudpickle" and name in _REPLACEMENTS:
             return partial(_REPLACEMENTS[name], self._own_classes, target)
         return target
+
+
+class _Unused:
+    """Stands for a part of a stored class that the script's own class replaces."""
+
+    def __init__(self, *arguments: object) -> None:
+        pass
+
+    def __setstate__(self, state: object) -> None:
+        pass
+
+    def __reduce__(self) -> NoReturn:
+        raise pickle.PicklingError("it holds a function that another version of Python has stored")
+
+
+class _OtherPythonUnpickler(_Unpickler):
+    """Skips the bodies of the script's own classes, and refuses all other bytecode."""
+
+    def __init__(self, data: bytes, given: type | None) -> None:
+        super().__init__(data, given)
+        self._filled = 0
+        self._python = "another Python" if data.endswith(pickle.STOP) else data[data.rindex(b"Python") :].decode()
+
+    def find_class(self, module: str, name: str) -> Any:
+        is_in_own_class = len(self._own_classes) > self._filled
+        if is_in_own_class and module == "dataclasses":
+            return _Unused
+        try:
+            target = super().find_class(module, name)
+        except (AttributeError, ImportError):
+            if is_in_own_class and module.partition(".")[0] in sys.stdlib_module_names:
+                return _Unused
+            raise
+        if module.partition(".")[0] != "cloudpickle":
+            return target
+        return {
+            _MAKE_BUILTIN_TYPE: lambda kind: _Unused if kind == "CodeType" else target(kind),
+            _MAKE_FUNCTION: self._make_function,
+            _FILL_FUNCTION: _Unused,
+            _FILL_CLASS: partial(self._fill_class, target),
+        }.get(name, target)
+
+    def _make_function(self, *arguments: object) -> _Unused:
+        if len(self._own_classes) == self._filled:
+            raise pickle.UnpicklingError(
+                f"it holds a lambda, or a function or class of a script, that only {self._python} can run. Use that "
+                "version, and move such code to a module that programs import"
+            )
+        return _Unused()
+
+    def _fill_class(self, fill: Callable[..., type], target: type, state: object) -> type:
+        self._filled += target in self._own_classes
+        return fill(target, state)
 
 
 def _make_class(own_classes: list[type], make_copy: Callable[..., type], *arguments: Any) -> type:

@@ -122,7 +122,7 @@ def dump_state(state: object, what: str) -> bytes:
 
 
 def _dump_checked(value: object, what: str, without: type | None) -> bytes:
-    data = values.dump(value, what, without=without)
+    data = values.stamped(values.dump(value, what, without=without))
     try:
         loaded = values.load(data, without)
     except Exception as error:

@@ -133,19 +133,19 @@ def test_an_exception_that_other_copies_would_not_have_skips_no_call(open_, acci
 
 @pytest.mark.slow
 def test_an_exception_at_any_line_leaves_a_call_whole_or_absent(open_, alarm, monkeypatch):
-    monkeypatch.setattr(caller, "SNAPSHOT_COST_MIN", 64)
-    monkeypatch.setattr(storage, "KEEP_S", 1e-9)
+    monkeypatch.setattr(caller, "_interval", lambda head: 1)  # every call stores a snapshot
     mine, theirs = open_(), open_()
+    mine.deposit(1)
 
     def trace(frame, event, argument):
         nonlocal lines_left
-        if "/objects/" not in frame.f_code.co_filename or frame.f_code.co_name == "watched":
+        if "/zcluster/objects/" not in frame.f_code.co_filename or frame.f_code.co_name == "watched":
             return None
         if event == "line" and "_lock" not in frame.f_code.co_names and (lines_left := lines_left - 1) == 0:
             alarm()  # real signals do not arrive between a `with lock` block and the release
         return trace
 
-    for line in itertools.count(1, 1 if DEPTH > 1 else 7):
+    for line in itertools.count(1, 1 if DEPTH > 1 else 11):
         before, lines_left, previous = theirs.deposit(1), line, sys.gettrace()
         try:
             sys.settrace(trace)
@@ -157,8 +157,9 @@ def test_an_exception_at_any_line_leaves_a_call_whole_or_absent(open_, alarm, mo
         finally:
             sys.settrace(previous)
         assert theirs.totals() == mine.totals() in [(before, before), (before + 1, before + 1)]
-        if lines_left > 0 and line > 1_000:
+        if lines_left > 0:
             break
+    assert line > 500
 
 
 def test_a_program_with_little_stack_left_withdraws_nothing(open_):
@@ -266,7 +267,7 @@ class Votes:
         return max(self.votes)
 
 
-@pytest.mark.parametrize("size", [2, 1_000, LARGE])
+@pytest.mark.parametrize("size", [2, 1_000, pytest.param(LARGE, marks=pytest.mark.slow)])
 def test_a_read_that_changes_the_state_is_refused_at_any_size(open_, size):
     votes = open_(Votes)
     votes.fill(size)

@@ -6,7 +6,11 @@ Each sample in tests/data has the keys and records of one object, as `write_samp
 from __future__ import annotations
 
 import base64
+import collections
+import dataclasses
 import json
+import pickle
+import sys
 from http import HTTPStatus
 from pathlib import Path, PurePosixPath
 
@@ -14,8 +18,9 @@ import msgspec
 import pytest
 
 from zcluster import objects
+from zcluster.coordination import values
 from zcluster.objects import Diverged, Replicated
-from zcluster.objects.formats import FORMAT, decode_record
+from zcluster.objects.formats import FORMAT, decode_record, dump_state
 
 DATA = Path(__file__).parents[2] / "data"
 STREAM = "zcluster/objects/o"
@@ -64,3 +69,21 @@ def test_a_checksum_with_a_path_is_compared_but_hidden_from_format_1(store, clie
     assert decode_record(store.logs[STREAM].records[1].value).check is None
     with pytest.raises(Diverged):
         _ = Replicated(client, "o", Different).items
+
+
+def from_another_python(value, *, is_stamped=True):
+    """A pickle whose dataclasses need a name that this Python lacks."""
+    data = dump_state([value], "the value").replace(b"_DataclassParams", b"_DataclassFuture")
+    return data.rpartition(b" Python ")[0] + b" Python 3.99" * is_stamped
+
+
+@pytest.mark.parametrize("is_stamped", [True, False])
+def test_a_class_of_the_script_loads_whichever_python_stored_it(monkeypatch, is_stamped):
+    order = dataclasses.dataclass(type("Order", (), {"__module__": "__main__", "__annotations__": {"price": int}}))
+    monkeypatch.setattr(sys.modules["__main__"], "Order", order, raising=False)
+    assert values.load(from_another_python(order(3), is_stamped=is_stamped), list) == [order(3)]
+
+
+def test_bytecode_of_another_python_is_never_run():
+    with pytest.raises(pickle.UnpicklingError, match=r"only Python 3\.99"):
+        values.load(from_another_python(collections.defaultdict(lambda: 0)), list)
