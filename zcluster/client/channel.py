@@ -39,7 +39,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
-from typing import Any, Final, Protocol, cast
+from typing import Any, ClassVar, Final, Protocol, cast
 
 import zmq
 
@@ -342,6 +342,9 @@ class SocketSet:
 
 
 # -- Ctrl-C -----------------------------------------------------------------------------------------------------------
+SignalHandler = Callable[[int, FrameType | None], Any]
+
+
 class Shield:
     """Defers Ctrl-C on the main thread, except inside `open()`.
 
@@ -349,32 +352,54 @@ class Shield:
     and recording it, or between queueing an operation and queueing its token. A `KeyboardInterrupt` there would make
     the client of a program that continues (a prompt, a notebook) give results to the wrong callers.
 
-    Only SIGINT with a Python handler is deferred, and that handler is always called in the end. Shields nest.
+    A shield defers SIGINT if it has a Python handler. Handlers of other signals can ask for the same with `defers`.
+    A deferred handler is always called in the end. Shields nest.
     """
 
     __slots__ = ("_outer", "_pending", "_previous", "_shut")
+    _outermost: ClassVar[Shield | None] = None
+    """The shield that the main thread is in."""
 
     def __enter__(self) -> Shield:
         self._previous: Any = None
         self._outer: tuple[Shield, bool] | None = None
-        self._pending = False
+        self._pending: dict[int, tuple[SignalHandler, FrameType | None]] = {}
         self._shut = True
-        if threading.get_ident() == threading.main_thread().ident:
-            previous = _signal.getsignal(_signal.SIGINT)
-            outer = getattr(previous, "__self__", None)
-            if isinstance(outer, Shield):
-                self._outer = (outer, outer._shut)
-                outer._shut = True
-            elif callable(previous):
+        if threading.get_ident() != threading.main_thread().ident:
+            return self
+        if (outer := Shield._outermost) is not None:
+            self._outer = (outer, outer._shut)
+            outer._shut = True
+            return self
+        try:
+            Shield._outermost = self
+            if callable(previous := _signal.getsignal(_signal.SIGINT)):
                 self._previous = previous
                 _signal.signal(_signal.SIGINT, self._hold)
+        except BaseException:
+            self.__exit__()
+            raise
         return self
 
+    @staticmethod
+    def defers(handler: SignalHandler, number: int, frame: FrameType | None) -> bool:
+        """For a signal handler: if the main thread is in a shut shield, arrange to call `handler` later."""
+        if (shield := Shield._outermost) is None or not shield._shut:
+            return False
+        shield._pending[number] = handler, frame
+        return True
+
     def _hold(self, number: int, frame: FrameType | None) -> None:
-        if self._shut:
-            self._pending = True
-        else:
+        if not self.defers(self._previous, number, frame):
             self._previous(number, frame)
+
+    def _call_pending(self) -> None:
+        if self._pending:
+            number, (handler, frame) = self._pending.popitem()
+            try:
+                handler(number, frame)
+            finally:
+                self._call_pending()
 
     def open(self) -> _Opening:
         return _Opening(self if self._outer is None else self._outer[0])
@@ -382,10 +407,18 @@ class Shield:
     def __exit__(self, *_: object) -> None:
         if self._outer is not None:
             self._outer[0]._shut = self._outer[1]
-        if self._previous is not None:
-            _signal.signal(_signal.SIGINT, self._previous)
-            if self._pending:
-                self._previous(int(_signal.SIGINT), None)
+        elif self._previous is not None or Shield._outermost is self:
+            try:
+                if self._previous is not None:
+                    _signal.signal(_signal.SIGINT, self._previous)
+            finally:
+                Shield._outermost = None
+                if self._pending:
+                    self._call_pending()
+
+
+# The thread that forks becomes the child's main thread, and is not in the shield of the parent's.
+os.register_at_fork(after_in_child=lambda: setattr(Shield, "_outermost", None))
 
 
 class _Opening:
@@ -400,9 +433,11 @@ class _Opening:
         shield = self._shield
         shield._shut = False
         if shield._pending:
-            shield._pending = False
-            shield._shut = True
-            shield._previous(int(_signal.SIGINT), None)
+            try:
+                shield._call_pending()
+            except BaseException:
+                shield._shut = True
+                raise
 
     def __exit__(self, *_: object) -> None:
         self._shield._shut = True

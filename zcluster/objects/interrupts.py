@@ -23,6 +23,8 @@ from traceback import walk_stack
 from types import FrameType, TracebackType
 from typing import Any, Final, NamedTuple, TypeVar
 
+from zcluster.client.channel import Shield, SignalHandler
+
 T = TypeVar("T")
 SHALLOW_FRAMES: Final = 100
 """An ordinary program uses no more of the stack than this when it calls a method."""
@@ -61,10 +63,12 @@ class _Observer(NamedTuple):
     """
 
     number: int
-    handler: Callable[[int, FrameType | None], Any]
+    handler: SignalHandler
     action: Any
 
     def __call__(self, number: int, frame: FrameType | None) -> Any:
+        if Shield.defers(self.__call__, number, frame):  # the client has a request half queued
+            return None
         try:
             return self.handler(number, frame)
         except BaseException as error:

@@ -18,6 +18,7 @@ import pytest
 
 from tests.depth import DEPTH
 from zcluster import objects
+from zcluster.client.channel import Shield
 from zcluster.errors import Conflict, InvalidInput, NoQuorum, Unknown, Unpicklable, WrongType
 from zcluster.objects import Diverged, Replicated, caller, reads, storage
 from zcluster.objects.formats import decode_record, encode_record
@@ -160,6 +161,22 @@ def test_an_exception_at_any_line_leaves_a_call_whole_or_absent(open_, alarm, mo
         if lines_left > 0:
             break
     assert line > 500
+
+
+def test_a_signal_waits_while_the_client_has_a_request_half_queued(open_, alarm, monkeypatch):
+    mine, steps = open_(), []
+
+    def append(*request):
+        with Shield() as shield:
+            alarm()
+            steps.append("queued")
+            with shield.open():
+                steps.append("waited")
+
+    monkeypatch.setattr(mine._caller.storage, "append", append)
+    with pytest.raises(TimeoutError):
+        mine.deposit(1)
+    assert steps == ["queued"]
 
 
 def test_a_program_with_little_stack_left_withdraws_nothing(open_):
