@@ -40,6 +40,11 @@ LIBRARIES = {
         def set_level(new):
             global level
             level = new
+        class Proxy:
+            def __call__(self): pass
+            def __getattr__(self, name): raise RuntimeError("outside of a request")
+        request = Proxy()
+        def set_name(name): table[name] = request()
         class Context: digits = 15
         context = Context()
     """,
@@ -50,6 +55,7 @@ LIBRARIES = {
         class Logger:
             def __init__(self): self.core = Core()
             def add(self, sink): self.core.sinks = [*self.core.sinks, sink]
+            def measure(self): self.measured = True
             def info(self, text): return self.core.sinks
         logger = Logger()
     """,
@@ -109,6 +115,7 @@ RIGHT = {
         prepare(2)
         prepare(3, unit="km")
     """,
+    "a library with a proxy": "import plain\nplain.set_name('a')\ndef look(): return plain.table",
     "a function of a module": "import own\nown.prepare()\nown.prepare('km')",
     "a value of a module": "import own\nown.raise_level()\nset_option('a', own.LEVEL)",
     "functions of the script": """
@@ -149,6 +156,7 @@ RIGHT = {
     """,
     "a computed item": "from plain import table\ntable['a'] = count()\ntable['a'] += 1\ndef look(): return table",
     "a star import": "from plain import *\ncontext.digits = 40\nset_level(5)\ndef look(): return context.digits",
+    "a result of a library's object": "from journal import logger\nsize = logger.measure()\ndef use(): logger.info('')",
     "a record in a log": "from journal import logger\nlogger.info('start')\ndef look(): return logger.info('')",
 }
 MISSED = {

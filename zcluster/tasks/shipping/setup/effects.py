@@ -6,7 +6,6 @@ import inspect
 import opcode
 import re
 import types
-from contextlib import suppress
 from typing import Any, Final
 
 from zcluster.tasks.shipping.globals.variables import LIGHT_ITEMS_MAX, is_light
@@ -29,6 +28,10 @@ _PROGRESS_FLAG: Final = re.compile(r"init|start|load|done|ready|setup|install|re
 class Effects:
     """What a call of a library's function, or of a method of one of its objects, may change.
 
+    Args:
+        is_call: False for an assignment to an item of `target`.
+        is_chain: the script goes on to use the call's result, with effects that are not known.
+
     Attributes:
         state: the mutable objects that its code refers to, by id, and the globals that it assigns, by name.
         places: where the library keeps those parts of the state that can be sent.
@@ -38,12 +41,19 @@ class Effects:
         changes_its_object: it assigns attributes of its object, as `logger.add` does and `logger.info` does not.
     """
 
-    def __init__(self, function: Any, owner: ModuleAttribute) -> None:
+    def __init__(self, target: ModuleAttribute, is_call: bool, is_chain: bool) -> None:
         self.state: set[int | str] = set()
         self.places: dict[int | str, ModuleAttribute] = {}
-        self.opaque = self.delegates = False
+        self.opaque, self.delegates, self.writes, self.changes_its_object = is_chain, False, False, False
+        self._package = target.module.partition(".")[0]
+        self._home: object = target.module
+        try:
+            self._add_call(*((target.value, target.owner) if is_call else (dict.update, target)))
+        except Exception:  # a proxy among the library's globals, for example
+            self.opaque = True
+
+    def _add_call(self, function: Any, owner: ModuleAttribute) -> None:
         self.writes = isinstance(owner.value, types.FunctionType)  # as `patch.stopall` does
-        self._package = owner.module.partition(".")[0]
         self._home = getattr(function, "__module__", None) or id(owner.value)
         code = getattr(_unwrapped(function), "__code__", None)
         is_method = type(function) is types.MethodType and not is_frozen(function.__self__)
@@ -124,10 +134,7 @@ class Effects:
 
 
 def _unwrapped(function: Any) -> Any:
-    function = getattr(function, "__func__", function)
-    with suppress(Exception):  # a proxy may answer to any attribute
-        return inspect.unwrap(function)
-    return function
+    return inspect.unwrap(getattr(function, "__func__", function))
 
 
 def _writes(function: Any) -> bool:

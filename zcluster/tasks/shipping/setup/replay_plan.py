@@ -105,6 +105,7 @@ class Plan:
         self.reported: dict[Step, str] = {}
         self._own, self._script = own, script.current()
         self._seeds = seeds and self._script.guarded  # without a guard there is no spawned child to agree with
+        self._effects_of = functools.cache(Effects)
         line = self._script.current_line()
         started = [statement for statement in self._script.body if statement.lineno <= line]
         top = self._top = TopLevel(started, own)
@@ -118,8 +119,12 @@ class Plan:
         for target in [*top.assigned, *map(top.scope.resolve, self._script.assigned)]:
             self._note_assignment(target)
         for use in top.uses:
-            self._add_use(use) if isinstance(use, Use) else self._add_imports(use)
-        for call in list(self.calls.values()):
+            if isinstance(use, Use):
+                self._add_use(use)
+            else:
+                self._add_imports(use)
+        self._left_out = [call for call in self.calls.values() if not call.operations]
+        for call in self.calls.values():
             self._decide(call)
 
     def _add_imports(self, statement: ast.stmt) -> None:
@@ -147,13 +152,13 @@ class Plan:
 
     def _add_use(self, use: Use) -> None:
         configures = self._configures(use)
-        if configures is not None:
+        may_add = use.target.path[-1] in _CHANGES_CONTAINER  # as in `number = logger.add(sink)`
+        if configures or (configures is not None and (not use.kept or may_add)):
             text = ast.unparse(use.links[-1] if isinstance(use.links[-1], ast.Call) else use.statement)
             step = Step(use.statement.lineno, text, len(self.calls), tolerant=use.tolerant)
             operations = _operations(use) if configures and not use.kept else []
             is_call = isinstance(use.links[0], ast.Call)
-            effects = Effects(use.target.value, use.target.owner) if is_call else Effects(dict.update, use.target)
-            effects.opaque |= is_call and len(use.links) > 1  # the rest of the chain is not known
+            effects = self._effects_of(use.target, is_call, is_call and len(use.links) > 1)
             self.calls[step] = Call(step, use, configures, operations, effects)
             self.steps.append(step)
 
@@ -221,8 +226,8 @@ class Plan:
     def _rival_of(self, call: Call) -> Call | None:
         """Return a call that is not repeated although it may undo this one, or be undone by it."""
         first = next(one for one in self.calls.values() if one.operations and one.effects.overlaps(call.effects))
-        for other in self.calls.values():
-            if other.operations or not other.effects.overlaps(call.effects) or _changes_only_its_argument(other):
+        for other in self._left_out:
+            if not other.effects.overlaps(call.effects) or _changes_only_its_argument(other):
                 continue
             is_later, dotted = other.step.turn > first.step.turn, other.use.target.dotted
             if other.configures and (is_later or not other.use.kept):
@@ -244,9 +249,8 @@ class Plan:
         if hasattr(use.statement, "decorator_list"):  # one that leaves its function as it is has only a side effect
             decorated = use.scope.namespace.get(vars(use.statement)["name"])
             is_noticed &= self._top.definition(decorated) is use.statement and not vars(decorated)
-        if not (is_noticed and self._script.guarded) and not (
-            effects.changes_its_object and not effects.plain_places()
-        ):
+        is_lost = effects.changes_its_object and not effects.plain_places()
+        if not is_lost and not (is_noticed and self._script.guarded):
             return False
         main = vars(sys.modules["__main__"])
         used = [main[name] for name in self._script.names & main.keys()]
@@ -260,7 +264,7 @@ class Plan:
 
 
 def _operations(use: Use) -> list[Callable[[Any], Any]]:
-    """Return what repeats a use exactly, or nothing. An item whose value is not known gets the one that it has now."""
+    """Return what repeats a use exactly, or nothing."""
     operations: list[Callable[[Any], Any]] = [attrgetter(".".join(map(str, use.target.path)))]
     values: list[Any] = []
     try:
@@ -274,20 +278,20 @@ def _operations(use: Use) -> list[Callable[[Any], Any]]:
             values.append(key := use.scope.value(link.slice) if is_item else link.attr)
             operations.append(itemgetter(key) if is_item else attrgetter(key))
         if not isinstance(link, ast.Call):
-            value = (
-                use.scope.value(use.statement.value)
-                if use.certain and isinstance(use.statement, ast.Assign)
-                else ABSENT
-            )
-            if use.certain and isinstance(use.statement, ast.Delete):
-                operations[-1] = methodcaller("__delitem__" if is_item else "__delattr__", key)
-            else:
-                if value is ABSENT:
-                    value = functools.reduce(lambda one, step: step(one), operations, sys.modules[use.target.module])
-                operations[-1] = methodcaller("__setitem__" if is_item else "__setattr__", key, value)
+            operations[-1] = _assignment(use, operations, "item" if is_item else "attr", key)
     except Exception:
         return []
     return [] if any(value is ABSENT for value in values) else operations
+
+
+def _assignment(use: Use, way: list[Callable[[Any], Any]], kind: str, key: Any) -> Callable[[Any], Any]:
+    """Return what assigns the item at the end of `way`. If its value is not known, it gets the one that it has now."""
+    if use.certain and isinstance(use.statement, ast.Delete):
+        return methodcaller(f"__del{kind}__", key)
+    value = use.scope.value(use.statement.value) if use.certain and isinstance(use.statement, ast.Assign) else ABSENT
+    if value is ABSENT:
+        value = functools.reduce(lambda owner, step: step(owner), way, sys.modules[use.target.module])
+    return methodcaller(f"__set{kind}__", key, value)
 
 
 def _changes_only_its_argument(call: Call) -> bool:

@@ -20,7 +20,7 @@ from zcluster.tasks.shipping.pickling.modules import module_name
 from zcluster.tasks.shipping.pickling.value_types import ABSENT
 from zcluster.tasks.shipping.setup.own_modules import OwnModule
 from zcluster.tasks.shipping.setup.scope import ModuleAttribute, Scope
-from zcluster.tasks.shipping.setup.writes import Writes
+from zcluster.tasks.shipping.setup.writes import ANYWHERE, Writes
 
 DEPTH_MAX: Final = 3
 TURNS_MAX: Final = 2000
@@ -191,8 +191,10 @@ class TopLevel:
         module = module_name(function.__globals__)
         if module not in self._modules:
             self._modules[module] = Scope(function.__globals__, [], caller.writes)
+            tree = self._own[module].tree
+            stored = {name for name, at in Writes(tree.body, []).changed.items() if at != ANYWHERE}
             for name, value in self._own[module].initial_values().items():
-                if isinstance(value, ast.Constant):
+                if isinstance(value, ast.Constant) and name not in stored:  # else its import has changed it already
                     self._modules[module].assign(ast.Assign([ast.Name(name, ast.Store())], value), True)
         is_plain = not function.__closure__ and not inspect.isgeneratorfunction(function)
         if self._depth >= DEPTH_MAX or not is_plain or (kept and definition in self._glanced):

@@ -64,7 +64,7 @@ def assigned_by(node: ast.AST) -> list[str]:
     """Return the name that this node itself binds or deletes, if any."""
     if isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load):
         return [node.id]
-    return [node.name] if isinstance(node, ast.FunctionDef | ast.ClassDef) else []
+    return [node.name] if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) else []
 
 
 def _changed_by(node: ast.AST, own_functions: Container[str]) -> list[ast.AST]:
