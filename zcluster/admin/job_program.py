@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import fcntl
 import io
+import logging
 import os
 import socket
 import stat
@@ -79,11 +80,12 @@ def load(
             )
         elif unshareable:
             warnings.append(
-                f"Each process imports {module.__name__} again, because forks cannot share what the import leaves "
-                f"open. To avoid that, open it in on_start: {unshareable}"
+                f"Each process imports {module.__name__} again, because forks cannot share {unshareable}. "
+                "To avoid that, set such things up in on_start"
             )
         if not unshareable or _LISTENER in opened:
             fork.close()
+            _flush_log_handlers()
             fork = Fork(lambda: code.functions, workers, max_jobs, grace_s)
             on_error.callback(fork.close)
         try:
@@ -145,7 +147,16 @@ def _close_django_connections() -> None:
         cache.caches.close_all()
 
 
+def _flush_log_handlers() -> None:
+    """Write the records that handlers have buffered, or each fork would write them again."""
+    for reference in list(vars(logging)["_handlerList"]):
+        with suppress(Exception):  # a broken handler must not stop the deploy
+            reference().flush()
+
+
 def _threads() -> list[str]:
+    if (monkey := sys.modules.get("gevent.monkey")) is not None and monkey.is_module_patched("threading"):
+        return ["gevent's patches"]
     others = (thread.name for thread in threading.enumerate() if thread is not threading.main_thread())
     return [f"the thread {name}" for name in others if not name.startswith(_FORK_AWARE_THREADS)]
 

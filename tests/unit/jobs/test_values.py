@@ -72,6 +72,10 @@ class User(pydantic.BaseModel):
     user_id: UUID = pydantic.Field(alias="id")
 
 
+class Attachment(pydantic.BaseModel):
+    content: bytes
+
+
 class Token(pydantic.BaseModel):
     secret: pydantic.SecretStr
 
@@ -149,6 +153,7 @@ NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
         (Decimal, Decimal("1.10")),
         (Path, Path("a/b")),
         (dict[str, User], {"ada": User(id=UUID(int=1))}),
+        (Attachment, Attachment(content=b"\xff")),
         (float, 3),
         (Any, nested(DEPTH_MAX)),
         (tuple[str, bytes], (MARK, MARK.encode())),
@@ -198,6 +203,15 @@ def test_a_model_keeps_its_defaults_and_which_fields_were_set() -> None:
         copy = converter.decode(data)
         assert (copy, copy.model_dump(exclude_unset=True)) == (value, value.model_dump(exclude_unset=True))
         assert shown(data) == Converter(dict | list).decode(data) == value.model_dump(mode="json")
+
+
+def test_the_stored_forms_of_zones_and_unset_fields_stay_readable() -> None:
+    moment = Converter().decode(b"\xc7\x2d\x01\x00zcluster2027-07-01T09:00:00+09:00 Asia/Tokyo")
+    assert repr(moment) == repr(datetime(2027, 7, 1, 9, tzinfo=ZoneInfo("Asia/Tokyo")))
+    notes = {"": ["city", "removed"], "since": "Asia/Tokyo", "removed": {0: "UTC"}}
+    stored = msgspec.msgpack.encode({"city": "Kobe", "since": "2027-07-01T09:00:00+09:00", "\0zcluster": notes})
+    address = Converter(Address).decode(stored)
+    assert (address.city, repr(address.since), address.model_fields_set) == ("Kobe", repr(moment), {"since"})
 
 
 def test_any_stored_value_can_be_shown() -> None:

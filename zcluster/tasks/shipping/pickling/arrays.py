@@ -74,14 +74,41 @@ def reduce_global(array: Any) -> Any:
 
 def mapped_file(array: Any) -> MappedFile | None:
     """Return the file whose shared mapping holds the array's data, if another process can open it."""
-    owner = array.base
-    while owner is not None and not isinstance(owner, mmap.mmap):
-        owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)
+    owner = _mapping_of(array.base)
     if owner is None or not array.size or array.dtype.hasobject:
         return None
     if owner not in _files or ((file := _files[owner]) is not None and _inode(file.path) != file.inode):
         _files[owner] = _find_file(array)
     return _files[owner]
+
+
+def _mapping_of(owner: Any) -> mmap.mmap | None:
+    """Follow the owners of a view's data to a mapping. A `ctypes` object keeps its buffer among its `_objects`."""
+    while owner is not None and not isinstance(owner, mmap.mmap):
+        if hasattr(type(owner), "_b_base_"):
+            kept = owner._objects.values() if type(owner._objects) is dict else [owner._objects]
+            buffer = next((one for one in kept if type(one) is memoryview), None)
+            owner = buffer if owner._b_base_ is None else owner._b_base_
+        else:
+            owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)
+    return owner
+
+
+def loses_sharing(value: Any) -> bool:
+    """Return whether a global is a writable view of shared memory, of which a task would get a copy."""
+    if hasattr(type(value), "_b_base_"):  # of `ctypes`; `multiprocessing` wraps those that it can send
+        is_lost = _mapping_of(value) is not None and not hasattr(value, "_wrapper")
+        if not is_lost or (ranges := platform.mapped_ranges()) is None:
+            return is_lost
+        address = sys.modules["ctypes"].addressof(value)
+        return any(one.shared and one.writable and one.start <= address < one.end for one in ranges)
+    if type(value) is not getattr(sys.modules.get("numpy"), "ndarray", None) or _mapping_of(value.base) is None:
+        return False
+    if not value.flags.writeable or mapped_file(value) is not None:
+        return False
+    address = value.__array_interface__["data"][0]
+    ranges = platform.mapped_ranges() or ()  # without them, `mapped_file` has warned
+    return any(one.shared and one.name.startswith("/dev/zero") and one.start <= address < one.end for one in ranges)
 
 
 def _inode(path: str) -> int | None:
