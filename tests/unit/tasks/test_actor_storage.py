@@ -29,7 +29,7 @@ def backend(tmp_path: Path) -> Any:
     (tmp_path / "run" / "actors").mkdir(parents=True)
     peer = SimpleNamespace(process=HERE, name="n1.w1", identity=b"w", is_stopped=lambda: False)
     dispatcher = SimpleNamespace(workers={1: SimpleNamespace(leaving=False)})
-    return Mock(peers={1: peer}, dispatcher=dispatcher, **{"spec.path": tmp_path})
+    return Mock(peers={1: peer}, dispatcher=dispatcher, **{"spec.path": tmp_path, "spec.socket_directory": tmp_path})
 
 
 @pytest.fixture
