@@ -417,9 +417,11 @@ class Fleet:
 
     def _renew_router(self, now: int) -> None:
         """Replace an adopted router that runs on another Python than this supervisor, and so refuses its workers."""
+        import psutil
+
         router = self.children[ROUTER]
-        with suppress(OSError):
-            if router.process is not None and not os.path.samefile(f"/proc/{router.process.pid}/exe", "/proc/self/exe"):
+        with suppress(OSError, psutil.Error):
+            if router.process is not None and psutil.Process(router.process.pid).exe() != psutil.Process().exe():
                 self.ask_to_stop(router, now + SECOND)
 
     def _collect_job_runner(self, child: Child) -> None:

@@ -107,7 +107,7 @@ def loses_sharing(value: Any) -> bool:
     if not value.flags.writeable or mapped_file(value) is not None:
         return False
     address = value.__array_interface__["data"][0]
-    ranges = platform.mapped_ranges() or ()  # without them, `mapped_file` has warned
+    ranges = platform.mapped_ranges() or []  # without them, `mapped_file` has warned
     return any(one.shared and one.name.startswith("/dev/zero") and one.start <= address < one.end for one in ranges)
 
 
