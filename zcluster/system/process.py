@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import signal
+import site
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -358,6 +359,23 @@ def inheritable_descriptors() -> list[int]:
     return found
 
 
+def _added_import_paths(package_root: str) -> list[str]:
+    """Return the `sys.path` of a program that brings its own libraries, as pex does; empty for an installed zcluster.
+
+    The standard library is left out. So is the script's directory, whose files could hide a library, unless it holds
+    zcluster or its libraries.
+    """
+    libraries = str(Path(msgspec.__file__).resolve().parents[1])
+    needed = {libraries, package_root} if "site-packages" in package_root else {libraries}
+    if needed <= {os.path.realpath(path) for path in (*site.getsitepackages(), site.getusersitepackages())}:
+        return []
+    standard = os.path.realpath(os.path.dirname(os.__file__))
+    script = os.path.dirname(os.path.realpath(getattr(sys.modules.get("__main__"), "__file__", None) or "-"))
+    left_out = {standard, f"{standard}/lib-dynload", script} - {libraries, package_root}
+    paths = (os.path.realpath(path) for path in sys.path if isinstance(path, str))
+    return [path for path in paths if path not in left_out and os.path.exists(path)]
+
+
 def child_environment(**variables: str) -> dict[str, str]:
     """Our environment for a child: without another cluster's marks, and able to import the zcluster that runs here."""
     environment = {k: v for k, v in os.environ.items() if k not in _MARKS}
@@ -365,6 +383,7 @@ def child_environment(**variables: str) -> dict[str, str]:
     package_root = str(Path(__file__).resolve().parents[2])
     if "site-packages" not in package_root and package_root in {os.path.realpath(p or ".") for p in sys.path}:
         paths.append(package_root)
+    paths += _added_import_paths(package_root)
     if paths:
         environment["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(paths))
     if "ZCLUSTER_COMMAND" in environment:  # it will be named from any directory
