@@ -239,6 +239,9 @@ class Variables:
         if with_big:
             self._compared.add(name)
         value = globals_of(name.module).get(name.variable, ABSENT)
+        if sent and type(value) is getattr(types, "LazyImportType", None):  # Python 3.15
+            with suppress(Exception):  # an import that fails is an error only for a task that uses it
+                value = globals_of(name.module)[name.variable] = value.resolve()
         known = self._known.get(name)
         if known is not None and known.value is value and not (sent and known.left_out) and known.unchanged(with_big):
             self._refreshed[name] = known

@@ -250,6 +250,10 @@ def type_made_by(make: Callable[[], Any]) -> type:
     return type(make())
 
 
+def _reduce_to_name(name: str, _singleton: object) -> str:
+    return name
+
+
 REDUCERS: Final[dict[type, Reducer]] = {
     **dict.fromkeys((msgspec.json.Encoder, msgspec.json.Decoder), _reduce_codec),
     **dict.fromkeys((msgspec.msgpack.Encoder, msgspec.msgpack.Decoder), _reduce_codec),
@@ -267,10 +271,11 @@ REDUCERS: Final[dict[type, Reducer]] = {
     typing.ParamSpecArgs: lambda one: (getattr, (one.__origin__, "args")),
     typing.ParamSpecKwargs: lambda one: (getattr, (one.__origin__, "kwargs")),
     typing.ForwardRef: _reduce_forward_reference,
-    type(dataclasses.MISSING): lambda _: "MISSING",
-    type(dataclasses.KW_ONLY): lambda _: "KW_ONLY",
-    type(vars(dataclasses)["_HAS_DEFAULT_FACTORY"]): lambda _: "_HAS_DEFAULT_FACTORY",
 }
+for _name in ("MISSING", "KW_ONLY", "_HAS_DEFAULT_FACTORY"):
+    _kind = type(vars(dataclasses)[_name])
+    if _kind.__module__ == "dataclasses":  # the built-in `sentinel` of Python 3.15 pickles itself by name
+        REDUCERS[_kind] = functools.partial(_reduce_to_name, _name)
 if sys.version_info >= (3, 12):
     REDUCERS[typing.TypeAliasType] = _reduce_alias
 
