@@ -272,6 +272,21 @@ def test_runners_die_with_their_worker(router: FakeRouter, processes: Processes,
     wait_until(lambda: not os.path.exists(f"/proc/{runner}"))
 
 
+def test_children_of_a_task_end_with_the_zygote_without_the_workers_help(
+    router: FakeRouter, processes: Processes, tmp_path: Path
+) -> None:
+    router.give(1, start_child_and_sleep, str(tmp_path / "pid"))
+    wait_until(lambda: (tmp_path / "pid").exists() and bool((tmp_path / "pid").read_text()))
+    child, worker = int((tmp_path / "pid").read_text()), psutil.Process(processes.workers["n1.w1"].pid)
+    _, _, zygote, *_ = psutil.Process(child).parents()
+    worker.suspend()
+    try:
+        zygote.kill()
+        wait_until(lambda: start_ticks(child) is None)
+    finally:
+        worker.resume()
+
+
 @pytest.mark.parametrize("generation", [1, 2])
 def test_a_task_whose_runner_dies_with_its_ancestors_is_told_so(
     router: FakeRouter, processes: Processes, tmp_path: Path, generation: int
