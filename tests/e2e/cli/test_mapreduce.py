@@ -223,7 +223,7 @@ def test_a_signal_leaves_no_files_and_no_processes(
     Path("in").write_text("line\n")
     script("reduce.sh", "trap '' INT TERM; (sleep 600 & echo $! > new); echo $$ >> new; mv new pids; exec sleep 600")
     command = [*COMMAND, "mapreduce", "-input", "in", "-output", "out", "-reducer", "reduce.sh", "--scratch", "."]
-    one_processor = ["taskset", "-c", str(min(os.sched_getaffinity(0)))]  # which makes for one private worker
+    one_processor = ["taskset", "-c", str(min(psutil.Process().cpu_affinity()))]  # for one private worker
 
     with subprocess.Popen([*one_processor, *command]) as process:
         until(lambda: Path("pids").exists() or process.poll() is not None)
