@@ -203,6 +203,25 @@ def test_a_stalled_member_counts_if_it_dies_before_it_runs_again(store, orders, 
         group.close()
 
 
+@pytest.mark.parametrize("was_idle", [True, False])
+def test_a_death_costs_no_attempt_of_records_that_the_member_had_not_fetched(store, orders, was_idle):
+    client = memory.Client(store)
+    dying = client.stream("orders").group("billing", partitions=1)
+    batch = dying.next(WATCHDOG_S)
+    if was_idle:
+        batch.commit()
+    client.kv.backend.held[0].expire()
+    del blame._HOSTS[dying._member._host.consumer]
+    orders.append_all([b"later", b"too"])
+    delivered = []
+    with orders.group("billing") as group:
+        while group.lag():
+            delivered.append((len(batch := group.next(WATCHDOG_S)), batch.attempt))
+            batch.commit()
+    dying.close()
+    assert delivered == ([] if was_idle else [(1, 2)] * 10) + [(2, 1)]
+
+
 def test_a_member_that_lost_a_batch_with_its_lease_takes_a_longer_one(client, store, orders):
     consumer = (clock := Clock()).member(client)
     delivery = clock.run(client, consumer.next_batch(math.inf, bool))

@@ -49,7 +49,7 @@ from zcluster.streams.groups.layout import (
     encode,
     split,
 )
-from zcluster.streams.groups.partition import Partition, backoff_s, pause_s
+from zcluster.streams.groups.partition import UNKNOWN, Partition, backoff_s, pause_s
 from zcluster.streams.handle import StreamClient
 from zcluster.streams.records import NewRecords, Record, compacted
 from zcluster.wire import TTL_MS_MAX
@@ -671,8 +671,11 @@ class Member:
     def _partition(self, state: GroupState, number: int, holder: Holder) -> Partition:
         """Make the holder's view of a partition that is free, already its own, or waiting behind a slow batch."""
         stalled, died = self._judge_holders(state, number)
-        position = replace(state.positions[number], stalled=stalled)
-        partition = Partition(number, holder, position, state.values.get(state.keys.position(number)), died=died)
+        old, stored = state.positions[number], state.values.get(state.keys.position(number))
+        # `fetched` describes the last holder only, and members of earlier releases do not store it.
+        seen = old.fetched if old.stalled is None and old.holder is not None and old.holder.consumer else UNKNOWN
+        position = replace(old, stalled=stalled)
+        partition = Partition(number, holder, position, stored, died=died, seen=seen)
         partition.cursor = state.offsets[number]
         partition.cluster_id = self._backend.cluster_id()
         partition.retry_at = self._clock() + min((position.retry_ms - self._host.time_ms()) / 1000, pause_s(position))

@@ -22,6 +22,7 @@ from zcluster.streams.records import Page, Record
 BACKOFF_S: Final = 0.05
 BACKOFF_S_MAX: Final = 5.0
 DIED: Final = "its consumer died or lost its lease"
+UNKNOWN: Final = 2**63
 
 
 class Partition:
@@ -37,8 +38,15 @@ class Partition:
         retry_at: The monotonic time before which a failed record is not tried again.
     """
 
-    def __init__(self, number: int, holder: Holder, position: Position, stored: bytes | None, *, died: bool) -> None:
-        """Prepare taking a partition at `position`. `died`: a member has died while it held this position."""
+    def __init__(
+        self, number: int, holder: Holder, position: Position, stored: bytes | None, *, died: bool, seen: int = UNKNOWN
+    ) -> None:
+        """Prepare taking a partition at `position`.
+
+        Args:
+            died: A member has died while it held this position.
+            seen: That member had fetched only the records below this offset, so later ones cannot have killed it.
+        """
         self.number = number
         self.holder = encode(holder)
         self.stored = stored
@@ -48,7 +56,8 @@ class Partition:
         self.cluster_id = ""
         self.retry_at = 0.0
         # A holder that died outside of the suspects may have been working on the partition's next batch.
-        self._orphaned = died and not position.attempts
+        self._orphaned = died and not position.attempts and position.offset < seen
+        self._seen = seen
         if position.running:
             position = replace(position, running=False, error=DIED) if died else _excused(position)
         self.position = replace(position, held=True, holder=holder, fetched=position.offset)
@@ -60,7 +69,7 @@ class Partition:
             return
         self.pending = records[bisect_left(records, self.cursor, key=attrgetter("offset")) :]
         self.cursor = page_end
-        if not self.pending and page_end >= page.end:
+        if self._offset_after(0) >= self._seen or (not self.pending and page_end >= page.end):
             self._orphaned = False
 
     def move_to(self, position: Position, stored: bytes) -> None:
@@ -96,7 +105,8 @@ class Partition:
             return None
         position = self.current()
         if self._orphaned:
-            position = replace(position, suspect_until=self.pending[:batch_size][-1].offset + 1, error=DIED)
+            batch_end = self.pending[:batch_size][-1].offset + 1
+            position = replace(position, suspect_until=min(batch_end, self._seen), error=DIED)
         return replace(position, tries=position.tries + 1, running=True, limit=attempts)
 
     def committed(self, count: int) -> Position:
