@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from zcluster.errors import WrongType
 from zcluster.jobs import event_loop
+from zcluster.jobs.journal import Suspend
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -63,7 +64,8 @@ def around(function: F) -> F:
     """Mark a generator that surrounds each attempt of each job, in the job's process. It may be an `async def`.
 
     It takes the job's `Run` and yields once. The job's exception is raised at the `yield`; the hook may replace it, but
-    cannot suppress it. The hook that was defined first is the outermost.
+    cannot suppress it. A workflow that waits leaves the hook as a return does, so that a transaction commits the work
+    of its stored steps. The hook that was defined first is the outermost.
 
     Raises: WrongType.
     """
@@ -174,7 +176,8 @@ def call_within(hooks: Hooks, run: Run, call: Callable[[], Any]) -> Any:
             return call_within(inner, run, call)
         except BaseException as error:
             suppressed = error
-            raise
+            if not isinstance(error, Suspend):
+                raise
     raise suppressed
 
 
@@ -192,5 +195,6 @@ async def await_within(hooks: Hooks, run: Run, call: Callable[[], Any]) -> Any:
             return await await_within(inner, run, call)
         except BaseException as error:
             suppressed = error
-            raise
+            if not isinstance(error, Suspend):
+                raise
     raise suppressed
