@@ -175,7 +175,12 @@ def test_task_survives_the_router_and_runs_once(processes: Processes, pool: Task
     borrow(pool)
     notes = tmp_path / "notes"
     processes.kill(processes.router)
-    assert pool.submit(act, "quick").result(TIMEOUT_S)
+    link = link_of(pool)
+    with pytest.MonkeyPatch.context() as patch:  # on a busy machine, a late answer would end the loan
+        patch.setattr("zcluster.tasks.client.loan.REGISTER_NS", int(TIMEOUT_S * 1e9))
+        assert pool.submit(act, "quick").result(TIMEOUT_S)
+    with link.channel.lock:
+        link._loans.register_overdue(time.monotonic_ns())  # forgets the distant deadline
     future = pool.submit(act, "wait", str(notes))
     wait_for(lambda: runs(notes) == 1)
     processes.start_router()

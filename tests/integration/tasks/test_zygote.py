@@ -32,7 +32,7 @@ FUNCTION = p.Definition(b"f", b"code")
 
 def test_exit_of_a_runner_is_told_when_its_worker_has_room_for_it() -> None:
     with socket.socket() as link:
-        template = zygote.Template(link, pickle.dumps(SimpleNamespace(startup=Startup())), [])
+        template = zygote.Template(link, pickle.dumps(SimpleNamespace(startup=Startup(), main_attributes={})), [])
         worker, end = peers.message_pair()
         template._runners[end] = 0
         results = 0

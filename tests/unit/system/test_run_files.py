@@ -106,7 +106,7 @@ def test_disk_without_inodes_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.parametrize(("code", "room"), [(errno.EDQUOT, False), (errno.ENOSPC, False), (errno.EOPNOTSUPP, True)])
 def test_quota_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, room: bool) -> None:
-    def refuse(descriptor: int, offset: int, size: int) -> None:
+    def refuse(descriptor: int, size_bytes: int) -> None:
         raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr(platform, "reserve", refuse)
