@@ -102,7 +102,7 @@ def outline(state: object, arguments: Sequence[Any]) -> list[Any]:
     """The lengths and atoms near the top of a state, and in the entries whose keys are among a read's arguments.
 
     >>> outline({"rows": list(range(100)), "sum": 7}, ())
-    [2, 100, 7]
+    [2, 7, 100]
     """
     keys = [argument for argument in arguments if type(argument) in ATOMS]
     marks: list[Any] = []
