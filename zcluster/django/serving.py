@@ -19,9 +19,10 @@ from django.utils.module_loading import module_has_submodule
 from zcluster.django.attempts import STOPS, announce_stop, run_async_task, run_task
 from zcluster.django.backend import JobsBackend
 from zcluster.django.results import job_name
-from zcluster.jobs.definition import JOBS_HOOK, QUEUES_ATTRIBUTE, Function, JobSpec, mark_job, spec_of
+from zcluster.jobs.definition import JOBS_HOOK, QUEUES_ATTRIBUTE, Function, JobSpec, defined, mark_job, spec_of
 from zcluster.jobs.failure_hooks import on_failure
 from zcluster.jobs.info import JobInfo
+from zcluster.jobs.records import HOOK_PREFIX
 
 
 def serve_tasks(module: str) -> None:
@@ -61,7 +62,9 @@ def job_functions() -> list[Function]:
 
     Tasks of other backends count, because `using` can send them.
     """
-    return [_job_function(task) for task in _imported_tasks().values()]
+    tasks = {name: _job_function(task) for name, task in _imported_tasks().items()}
+    others = {name: function for name, function in defined.items() if not name.startswith(HOOK_PREFIX)}
+    return list((others | tasks).values())
 
 
 def _imported_tasks() -> dict[str, Task]:

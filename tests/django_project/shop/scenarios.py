@@ -124,6 +124,11 @@ class Deployed(TransactionTestCase):
         command("jobs", "deploy", "mysite.jobs")
         cls.addClassCleanup(command, "jobs", "undeploy", "mysite.jobs")
 
+    def test_schedule_of_a_plain_job_function_is_served(self):
+        schedules = [schedule.function for queue in client.jobs.queues() for schedule in queue.schedules]
+        assert "shop.tasks.work:close_the_year" in schedules
+        assert client.jobs.enqueue(work.close_the_year).wait(PATIENCE_S).state == "done"
+
     def test_result_and_signals_of_a_success(self):
         result = finished(work.echo.enqueue("upset the receiver", function=1, timeout=2))
         assert result.return_value == [["upset the receiver"], {"function": 1, "timeout": 2}]

@@ -18,6 +18,11 @@ def echo(*args, **kwargs):
     return args, kwargs
 
 
+@zcluster.job(cron="30 2 1 1 *")
+def close_the_year():
+    """A schedule that is no task of Django's."""
+
+
 @task
 def note(text):
     Event.objects.create(text=text)
