@@ -359,6 +359,18 @@ def inheritable_descriptors() -> list[int]:
     return found
 
 
+def _named_by_pth_files(sites: set[str]) -> set[str]:
+    """Return the directories that `.pth` files add. On PYTHONPATH they would reach a deploy of another environment."""
+    return {
+        os.path.realpath(file.parent / line.rstrip())
+        for directory in sites
+        for file in Path(directory).glob("*.pth")
+        if os.access(file, os.R_OK)
+        for line in file.read_text(errors="replace").splitlines()
+        if line.strip() and not line.startswith(("#", "import"))
+    }
+
+
 def _added_import_paths(package_root: str) -> list[str]:
     """Return the `sys.path` of a program that brings its own libraries, as pex does; empty for an installed zcluster.
 
@@ -367,7 +379,8 @@ def _added_import_paths(package_root: str) -> list[str]:
     """
     libraries = str(Path(msgspec.__file__).resolve().parents[1])
     needed = {libraries, package_root} if "site-packages" in package_root else {libraries}
-    if needed <= {os.path.realpath(path) for path in (*site.getsitepackages(), site.getusersitepackages())}:
+    sites = {os.path.realpath(path) for path in (*site.getsitepackages(), site.getusersitepackages())}
+    if needed <= sites or needed <= sites | _named_by_pth_files(sites):
         return []
     standard = os.path.realpath(os.path.dirname(os.__file__))
     script = os.path.dirname(os.path.realpath(getattr(sys.modules.get("__main__"), "__file__", None) or "-"))
