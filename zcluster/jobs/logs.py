@@ -11,6 +11,7 @@ import logging
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from traceback import format_exception
 from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
@@ -74,6 +75,10 @@ def report_exception(journal: Journal, error: BaseException, outcome: Outcome, r
     if not isinstance(outcome, Raised) or isinstance(error, Interrupted):
         return outcome
     is_last = is_final(journal.record, outcome, retries)
+    try:
+        "".join(format_exception(error)).encode()
+    except Exception:  # such as for a surrogate in a file's name; a handler would drop the record
+        error = stored_exception(outcome.error, outcome.error_type, outcome.traceback)
     has_logged = _log(journal.keys.queue, journal.id, journal.record, is_last, outcome.error, error)
     return replace(outcome, logged=has_logged)
 

@@ -118,10 +118,12 @@ def test_a_failed_job_keeps_its_traceback_until_it_is_retried(client: zcluster.C
         ("died", "zcluster.errors.WorkerDied"),
     ],
 )
-def test_any_exception_is_an_ordinary_failure(client: zcluster.Client, kind: str, error_type: str) -> None:
+def test_any_exception_is_an_ordinary_failure(client: zcluster.Client, caplog, kind: str, error_type: str) -> None:
     info = client.jobs.enqueue(shop.raising, kind).wait(WAIT_S)
     assert (info.state, info.attempt, info.error_type) == ("failed", 1, error_type)
     assert "in raising" in info.traceback
+    until(lambda: info.id in caplog.text)
+    assert caplog.text.encode()  # raises if a handler could not write it
 
 
 @pytest.mark.parametrize(("kind", "error"), [("tuple", "WrongType"), ("large", "TooLarge"), ("step", "WrongType")])
