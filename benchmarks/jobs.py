@@ -2,7 +2,7 @@
 
 python benchmarks/jobs.py [--only backlog enqueue] [--systems zcluster] [--rounds 3] [--quick] [--json FILE]
 
-The peers need `pip install huey celery redis hiredis arq`, and Debian's package redis-server.
+The peers need Debian's package redis-server, `pip install huey celery redis hiredis` and `pip install --no-deps arq`.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ def main() -> None:
     scenario = Scenario(0.5, 5_000, 1_000, 5_000) if arguments.quick else Scenario(arguments.seconds, WAITING)
     with_peers = not {HUEY, CELERY, ARQ}.isdisjoint(arguments.systems)
     if with_peers and not all(map(importlib.util.find_spec, queues.PACKAGES)):
-        parser.error(f"the peers are not installed: pip install {' '.join(queues.PACKAGES)}")
+        parser.error("the peers are not installed: pip install huey celery redis hiredis && pip install --no-deps arq")
     general = (OWN, CROWDED, HUEY, CELERY)
     experiments = {
         "backlog": Experiment(scenario.backlog, general),

@@ -1,7 +1,7 @@
 """Two job queues for Python: huey on SQLite and Celery on Redis. Both sync every write and have two worker processes.
 
 Each has the settings that make it safest (retries, late acknowledgement), and otherwise its defaults. They need
-`pip install huey celery redis hiredis arq`. `python -m peers.queues NAME ADDRESS` runs the workers.
+the packages that benchmarks/README.md names. `python -m peers.queues NAME ADDRESS` runs the workers.
 """
 
 from __future__ import annotations
