@@ -379,7 +379,7 @@ class Client:
         return f"<zcluster.Client of {self.spec.name!r}{' (closed)' if self._closed else ''}>"
 
     def _repr_html_(self) -> str:
-        from zcluster.notebook import client_form
+        from zcluster.text.notebook import client_form
 
         return client_form(self.spec.name, self.spec.directory, self._all_options(), self._closed)
 

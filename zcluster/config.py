@@ -10,7 +10,7 @@
         data/<node>/                  the replica's store (see zcluster.storage)
     /tmp/zcluster-<uid>/<digest>/     sockets: short (an ipc path holds 107 bytes), mode 0700, one a cluster
 
-A cluster with a `group` has other modes (see zcluster.permissions), and keeps its sockets in run/sockets if they fit.
+A cluster with a `group` has other modes (see base.permissions), and keeps its sockets in run/sockets if they fit.
 
 A cluster is its directory, by device and inode: whatever path leads there, it is the same one, also once it has been
 renamed; a copy is another one. What `cluster.json` says of sockets and ports counts for the directory that it names as
@@ -33,10 +33,10 @@ from typing import Any, Final, Literal, get_args
 
 import msgspec
 
-from zcluster import engine_words as words
 from zcluster import platform
+from zcluster.base.permissions import GROUP_WRITES, owner_of, set_access, share, user_name
 from zcluster.errors import FormatTooNew, InvalidInput, NoPermission, NotRunning, PathTooLong
-from zcluster.permissions import GROUP_WRITES, owner_of, set_access, share, user_name
+from zcluster.text import engine_words as words
 
 FORMAT: Final = 1
 IPC_PATH_BYTES_MAX: Final = platform.SOCKET_PATH_BYTES_MAX

@@ -25,8 +25,8 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster.escaping import escape_json
-from zcluster.permissions import share
+from zcluster.base.permissions import share
+from zcluster.text.escaping import escape_json
 
 FILE: Final = "logs/events.jsonl"
 QUEUE_MAX: Final = 1000

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from zcluster.formatting import duration_text, size_text
+from zcluster.text.formatting import duration_text, size_text
 
 if TYPE_CHECKING:
     from zcluster.api import Client

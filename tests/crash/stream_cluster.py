@@ -9,11 +9,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import MS
 from zcluster.config import Settings
 from zcluster.consensus import engine_class
 from zcluster.consensus.api import CoreSettings
-from zcluster.owned_files import OwnedFile
 from zcluster.sim.cluster import Cluster
 from zcluster.sim.generation import spec_of
 from zcluster.sim.network import Network
@@ -24,7 +25,6 @@ from zcluster.streams import operations
 from zcluster.streams.blocks import decode_records, encode_payload
 from zcluster.streams.operations import Fetch, Fetched
 from zcluster.streams.records import NewRecords
-from zcluster.types import MS
 
 STREAM = "s"
 SETTINGS: dict[str, Any] = {

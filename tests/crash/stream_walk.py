@@ -16,8 +16,8 @@ from unittest.mock import patch
 from tests.crash.faults import all_faults
 from tests.crash.stream_cluster import StreamCluster
 from tests.crash.walk import Progress, Tally, silent
+from zcluster.base.owned_files import FileSet, OwnedFile
 from zcluster.errors import Corrupt, StorageError
-from zcluster.owned_files import FileSet, OwnedFile
 from zcluster.sim.crash_points import Bounds, count_crash_states, crash_states
 from zcluster.sim.recording_disk import Create, Image, RecordingDisk, Rename, SyncDirectory
 from zcluster.storage import files

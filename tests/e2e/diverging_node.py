@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.machines.kv.store import KvStore
 from zcluster.node.__main__ import main
 

@@ -10,7 +10,7 @@ import os
 import sys
 from pathlib import Path
 
-from zcluster import wire
+from zcluster.base import wire
 
 if not (Path(sys.argv[1]) / f"{sys.argv[2]}.new").exists():
     wire.VERSION = int(os.environ.get("OLDER_VERSION", "1"))  # type: ignore[misc]

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from zcluster import wire
 from zcluster.admin import lifecycle, restore
 from zcluster.admin.cluster import Cluster
+from zcluster.base import wire
 from zcluster.storage.backup_file import Manifest
 from zcluster.system.ask import ask
 

@@ -26,7 +26,7 @@ from zcluster.chaos.run import PREFIX, Silence
 from zcluster.chaos.traffic import Traffic
 from zcluster.cli.main import root
 from zcluster.errors import Conflict, Degraded, Timeout
-from zcluster.status import Fix
+from zcluster.status.problems import Fix
 
 pytestmark = pytest.mark.slow
 

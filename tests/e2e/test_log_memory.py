@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from zcluster.types import PAXOS, RAFT
+from zcluster.base.types import PAXOS, RAFT
 
 pytestmark = pytest.mark.slow
 

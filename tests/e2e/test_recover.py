@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 import zcluster
-from zcluster import wire
 from zcluster.admin import lifecycle, recover
 from zcluster.admin.cluster import Cluster
+from zcluster.base import wire
 from zcluster.cli.main import root
 from zcluster.system.ask import ask
 

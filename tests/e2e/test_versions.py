@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from zcluster import wire
 from zcluster.admin.lifecycle import down, up
+from zcluster.base import wire
 from zcluster.errors import NotSupported
 from zcluster.system import control
 

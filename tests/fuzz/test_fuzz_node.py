@@ -16,7 +16,8 @@ from hypothesis import strategies as st
 
 from tests.fuzz.mutations import effort, messages, numbers
 from tests.unit.consensus import test_contract_garbage as garbage
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, Configuration, Entry, SnapshotMeta
 from zcluster.consensus import invariants
 from zcluster.consensus.api import AnyMessage, AppendRequest, CoreSettings, Heartbeat, InstallSnapshot, Recovered
 from zcluster.consensus.raft import Raft
@@ -26,7 +27,6 @@ from zcluster.machines.kv.store import REPLY_BYTES_MAX
 from zcluster.node.kv.duties import store_duties
 from zcluster.node.replica import APPLY_DELAY, Replica
 from zcluster.node.snapshots import CheckpointPolicy
-from zcluster.types import MS, Configuration, Entry, SnapshotMeta
 
 REGISTER = wire.encode(wire.Frame(77, 0, 0, [[wire.OP_REGISTER]]))
 PUT = wire.encode(wire.Frame(1 << 32 | 77, 1, 0, [[wire.OP_PUT, "k", b"v"], [wire.OP_CAS, "k", b"v", None]]))

@@ -17,7 +17,7 @@ from tests.fuzz.mutations import effort, messages, numbers
 from tests.unit.node.no_files import NoFiles
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, meta
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.config import CLIENT, WORKER, ClusterSpec, NodeSpec, make_settings
 from zcluster.machines.host import ClusterMachine
 from zcluster.node.connections import SnapshotReceiver

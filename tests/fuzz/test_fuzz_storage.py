@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from tests.fuzz.mutations import BOMBS, effort, encoded, messages, mutated, numbers
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, IDENTITY, ROOT, WAL, Node, entry, meta, new_node, recover, segments
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.errors import StorageError
 from zcluster.machines.host import ClusterMachine
 from zcluster.storage import record

@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.fuzz.mutations import BOMBS, effort, messages
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import Entry
 from zcluster.consensus.api import AnyMessage, AppendRequest
 from zcluster.machines import host as state_machine
 from zcluster.node import connections, requests
 from zcluster.tasks import protocol
 from zcluster.transport.links import Envelope
-from zcluster.types import Entry
 
 DECODERS: dict[str, Callable[[bytes], Any]] = {
     "anything": wire.decode,

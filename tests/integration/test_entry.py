@@ -11,7 +11,7 @@ import pytest
 
 from zcluster.admin import directory
 from zcluster.config import make_settings
-from zcluster.entry import check_arguments
+from zcluster.system.entry import check_arguments
 
 NODE = "zcluster.node CLUSTER_DIRECTORY NODE [--create]"
 WATCHDOG_S = 60

@@ -15,9 +15,9 @@ from collections import Counter
 import msgspec
 
 from tests.unit.consensus.network import Network, Node
+from zcluster.base.types import MS
 from zcluster.consensus.api import AnyMessage, CoreSettings
 from zcluster.errors import Busy, NotLeader
-from zcluster.types import MS
 
 TIMEOUT = 600 * MS
 RELIABLE = (MS // 5, MS // 2)

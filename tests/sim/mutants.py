@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.base.types import KIND_CONFIG, NEVER, Configuration, Entry, HardState, Index, Nanoseconds, ReplicaId, Term
 from zcluster.consensus import membership, quorum
 from zcluster.consensus.api import REMOVE, AnyMessage, AppendRequest, ConfigChange, Ready
 from zcluster.consensus.leader import Leadership
@@ -17,7 +18,6 @@ from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
 from zcluster.sim.faults import GROUPS
 from zcluster.sim.run import Case, Outcome, run_case
-from zcluster.types import KIND_CONFIG, NEVER, Configuration, Entry, HardState, Index, Nanoseconds, ReplicaId, Term
 
 
 class EarlyAcknowledgement(Raft):

@@ -6,15 +6,8 @@ from typing import Any
 
 import pytest
 
-from zcluster import wire
-from zcluster.consensus.api import AppendReply, VoteReply, VoteRequest
-from zcluster.errors import Corrupt, NoQuorum, Timeout, TooLarge
-from zcluster.sim.applied import HASH_EVERY, KeyValueModel, WatchedMachine
-from zcluster.sim.checkers import Checkers
-from zcluster.sim.promises import Promises
-from zcluster.sim.world import Violation, World
-from zcluster.storage.recover import RecoveredStore
-from zcluster.types import (
+from zcluster.base import wire
+from zcluster.base.types import (
     KIND_FRAMES,
     KIND_NOOP,
     MS,
@@ -24,6 +17,13 @@ from zcluster.types import (
     SnapshotMeta,
     WriteBatch,
 )
+from zcluster.consensus.api import AppendReply, VoteReply, VoteRequest
+from zcluster.errors import Corrupt, NoQuorum, Timeout, TooLarge
+from zcluster.sim.applied import HASH_EVERY, KeyValueModel, WatchedMachine
+from zcluster.sim.checkers import Checkers
+from zcluster.sim.promises import Promises
+from zcluster.sim.world import Violation, World
+from zcluster.storage.recover import RecoveredStore
 
 REPLICAS = (1, 2, 3)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.errors import NoQuorum, Timeout, Unknown
 from zcluster.machines.plain import PlainMachine
 from zcluster.sim import own

@@ -9,6 +9,7 @@ import pytest
 
 from tests.depth import deep
 from tests.sim.mutants import MEMBERSHIP_MUTANTS, first_failure
+from zcluster.base.types import KIND_CONFIG, MS, Configuration, Entry, WriteBatch
 from zcluster.consensus.api import REMOVE, ConfigChange
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
@@ -21,7 +22,6 @@ from zcluster.sim.prove import run_many, seeds_from
 from zcluster.sim.run import Case, Run
 from zcluster.sim.world import START, Violation, World
 from zcluster.storage.recover import RecoveredStore
-from zcluster.types import KIND_CONFIG, MS, Configuration, Entry, WriteBatch
 
 TAKES_ALL_UNSYNCED = 1  # dice of such a power cut
 

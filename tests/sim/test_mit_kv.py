@@ -14,12 +14,12 @@ import pytest
 
 from tests.depth import deep
 from tests.sim.test_runs import complaint
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.sim.clients import Ask, Load, SimulatedClient
 from zcluster.sim.network import partition
 from zcluster.sim.promises import Call
 from zcluster.sim.run import Case, Run
-from zcluster.types import MS
 
 PARTITION = 1
 SMALL_BYTES = 1000

@@ -11,7 +11,7 @@ import pytest
 
 from tests.depth import deep
 from tests.sim.lab import TIMEOUT, UNRELIABLE, Lab, with_leader
-from zcluster.types import MS
+from zcluster.base.types import MS
 
 LIST = {
     "initial election": "test_initial_election",

@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
+from zcluster.base.types import MS
 from zcluster.sim.network import Network, partition
 from zcluster.sim.world import World
-from zcluster.types import MS
 
 CLIENT = 1000
 

@@ -8,7 +8,8 @@ import pytest
 
 from tests.depth import deep
 from tests.sim.mutants import first_failure
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, PAXOS
 from zcluster.config import Settings
 from zcluster.consensus.api import CoreSettings, Prepare, Promised
 from zcluster.consensus.paxos import Paxos
@@ -22,7 +23,6 @@ from zcluster.sim.process import Options
 from zcluster.sim.prove import run_many, seeds_from
 from zcluster.sim.run import Case, run_case
 from zcluster.sim.world import World
-from zcluster.types import MS, PAXOS
 
 
 @pytest.mark.parametrize("first", (1, 130))

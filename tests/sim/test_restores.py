@@ -9,7 +9,8 @@ import pytest
 
 from tests.depth import deep
 from tests.sim.test_runs import complaint
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.config import ENGINES
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
@@ -22,7 +23,6 @@ from zcluster.sim.restores import SHELF, Attempt, check_contents
 from zcluster.sim.run import Case, Outcome, Run
 from zcluster.sim.world import START, Violation
 from zcluster.storage.backup_file import open_backup, write_backup
-from zcluster.types import MS
 
 CORES = [pytest.param(Raft, id="raft"), pytest.param(Paxos, id="paxos")]
 MIX = (NETWORK, CRASH, PAUSE, MEMBERSHIP, RESTORE)

@@ -23,7 +23,7 @@ from tests.sim.mutants import (
     NoElectionRestriction,
     first_failure,
 )
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.checker.history import parse_history
 from zcluster.checker.verdict import check_history
 from zcluster.config import ClusterSpec

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from tests.depth import deep
+from zcluster.base.types import MS, PAXOS, RAFT
 from zcluster.consensus import engine_class
 from zcluster.machines.service import Journal
 from zcluster.node.files.repairs import Repairs
@@ -20,7 +21,6 @@ from zcluster.storage.files import FileDirectory
 from zcluster.streams import fetches
 from zcluster.streams.service import Streams
 from zcluster.streams.state import StreamState
-from zcluster.types import MS, PAXOS, RAFT
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.standing import LongPoll
 from zcluster.consensus.paxos import Paxos
@@ -25,7 +26,6 @@ from zcluster.sim.faults import GROUPS, NETWORK, Fault
 from zcluster.sim.locks import GUARDED, Contender, check_tokens
 from zcluster.sim.run import Case, Run, run_case
 from zcluster.sim.world import START, Violation
-from zcluster.types import MS
 
 Patch = pytest.MonkeyPatch
 

@@ -5,7 +5,7 @@ import zlib
 
 import pytest
 
-from zcluster.checksum import crc32
+from zcluster.base.checksum import crc32
 
 
 @pytest.mark.parametrize("size", [0, 1, 15, 16, 257, 70_001])

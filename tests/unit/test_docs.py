@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 import zcluster
-from zcluster import config, operations, wire
+from zcluster import config
+from zcluster.base import operations, wire
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = Path(zcluster.__file__).parent

@@ -13,7 +13,7 @@ import pytest
 
 from tests.unit.cli.conftest import a_node, a_status
 from zcluster.errors import InvalidInput, NotRunning, NotSupported
-from zcluster.notebook import Live, StatusReport, client_form, cluster_form, future_form, status_form
+from zcluster.text.notebook import Live, StatusReport, client_form, cluster_form, future_form, status_form
 
 EVIL = '<img src=x onerror="alert(1)">&amp;'
 TAGS = {"div", "b", "i", "span", "code", "pre", "table", "tr", "th", "td"}

@@ -2,9 +2,9 @@
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.operations import TABLE, Operation, declare
 from zcluster.machines.kv.operations import OPERATIONS
-from zcluster.operations import TABLE, Operation, declare
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from zcluster import status
-from zcluster.status import CHANGE_STEPS, FIRST, PROBLEMS, ChangeStep, Failure, Fix, Problem, text
+from zcluster.status import problems as status
+from zcluster.status.problems import CHANGE_STEPS, FIRST, PROBLEMS, ChangeStep, Failure, Fix, Problem, text
 
 DOCUMENT = Path(__file__).parents[2] / "docs" / "status.md"
 

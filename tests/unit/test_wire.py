@@ -1,10 +1,10 @@
-"""The encodings of `zcluster.wire` that are written by hand."""
+"""The encodings of `zcluster.base.wire` that are written by hand."""
 
 from __future__ import annotations
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
 
 
 @pytest.mark.parametrize("sizes", [[], [0], [65_535], [65_536], [1 << 20], [65_536, 65_536]], ids=str)

@@ -26,9 +26,9 @@ from typing import Final
 import msgspec
 
 from zcluster import platform
+from zcluster.base.types import NEVER
 from zcluster.client.channel import Channel
 from zcluster.transport import liveness
-from zcluster.types import NEVER
 
 PROTOCOL: Final = 1
 _LENGTH: Final = Struct("<I")

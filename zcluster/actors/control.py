@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
+from zcluster.base.types import SECOND
 from zcluster.client.lookup import why_silent
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import ActorDied, Conflict, NotRunning, Timeout
@@ -19,7 +20,6 @@ from zcluster.tasks.actor_files import ActorFiles
 from zcluster.tasks.actor_records import CLEANUP_NS, DEAD, RUNNING, ActorRecord
 from zcluster.tasks.client.connection import ROUTER_S
 from zcluster.tasks.shipping.payload import load_exception
-from zcluster.types import SECOND
 
 POLL_S_MIN: Final = 0.0005
 POLL_S_MAX: Final = 0.05

@@ -9,9 +9,9 @@ import os
 from contextlib import ExitStack, suppress
 from typing import Any, Final
 
+from zcluster.base.permissions import share
 from zcluster.config import load_spec
 from zcluster.errors import Error
-from zcluster.permissions import share
 from zcluster.platform import peers
 from zcluster.tasks.actor_records import address_of, socket_file_of
 from zcluster.tasks.worker import startup

@@ -20,8 +20,8 @@ from typing import Any, Final, NamedTuple
 from zcluster.actors.cycles import Node, Wait, actor_key, call_key, local_key, task_key
 from zcluster.actors.future import CallFuture
 from zcluster.actors.link import Link
+from zcluster.base.types import NEVER
 from zcluster.tasks.client.futures import ClusterFuture
-from zcluster.types import NEVER
 
 SHORT_S: Final = 5.0
 """A wait with a time limit of at most this many seconds is never part of a cycle."""

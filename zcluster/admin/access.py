@@ -22,11 +22,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import zmq
 
-from zcluster import config, wire
+from zcluster import config
 from zcluster.admin.directory import prepare_start
+from zcluster.base import wire
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Error, NoQuorum, NotRunning, Timeout
-from zcluster.status import ChangeStep, ClusterStatus, text
+from zcluster.status.problems import ChangeStep, ClusterStatus, text
 from zcluster.system import deployments, fence, guests, run_files
 from zcluster.system import process as system
 from zcluster.system.ask import Connections, ask, ask_status

@@ -18,9 +18,11 @@ from pathlib import Path
 from typing import BinaryIO
 
 import zcluster
-from zcluster import config, events, wire
+from zcluster import config, events
 from zcluster.admin.access import Access, ask_leader
 from zcluster.admin.operations import resolve
+from zcluster.base import wire
+from zcluster.base.types import Index
 from zcluster.errors import Degraded, InvalidInput, Timeout
 from zcluster.node.backup import BARRIER, manifest_of, open_for_backup
 from zcluster.storage import backup_file
@@ -28,7 +30,6 @@ from zcluster.storage.backup_file import Manifest, Progress
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import guests
 from zcluster.system.ask import ask
-from zcluster.types import Index
 
 
 def backup(

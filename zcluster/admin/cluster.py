@@ -16,14 +16,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from zcluster import config, events, wire
+from zcluster import config, events
 from zcluster.admin import selectors
 from zcluster.admin.access import Access
 from zcluster.admin.faults import DIRECTIONS, NetworkFaults, OneOrBoth, links_of_isolation, links_of_partition
 from zcluster.admin.operations import Progress, look, resolve, transfer, wait_healthy, wait_workers
+from zcluster.base import wire
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput, NoQuorum, NotSupported, Timeout
-from zcluster.status import ChangeStep, text
+from zcluster.status.problems import ChangeStep, text
 from zcluster.system import guests, run_files
 from zcluster.system import process as system
 from zcluster.system.ask import ask
@@ -31,7 +32,7 @@ from zcluster.system.control import CHANGE_S
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.notebook import Live
+    from zcluster.text.notebook import Live
 
 RESTART_S: Final = 30.0
 RESTART_LOOK_S: Final = 2.0
@@ -62,7 +63,7 @@ class Cluster(Access):
         return f"<{type(self).__name__} {self.name!r} in {self.directory}>"
 
     def _repr_html_(self) -> str:
-        from zcluster.notebook import cluster_form
+        from zcluster.text.notebook import cluster_form
 
         return cluster_form(self.status, self.name)
 
@@ -96,7 +97,7 @@ class Cluster(Access):
 
     def status(self) -> dict[str, Any]:
         """Return the object that `zcluster status --json` prints. Starts a new supervisor if the old one has died."""
-        from zcluster.notebook import StatusReport
+        from zcluster.text.notebook import StatusReport
 
         return StatusReport(look(self, measured=True, jobs=True))
 
@@ -107,7 +108,7 @@ class Cluster(Access):
             every: seconds between refreshes.
         Raises: NotSupported (not in a notebook).
         """
-        from zcluster.notebook import Live, status_form
+        from zcluster.text.notebook import Live, status_form
 
         directory = self.directory  # not `self`: a LocalCluster ends when its program has dropped it
         return Live(str(directory), lambda: status_form(Cluster(directory).status()), every)
@@ -303,7 +304,7 @@ class Cluster(Access):
             workers: workers per node, 0 to 64; None keeps their number. Changing only the workers needs no quorum.
             timeout: seconds; None: 60, plus the time that running tasks need.
             progress: called with a description of the current step.
-            on_steps: called with the same information as `zcluster.status.ChangeStep` records.
+            on_steps: called with the same information as `zcluster.status.problems.ChangeStep` records.
         Returns: a dict with `nodes` (names), `workers` (per node), `changed`, and `absent` (nodes that are kept down
             and join once started).
         Raises: InvalidInput, NoQuorum (nothing was changed), Conflict (another change is running), Timeout (the message

@@ -15,7 +15,8 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster import config, permissions, platform
+from zcluster import config, platform
+from zcluster.base import permissions
 from zcluster.config import ClusterSpec, NodeSpec, Settings, load_spec, make_settings, save_spec
 from zcluster.errors import Conflict, Error, InvalidInput, NoPermission, NotRunning
 from zcluster.system import deployments, guests, run_files

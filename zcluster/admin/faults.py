@@ -16,14 +16,15 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal, TypeVar
 
-from zcluster import config, events, wire
+from zcluster import config, events
 from zcluster.admin.access import Seen
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER
 from zcluster.config import ClusterSpec
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
-from zcluster.status import ClusterStatus, Fix, Problem, text
+from zcluster.status.problems import ClusterStatus, Fix, Problem, text
 from zcluster.system.ask import ask
 from zcluster.transport.faults import DELAY_MAX, KINDS, Direction, Kind, Order, Rule
-from zcluster.types import MS, NEVER
 
 Link = tuple[str, str]
 OneOrBoth = Literal["in", "out", "both"]

@@ -18,11 +18,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from zcluster import config, wire
+from zcluster import config
 from zcluster.admin import report
 from zcluster.admin.access import Access, ask_leader
 from zcluster.admin.operations import look
 from zcluster.admin.report import odd_ones, tell_difference
+from zcluster.base import wire
+from zcluster.base.types import Index
 from zcluster.config import command
 from zcluster.errors import Degraded, Error
 from zcluster.storage.backup_file import Progress
@@ -35,7 +37,6 @@ from zcluster.storage.recover import CHECKPOINTS, WAL, Replay, assemble, newest_
 from zcluster.storage.wal import parse_segment_name, read_segments, read_watermark
 from zcluster.system.ask import ask
 from zcluster.tasks.queries import CancelTask, GetAccounts, ListTasks, Query, ask_router
-from zcluster.types import Index
 
 Map = dict[str, Any]
 SET_ASIDE: Final = ".damaged"

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from zcluster.escaping import escape
-from zcluster.status import Fix, Problem
+from zcluster.status.problems import Fix, Problem
+from zcluster.text.escaping import escape
 
 Map = Mapping[str, Any]
 

@@ -27,7 +27,6 @@ from typing import Final, NamedTuple
 from zcluster import platform
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput
-from zcluster.formatting import shorten
 from zcluster.jobs import definition
 from zcluster.jobs.definition import Function
 from zcluster.jobs.launch import Fork
@@ -35,6 +34,7 @@ from zcluster.jobs.logs import use_default_handler
 from zcluster.jobs.processes import NotReady
 from zcluster.jobs.records import HOOK_PREFIX
 from zcluster.jobs.runner import Code
+from zcluster.text.formatting import shorten
 
 NAMES_CHARACTERS_MAX: Final = 200
 _FORK_AWARE_THREADS: Final = ("zcluster", "owner-watch", "sentry", "Otel")

@@ -30,15 +30,15 @@ import msgspec
 from zcluster.admin.job_program import JobProgram, load, log_to_stderr
 from zcluster.api import new_client
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.entry import check_arguments
 from zcluster.errors import Error, InvalidInput
-from zcluster.escaping import escape_lines
 from zcluster.jobs.launch import Fork
 from zcluster.jobs.processes import NotReady
 from zcluster.jobs.runner import JobRunner, require_workers
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
+from zcluster.system.entry import check_arguments
 from zcluster.system.inputs import read_env_file
+from zcluster.text.escaping import escape_lines
 from zcluster.transport import marks
 from zcluster.transport.liveness import exit_with_owner
 

@@ -12,13 +12,14 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster import config, events, wire
+from zcluster import config, events
 from zcluster.admin import report, selectors
 from zcluster.admin.access import Access, find_leader, listening
 from zcluster.admin.report import tell_difference
+from zcluster.base import wire
 from zcluster.config import LEAVING, ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning, Timeout
-from zcluster.status import ChangeStep, ClusterStatus, Fix, text
+from zcluster.status.problems import ChangeStep, ClusterStatus, Fix, text
 from zcluster.system import guests, run_files
 from zcluster.system.ask import Connections, ask
 from zcluster.system.deployments import JOBS

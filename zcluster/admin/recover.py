@@ -33,19 +33,19 @@ from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import staging_directory
 from zcluster.admin.operations import Progress
 from zcluster.admin.restore import Copying, seed_cluster
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import PAXOS, Index, Term
 from zcluster.config import ClusterSpec, Settings, save_spec, with_fitting_quorum
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
-from zcluster.formatting import plural
 from zcluster.node.backup import Rebuilt, SeedState, file_directories, rebuild
 from zcluster.node.start import open_node_store
-from zcluster.owned_files import OwnedFile
-from zcluster.status import ClusterStatus, text
+from zcluster.status.problems import ClusterStatus, text
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, file_name
 from zcluster.system import guests
 from zcluster.system.process import boot_id
-from zcluster.types import PAXOS, Index, Term
+from zcluster.text.formatting import plural
 
 SOUND: Final = "sound"
 DAMAGED: Final = "damaged"

@@ -19,16 +19,16 @@ from typing import Any, Final
 import msgspec
 
 from zcluster import config, events
-from zcluster import engine_words as words
 from zcluster.admin import faults
 from zcluster.admin.access import find_leader
 from zcluster.admin.job_problems import explain_jobs
+from zcluster.base.types import Index
 from zcluster.config import JOINING, LEAVING, MEMBER, ClusterSpec, NodeSpec
 from zcluster.consensus.quorum import accept_quorum_size, service_quorum_size
-from zcluster.status import DISK_FULL, OUT_OF_MEMORY, Failure, Fix, Problem, age_text, details, text
+from zcluster.status.problems import DISK_FULL, OUT_OF_MEMORY, Failure, Fix, Problem, age_text, details, text
 from zcluster.system import process as system
 from zcluster.system import run_files
-from zcluster.types import Index
+from zcluster.text import engine_words as words
 
 FORMAT: Final = 1
 HEALTHY: Final = "healthy"

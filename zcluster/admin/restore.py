@@ -36,16 +36,16 @@ from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, staging_directory
 from zcluster.admin.operations import Progress as Steps
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, NodeSpec, Settings, make_settings, save_spec, with_fitting_quorum
 from zcluster.errors import Conflict, DamagedBackup, Error, StorageError
 from zcluster.machines.snapshot import summarize
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
-from zcluster.owned_files import OwnedFile
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import run_files
-from zcluster.types import MS
 
 DESCRIPTORS: Final = Path(platform.DESCRIPTORS)
 

@@ -13,9 +13,9 @@ import re
 from collections.abc import Callable, Sequence
 
 from zcluster import config
-from zcluster import engine_words as words
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput, NotRunning, WrongType
+from zcluster.text import engine_words as words
 
 LEADERS = ("leader", "proposer")
 FOLLOWERS = ("followers", "acceptors")

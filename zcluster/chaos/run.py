@@ -33,7 +33,7 @@ from zcluster.checker.history import parse_history
 from zcluster.checker.verdict import Verdict, check_record
 from zcluster.client.requests import Strong
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
-from zcluster.status import ClusterStatus, text
+from zcluster.status.problems import ClusterStatus, text
 from zcluster.system import run_files
 
 if TYPE_CHECKING:

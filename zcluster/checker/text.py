@@ -7,8 +7,8 @@ from typing import Final
 
 from zcluster.checker.draw import draw_lanes
 from zcluster.checker.verdict import Window, explanation, span_text
-from zcluster.escaping import escape
-from zcluster.formatting import plain_table
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import plain_table
 
 PICTURE_COLUMNS_MAX: Final = 120
 """A wider picture is left out; the table has the same facts."""

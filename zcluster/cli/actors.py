@@ -15,9 +15,9 @@ from zcluster import overview
 from zcluster.cli.app import App, pass_app
 from zcluster.cli.data import not_found
 from zcluster.cli.main import LITERAL, VerbGroup
-from zcluster.escaping import escape
-from zcluster.formatting import plain_table, plural, shorten, size_text
-from zcluster.status import age_text
+from zcluster.status.problems import age_text
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import plain_table, plural, shorten, size_text
 
 Map = Mapping[str, Any]
 

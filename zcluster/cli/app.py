@@ -1,7 +1,7 @@
 """`App`: the state that every command receives: the global options, the chosen cluster, and the output methods.
 
 Invariant: with --json exactly one object reaches standard output, through `emit`; `main` uses it for errors too. All
-human-readable text is escaped on output (`zcluster.escaping`); only `styled` can add colours.
+human-readable text is escaped on output (`zcluster.text.escaping`); only `styled` can add colours.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster.escaping import escape, escape_json, escape_lines
+from zcluster.text.escaping import escape, escape_json, escape_lines
 
 if TYPE_CHECKING:
     from threading import Event, Timer

@@ -162,8 +162,8 @@ def seconds_text(seconds: float) -> str:
 # -- processes --------------------------------------------------------------------------------------------------------
 def complete_selector(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Words that a selector may be, as far as they are known here."""
-    from zcluster import engine_words as words
     from zcluster.admin.selectors import known
+    from zcluster.text import engine_words as words
 
     nodes: list[str] = []
     engine = words.RAFT

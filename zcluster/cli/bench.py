@@ -17,8 +17,8 @@ from zcluster.cli.app import CHECK_FAILED, App, check_reader, pass_app
 from zcluster.cli.arguments import DURATION, NEW_FILE, SHARE, output_option, take_output, write_result, write_text
 from zcluster.cli.main import VerbGroup
 from zcluster.cli.signals import on_termination
-from zcluster.engine_words import leader_word
-from zcluster.formatting import plain_table, plural
+from zcluster.text.engine_words import leader_word
+from zcluster.text.formatting import plain_table, plural
 
 if TYPE_CHECKING:
     from zcluster.api import Client

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster import engine_words as words
 from zcluster.cli.app import App, pass_app
 from zcluster.cli.arguments import DURATION, complete_selector, nodes_argument, quota_option
 from zcluster.cli.foreground import run_in_foreground
 from zcluster.cli.main import verb
-from zcluster.formatting import plain_table, plural, size_text
+from zcluster.text import engine_words as words
+from zcluster.text.formatting import plain_table, plural, size_text
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
-    from zcluster.status import ChangeStep
+    from zcluster.status.problems import ChangeStep
 
 SETTING_FLAGS: Final = (
     "nodes",
@@ -134,7 +134,7 @@ def _start(app: App, given: dict[str, Any], wait_s: float, foreground: bool) -> 
 
 def _tell_of_group(app: App, cluster: Cluster) -> None:
     """Say who is admitted, and warn if a directory above the cluster keeps them out."""
-    from zcluster.permissions import closed_parent
+    from zcluster.base.permissions import closed_parent
 
     spec = cluster.spec
     if not (group := spec.settings.group):
@@ -367,7 +367,7 @@ def scale(app: App, nodes: int | None, workers: int | None, timeout: float | Non
         raise click.UsageError("give a number of nodes, --workers N, or both")
     cluster = app.running_cluster()
     from zcluster.admin.directory import scale_arguments
-    from zcluster.status import text
+    from zcluster.status.problems import text
 
     _confirm_evictions(app, cluster, nodes, workers)
     nodes_before, workers_before, began = len(cluster.nodes), cluster.spec.settings.workers, time.monotonic()
@@ -408,7 +408,7 @@ def _confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: i
     """Name the actors whose workers are about to be removed, and ask on a terminal. Raises: click.Abort."""
     from zcluster import overview
     from zcluster.config import make_settings
-    from zcluster.escaping import escape
+    from zcluster.text.escaping import escape
 
     settings = cluster.spec.settings
     kept = make_settings(

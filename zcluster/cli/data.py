@@ -21,8 +21,8 @@ import click
 from zcluster.cli.app import NOT_FOUND, NOT_SWAPPED, App, pass_app
 from zcluster.cli.arguments import DURATION, complete_selector, parse_duration, quota_option
 from zcluster.cli.main import LITERAL, verb
-from zcluster.escaping import escape, escape_json
-from zcluster.formatting import plain_table, plural, size_text
+from zcluster.text.escaping import escape, escape_json
+from zcluster.text.formatting import plain_table, plural, size_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from zcluster import engine_words as words
 from zcluster.cli.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.main import verb
+from zcluster.text import engine_words as words
 
 if TYPE_CHECKING:
     from zcluster.admin.local import LocalCluster

@@ -16,8 +16,8 @@ import click
 from zcluster.cli.app import App, pass_app
 from zcluster.cli.arguments import DURATION
 from zcluster.cli.main import verb
-from zcluster.escaping import escape, escape_lines
-from zcluster.formatting import plural, shorten
+from zcluster.text.escaping import escape, escape_lines
+from zcluster.text.formatting import plural, shorten
 
 if TYPE_CHECKING:
     from zcluster.admin.job_runner import Signals

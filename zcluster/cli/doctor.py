@@ -19,9 +19,9 @@ import click
 from zcluster.cli.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.main import verb
 from zcluster.cli.signals import on_termination
-from zcluster.formatting import size_text
 from zcluster.platform import WHY_PORTABLE, allowed_processors, boot_id, sync, sync_data
 from zcluster.system.mounts import IN_MEMORY, file_system
+from zcluster.text.formatting import size_text
 
 if TYPE_CHECKING:
     from zcluster.config import Settings

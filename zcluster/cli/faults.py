@@ -122,7 +122,7 @@ def partition(
     else:
         done = cluster.partition(*sides, bridge=bridge, direction=direction, seconds=seconds)
     from zcluster.admin.faults import find_problems
-    from zcluster.status import text
+    from zcluster.status.problems import text
 
     for problem in find_problems({"cuts": done["cuts"], "slow": {}, "flaky": {}}, list(cluster.nodes)):
         app.say(text(problem))

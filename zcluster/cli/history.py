@@ -23,11 +23,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from zcluster import engine_words as words
 from zcluster.cli.app import INTERRUPTED, App, pass_app, pause, styled
 from zcluster.cli.arguments import complete_selector
 from zcluster.cli.main import verb
-from zcluster.escaping import escape
+from zcluster.text import engine_words as words
+from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster

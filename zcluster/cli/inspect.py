@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster import engine_words as words
 from zcluster.cli.app import CHECK_FAILED, DEGRADED, App, pass_app
 from zcluster.cli.arguments import DURATION, complete_selector
 from zcluster.cli.main import verb
-from zcluster.escaping import escape
-from zcluster.formatting import count_text, plain_table, plural, size_text
-from zcluster.status import age_text
+from zcluster.status.problems import age_text
+from zcluster.text import engine_words as words
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import count_text, plain_table, plural, size_text
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster

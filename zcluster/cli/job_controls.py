@@ -12,9 +12,9 @@ from zcluster import overview
 from zcluster.cli.app import NOT_FOUND, App, pass_app
 from zcluster.cli.arguments import DURATION, time_text
 from zcluster.cli.main import LITERAL, verb
-from zcluster.escaping import escape
-from zcluster.formatting import plain_table, plural, shorten
-from zcluster.status import age_text
+from zcluster.status.problems import age_text
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import plain_table, plural, shorten
 
 if TYPE_CHECKING:
     from zcluster.api import Client

@@ -36,8 +36,8 @@ from zcluster.cli.job_controls import (
 )
 from zcluster.cli.main import LITERAL, VerbGroup
 from zcluster.cli.status import job_lines
-from zcluster.escaping import escape
-from zcluster.formatting import count_text, plain_table, shorten
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import count_text, plain_table, shorten
 
 if TYPE_CHECKING:
     from zcluster.jobs.client import Job
@@ -59,7 +59,7 @@ def jobs(ctx: click.Context, app: App) -> None:
     if ctx.invoked_subcommand is not None:
         return
     from zcluster.errors import NoQuorum
-    from zcluster.status import ClusterStatus, text
+    from zcluster.status.problems import ClusterStatus, text
 
     cluster = app.running_cluster()
     status = cluster.status()

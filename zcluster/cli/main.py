@@ -321,7 +321,7 @@ def _codes(error: BaseException) -> dict[str, Any]:
     status = getattr(error, "status", None)
     if status is None:
         return {}
-    from zcluster.status import details
+    from zcluster.status.problems import details
 
     return {"problem_details": details(status.problems), "fix_details": details(status.fixes)}
 

@@ -13,8 +13,8 @@ from zcluster.cli.app import App, pass_app
 from zcluster.cli.main import Verb
 from zcluster.cli.offers import AnyFile
 from zcluster.cli.signals import on_termination
-from zcluster.escaping import escape
-from zcluster.formatting import plain_table, plural
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import plain_table, plural
 
 if TYPE_CHECKING:
     from zcluster.api import Client

@@ -20,8 +20,8 @@ from zcluster.cli.arguments import DURATION, STREAM, seconds_text, take_output, 
 from zcluster.cli.main import verb
 from zcluster.cli.signals import on_termination
 from zcluster.config import ENGINES
-from zcluster.formatting import plural
 from zcluster.platform import allowed_processors
+from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.chaos.run import Done

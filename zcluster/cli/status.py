@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster import engine_words as words
 from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
-from zcluster.escaping import escape
-from zcluster.formatting import count_text, plain_table, plural, size_text, width
-from zcluster.status import ClusterStatus, age_text, text
+from zcluster.status.problems import ClusterStatus, age_text, text
+from zcluster.text import engine_words as words
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import count_text, plain_table, plural, size_text, width
 
 if TYPE_CHECKING:
     from rich.console import Console, Group

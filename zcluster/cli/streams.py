@@ -29,8 +29,8 @@ from zcluster.cli.app import INTERRUPTED, VERSION, App, close_when_unread, json_
 from zcluster.cli.arguments import DURATION, parse_duration, parse_moment, parse_size
 from zcluster.cli.data import line_text, not_found, timeout_option, value_bytes, value_fields, value_text
 from zcluster.cli.main import LITERAL, VerbGroup
-from zcluster.escaping import escape, escape_lines
-from zcluster.formatting import count_text, plain_table, plural, shorten, size_text
+from zcluster.text.escaping import escape, escape_lines
+from zcluster.text.formatting import count_text, plain_table, plural, shorten, size_text
 
 if TYPE_CHECKING:
     from zcluster.api import Client

@@ -25,10 +25,10 @@ from zcluster.cli.app import TASK_RAISED, App, pass_app
 from zcluster.cli.arguments import DURATION
 from zcluster.cli.main import LITERAL, VerbGroup, verb
 from zcluster.cli.programs import Program
-from zcluster.escaping import escape
-from zcluster.formatting import plain_table, plural
-from zcluster.status import age_text
+from zcluster.status.problems import age_text
 from zcluster.tasks.queries import LISTED_MAX
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import plain_table, plural
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster

@@ -20,13 +20,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from zcluster import engine_words as words
 from zcluster import overview
 from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
 from zcluster.cli.status import colored, draw_live, labelled, make_console, plain
-from zcluster.formatting import plain_table
-from zcluster.status import age_text
+from zcluster.status.problems import age_text
+from zcluster.text import engine_words as words
+from zcluster.text.formatting import plain_table
 
 if TYPE_CHECKING:
     from rich.console import Console, Group

@@ -44,6 +44,7 @@ from typing import Any, ClassVar, Final, Protocol, cast
 import zmq
 
 from zcluster import platform
+from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.errors import Closed, LimitReached
 from zcluster.transport import liveness
 from zcluster.transport.datagrams import ACCEPTED, DatagramLink, DatagramReceiver
@@ -61,7 +62,6 @@ from zcluster.transport.sockets import (
     send_multipart,
 )
 from zcluster.transport.waiting import AdaptiveSpin
-from zcluster.types import NEVER, Nanoseconds
 
 SOCKETS_MAX: Final = 16_384
 """The size of ZeroMQ's socket table. A client needs one socket for each node, and one for tasks."""

@@ -17,7 +17,8 @@ from collections.abc import Callable, Sequence
 from logging import INFO, WARNING
 from typing import Any, Final, Protocol
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import Nanoseconds, ReplicaId
 from zcluster.client.channel import Channel, Shield
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import Lookup
@@ -27,7 +28,6 @@ from zcluster.client.session import ClientSession, LogMessage
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, LimitReached, Unknown
 from zcluster.transport.sockets import Part, Security
-from zcluster.types import Nanoseconds, ReplicaId
 
 GRACE_S: Final = 5.0
 """A caller waits this long past its timeout for the session to report the outcome."""

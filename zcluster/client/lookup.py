@@ -10,12 +10,12 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from zcluster.base.types import Nanoseconds, ReplicaId
 from zcluster.client.session import ClientSession, Nodes
 from zcluster.config import CLIENT, ClusterSpec, command, load_spec
 from zcluster.errors import Error, NotRunning
 from zcluster.transport.limits import prepare_client
 from zcluster.transport.sockets import Security
-from zcluster.types import Nanoseconds, ReplicaId
 
 REREAD_NS: Final = 100_000_000
 """The minimum time between two reads of the description."""

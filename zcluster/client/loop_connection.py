@@ -16,6 +16,7 @@ from collections.abc import AsyncGenerator, Callable
 from logging import INFO
 from typing import Any, Final
 
+from zcluster.base.types import NEVER, Nanoseconds, ReplicaId
 from zcluster.client.channel import SocketSet, close_at_exit
 from zcluster.client.connection import Connection
 from zcluster.client.question import Question
@@ -23,7 +24,6 @@ from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistenc
 from zcluster.client.session import ClientSession, LogMessage
 from zcluster.config import ClusterSpec
 from zcluster.transport import liveness
-from zcluster.types import NEVER, Nanoseconds, ReplicaId
 
 TURN_OPS: Final = 128
 """Flush after this many operations without waiting for the end of the turn, so that the cluster works on them while

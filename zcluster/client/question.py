@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import Nanoseconds
 from zcluster.client.session import ClientSession, make_error
 from zcluster.client.standing import StandingRequest
 from zcluster.errors import Error, NotSupported
-from zcluster.types import Nanoseconds
 
 
 class Question(StandingRequest):

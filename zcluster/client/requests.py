@@ -19,11 +19,11 @@ import math
 from collections import deque
 from typing import Any, Final, Literal, NamedTuple
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.operations import TABLE
+from zcluster.base.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
+from zcluster.base.wire import BOUND_MS_MAX
 from zcluster.errors import Busy, Error, InvalidInput, WrongType
-from zcluster.operations import TABLE
-from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
-from zcluster.wire import BOUND_MS_MAX
 
 Op = list[Any] | tuple[Any, ...]
 Ops = list[Op]

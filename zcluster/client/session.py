@@ -39,7 +39,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId, Term
+from zcluster.base.wire import WINDOW
 from zcluster.client.requests import (
     GONE,
     PAUSE_NS,
@@ -70,8 +72,6 @@ from zcluster.errors import (
     TooLarge,
     Unknown,
 )
-from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId, Term
-from zcluster.wire import WINDOW
 
 FRAMES_IN_FLIGHT: Final = 4
 NO_SESSION: Final = 0
@@ -768,7 +768,7 @@ def is_error(value: Any) -> bool:
 
 
 def make_error(code: int, text: str) -> Error:
-    """Return the typed error for an error code of `zcluster.wire`."""
+    """Return the typed error for an error code of `zcluster.base.wire`."""
     if code == wire.E_TOO_LARGE:
         return TooLarge(text)
     if code == wire.E_FULL:

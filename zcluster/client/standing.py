@@ -22,9 +22,9 @@ from abc import ABC, abstractmethod
 from collections import deque
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client.requests import Attempts, InFlightRequest
 from zcluster.errors import Closed, Error
-from zcluster.types import MS, NEVER, Nanoseconds
 
 LEADER_CHECK_NS: Final = 2_000 * MS
 """Ask who leads at this interval while a request is parked, because the announcement of a new leader can be lost."""
@@ -52,7 +52,7 @@ class StandingRequest(InFlightRequest, ABC):
     parked: ClassVar[bool] = False
 
     def __init__(self, kind: int, body: bytes, now: Nanoseconds) -> None:
-        """Prepare a message of this `kind` (see `zcluster.wire`) with an encoded `body`."""
+        """Prepare a message of this `kind` (see `zcluster.base.wire`) with an encoded `body`."""
         super().__init__(kind, body, None, None, to_leader=True)
         self.sent_at = now
 

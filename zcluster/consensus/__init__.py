@@ -112,7 +112,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from zcluster.types import PAXOS, RAFT
+from zcluster.base.types import PAXOS, RAFT
 
 if TYPE_CHECKING:
     from zcluster.consensus.paxos import Paxos

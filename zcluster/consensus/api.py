@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from zcluster.types import (
+from zcluster.base.types import (
     NEVER,
     Configuration,
     Entry,

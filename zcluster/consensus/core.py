@@ -17,6 +17,19 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Final
 
+from zcluster.base.types import (
+    NEVER,
+    NO_REPLICA,
+    Configuration,
+    Entry,
+    HardState,
+    Index,
+    Nanoseconds,
+    ReplicaId,
+    SnapshotMeta,
+    Term,
+    WriteBatch,
+)
 from zcluster.consensus.api import (
     AnyMessage,
     AppendReply,
@@ -37,19 +50,6 @@ from zcluster.consensus.membership import REPLICA_ID_MAX, Membership
 from zcluster.consensus.reads import Confirmed
 from zcluster.consensus.validate import is_sane
 from zcluster.errors import InvalidInput, NotLeader
-from zcluster.types import (
-    NEVER,
-    NO_REPLICA,
-    Configuration,
-    Entry,
-    HardState,
-    Index,
-    Nanoseconds,
-    ReplicaId,
-    SnapshotMeta,
-    Term,
-    WriteBatch,
-)
 
 FOLLOWER: Final = "follower"
 PRE_CANDIDATE: Final = "pre_candidate"

@@ -23,10 +23,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final, Protocol
 
+from zcluster.base.types import MS, NO_REPLICA, Nanoseconds, ReplicaId, Term
 from zcluster.consensus import quorum
 from zcluster.consensus.api import Certificate
 from zcluster.consensus.membership import REPLICA_ID_MAX
-from zcluster.types import MS, NO_REPLICA, Nanoseconds, ReplicaId, Term
 
 RANK_STEP: Final[Nanoseconds] = 8 * MS
 RANK_JITTER: Final[Nanoseconds] = 4 * MS

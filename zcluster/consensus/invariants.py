@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from zcluster.base.types import NEVER, NO_REPLICA, Index, ReplicaId, Term
 from zcluster.consensus.core import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, Core
 from zcluster.consensus.leader import PROBE, SNAPSHOT
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.quorum import ballot_proposer
-from zcluster.types import NEVER, NO_REPLICA, Index, ReplicaId, Term
 
 
 class CoreSummary(NamedTuple):

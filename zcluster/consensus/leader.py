@@ -16,6 +16,17 @@ from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
+from zcluster.base.types import (
+    NEVER,
+    NO_REPLICA,
+    Configuration,
+    Entry,
+    Index,
+    Nanoseconds,
+    ReplicaId,
+    SnapshotMeta,
+    Term,
+)
 from zcluster.consensus import quorum
 from zcluster.consensus.api import (
     PROMOTE,
@@ -35,7 +46,6 @@ from zcluster.consensus.log import Log, UnstableLog
 from zcluster.consensus.membership import Membership
 from zcluster.consensus.reads import Rounds
 from zcluster.errors import Busy
-from zcluster.types import NEVER, NO_REPLICA, Configuration, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term
 
 PROBE: Final = "probe"
 REPLICATE: Final = "replicate"

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from zcluster.base.types import Entry, Index
 from zcluster.consensus.api import Load
-from zcluster.types import Entry, Index
 
 
 class Loads:

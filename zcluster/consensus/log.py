@@ -33,9 +33,9 @@ from itertools import accumulate, pairwise
 from operator import attrgetter
 from typing import Final
 
+from zcluster.base.types import NEVER, Entry, HardState, Index, SnapshotMeta, StoredEntry, Term, WriteBatch
 from zcluster.consensus.api import Load
 from zcluster.consensus.loads import Loads
-from zcluster.types import NEVER, Entry, HardState, Index, SnapshotMeta, StoredEntry, Term, WriteBatch
 
 ENTRY_OVERHEAD_BYTES: Final = 176
 """What an entry costs in memory beside its data (measured)."""

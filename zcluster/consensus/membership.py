@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 import msgspec
 
+from zcluster.base.types import KIND_CONFIG, Configuration, Entry, Index, ReplicaId
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, ConfigChange
 from zcluster.errors import InvalidInput
-from zcluster.types import KIND_CONFIG, Configuration, Entry, Index, ReplicaId
 
 REPLICA_ID_MAX = 0xFFFF
 

@@ -68,6 +68,19 @@ Sources: Lamport, "Paxos Made Simple" (2001) and "The Part-Time Parliament" (199
 
 from __future__ import annotations
 
+from zcluster.base.types import (
+    KIND_CONFIG,
+    KIND_FRAMES,
+    KIND_NOOP,
+    NEVER,
+    NO_REPLICA,
+    Configuration,
+    Entry,
+    Index,
+    Nanoseconds,
+    ReplicaId,
+    Term,
+)
 from zcluster.consensus import membership as members
 from zcluster.consensus import quorum
 from zcluster.consensus.api import (
@@ -99,19 +112,6 @@ from zcluster.consensus.quorum import (
 )
 from zcluster.consensus.slots import Slots, UnstableSlots
 from zcluster.errors import Busy
-from zcluster.types import (
-    KIND_CONFIG,
-    KIND_FRAMES,
-    KIND_NOOP,
-    NEVER,
-    NO_REPLICA,
-    Configuration,
-    Entry,
-    Index,
-    Nanoseconds,
-    ReplicaId,
-    Term,
-)
 
 
 class Paxos(Core):

@@ -31,6 +31,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from zcluster.base.types import KIND_CONFIG, KIND_NOOP, NEVER, Entry, Index, Nanoseconds, ReplicaId, Term
 from zcluster.consensus import quorum
 from zcluster.consensus.api import Accept, Accepted, AppendRequest, Certificate, CoreSettings, Prepare, Promised
 from zcluster.consensus.election import Votes
@@ -38,7 +39,6 @@ from zcluster.consensus.leader import REPLICATE, Leadership, Progress
 from zcluster.consensus.membership import Membership
 from zcluster.consensus.quorum import accept_quorum_size
 from zcluster.consensus.slots import Slots, UnstableSlots
-from zcluster.types import KIND_CONFIG, KIND_NOOP, NEVER, Entry, Index, Nanoseconds, ReplicaId, Term
 
 
 class Phase1:

@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from zcluster.types import ReplicaId, Term
+from zcluster.base.types import ReplicaId, Term
 
 ID_BITS: Final = 16
 

@@ -16,6 +16,18 @@ Sources: the Raft paper (§) and Ongaro's thesis ("thesis §").
 
 from __future__ import annotations
 
+from zcluster.base.types import (
+    KIND_CONFIG,
+    KIND_FRAMES,
+    KIND_NOOP,
+    NEVER,
+    NO_REPLICA,
+    Entry,
+    Index,
+    Nanoseconds,
+    ReplicaId,
+    Term,
+)
 from zcluster.consensus import membership as members
 from zcluster.consensus import quorum
 from zcluster.consensus.api import (
@@ -38,18 +50,6 @@ from zcluster.consensus.election import Uniform, Votes
 from zcluster.consensus.leader import Leadership
 from zcluster.consensus.log import Log, UnstableLog
 from zcluster.errors import Busy
-from zcluster.types import (
-    KIND_CONFIG,
-    KIND_FRAMES,
-    KIND_NOOP,
-    NEVER,
-    NO_REPLICA,
-    Entry,
-    Index,
-    Nanoseconds,
-    ReplicaId,
-    Term,
-)
 
 
 class Raft(Core):

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
-from zcluster.types import Index, Nanoseconds
+from zcluster.base.types import Index, Nanoseconds
 
 OPEN_ROUNDS_MAX: Final = 64
 

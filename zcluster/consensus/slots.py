@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from zcluster.base.types import Entry, HardState, Index, SnapshotMeta, StoredEntry, Term
 from zcluster.consensus.log import Log, UnstableLog
-from zcluster.types import Entry, HardState, Index, SnapshotMeta, StoredEntry, Term
 
 
 class Slots(Log):

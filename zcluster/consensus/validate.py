@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from zcluster.base.types import Entry, Index, Term
 from zcluster.consensus import membership
 from zcluster.consensus.api import (
     Accept,
@@ -29,7 +30,6 @@ from zcluster.consensus.api import (
     VoteReply,
     VoteRequest,
 )
-from zcluster.types import Entry, Index, Term
 
 LIMIT: Final = 1 << 62
 """Terms, indices, rounds and times stay below it, so that adding to them never overflows on the wire."""

@@ -15,8 +15,8 @@ from zcluster import overview
 from zcluster.api import Client, connect
 from zcluster.dashboard.view import Map
 from zcluster.errors import Conflict, InvalidInput, UnknownJob
-from zcluster.escaping import escape, escape_lines
-from zcluster.formatting import shorten
+from zcluster.text.escaping import escape, escape_lines
+from zcluster.text.formatting import shorten
 
 if TYPE_CHECKING:
     from zcluster.jobs.client import Job

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from zcluster import engine_words as words
 from zcluster.dashboard.view import Language, Map, describe_network, tell
 from zcluster.events import Event
+from zcluster.text import engine_words as words
 
 _BEFORE: Final[Mapping[str, str]] = {"started": "down", "replica_started": "down", "resumed": "paused"}
 """In which condition a node was before the first event of its own; after others: it followed."""

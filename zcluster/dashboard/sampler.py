@@ -19,10 +19,10 @@ from itertools import islice, pairwise, zip_longest
 from pathlib import Path
 from typing import Any, Final
 
-from zcluster import engine_words as words
-from zcluster import platform, wire
+from zcluster import platform
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.escaping import escape, escape_lines
 from zcluster.system.ask import ask
 from zcluster.tasks.protocol import (
     DIED,
@@ -35,7 +35,8 @@ from zcluster.tasks.protocol import (
     UNPREPARED,
 )
 from zcluster.tasks.queries import GetTimeline, ListTasks, ask_router
-from zcluster.types import MS
+from zcluster.text import engine_words as words
+from zcluster.text.escaping import escape, escape_lines
 
 Map = dict[str, Any]
 Ask = Callable[..., dict[str, tuple[int, bytes]]]

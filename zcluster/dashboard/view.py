@@ -6,12 +6,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
-from zcluster import engine_words as words
-from zcluster.escaping import escape
 from zcluster.events import Event, is_of_this_boot
-from zcluster.formatting import shorten
 from zcluster.overview import job_functions
-from zcluster.status import ClusterStatus, Fix, age_text, text
+from zcluster.status.problems import ClusterStatus, Fix, age_text, text
+from zcluster.text import engine_words as words
+from zcluster.text.escaping import escape
+from zcluster.text.formatting import shorten
 
 Map = dict[str, Any]
 

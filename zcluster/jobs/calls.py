@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from zcluster.base.types import SECOND
 from zcluster.coordination.steps import POLL_S, Change, Sleep, Steps, current_revision, is_outage, retrying
 from zcluster.errors import (
     Conflict,
@@ -21,7 +22,6 @@ from zcluster.errors import (
     UnknownJob,
     WrongType,
 )
-from zcluster.formatting import plural
 from zcluster.jobs import definition, options, records, room, transitions
 from zcluster.jobs.definition import Function
 from zcluster.jobs.info import JobInfo, attempt_info, failure, job_info
@@ -31,7 +31,7 @@ from zcluster.jobs.records import ENDED, STATES, JobRecord, QueueKeys
 from zcluster.jobs.request import CLOCK, check_size
 from zcluster.jobs.transitions import Write
 from zcluster.jobs.values import PLAIN, UNTYPED, Signature, shown, shown_arguments, signature_of
-from zcluster.types import SECOND
+from zcluster.text.formatting import plural
 
 PAGE: Final = 2_000
 

@@ -16,11 +16,11 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 from weakref import WeakValueDictionary
 
+from zcluster.base.types import SECOND
 from zcluster.errors import Conflict, InvalidInput, WrongType
 from zcluster.jobs import options
 from zcluster.jobs.options import Duration
 from zcluster.jobs.schedule import Schedule, cron_schedule
-from zcluster.types import SECOND
 
 Function = Callable[..., Any]
 Exceptions = type[BaseException] | Collection[type[BaseException]]

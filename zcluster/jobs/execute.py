@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from zcluster import platform
+from zcluster.base.types import SECOND
 from zcluster.errors import StorageError
 from zcluster.jobs import event_loop, hooks, logs, rate, records, stacks
 from zcluster.jobs.definition import Function, hooked_jobs, required_spec
@@ -39,7 +40,6 @@ from zcluster.tasks.shipping.program import NAME_ATTRIBUTE
 from zcluster.tasks.shipping.setup.environment import working_directory
 from zcluster.tasks.worker import runner
 from zcluster.transport import liveness
-from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from zcluster.api import Client

@@ -14,13 +14,13 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from zcluster.base.types import SECOND
 from zcluster.errors import Conflict, InvalidInput, UnknownJob, WrongType
 from zcluster.jobs import definition, records
 from zcluster.jobs.definition import Function, JobSpec
 from zcluster.jobs.direct import current_job
 from zcluster.jobs.info import JobInfo, job_info
 from zcluster.jobs.journal import patiently
-from zcluster.types import SECOND
 
 H = TypeVar("H", bound=Callable[[JobInfo], object])
 

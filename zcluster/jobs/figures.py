@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Container, Mapping
 
-from zcluster.histogram import TASKS_MS, Histogram
+from zcluster.base.histogram import TASKS_MS, Histogram
 from zcluster.jobs.records import FunctionFigures, JobRecord
 
 

@@ -6,11 +6,11 @@ from typing import Any, Literal
 
 import msgspec
 
+from zcluster.base.types import SECOND
 from zcluster.errors import JobCancelled, JobFailed
 from zcluster.jobs.records import AttemptRecord, JobRecord, State, StoredSchedule
 from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.jobs.values import shown, shown_arguments
-from zcluster.types import SECOND
 
 
 class AttemptInfo(msgspec.Struct, frozen=True, kw_only=True):

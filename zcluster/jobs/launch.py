@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
+from zcluster.base.types import SECOND
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Conflict, Error, NotSupported
 from zcluster.jobs import execute, hooks, host
@@ -25,7 +26,6 @@ from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.protocol import GRACE, REPORT_DEATH
 from zcluster.tasks.shipping.program import Program
-from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from zcluster.api import Client

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from zcluster.base.types import SECOND
 from zcluster.client.kv.watch import Change, Reader
 from zcluster.errors import (
     Busy,
@@ -54,7 +55,6 @@ from zcluster.jobs.scheduler import Batch, Scheduler
 from zcluster.jobs.transitions import Lost, NotStarted, Outcome, Raised, Write, add_write
 from zcluster.tasks.client.futures import stop_tasks
 from zcluster.tasks.protocol import AFTER_EARLIER_TASKS, STOPPED_ON_PURPOSE
-from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV

@@ -6,8 +6,8 @@ import re
 from datetime import datetime, timedelta
 from typing import Final
 
+from zcluster.base.types import SECOND
 from zcluster.errors import InvalidInput, WrongType
-from zcluster.types import SECOND
 
 NAME_LENGTH_MAX: Final = 200
 SECONDS_MAX: Final = 1e9

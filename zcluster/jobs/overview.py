@@ -12,9 +12,9 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
+from zcluster.base.histogram import TASKS_MS
+from zcluster.base.types import SECOND
 from zcluster.coordination.steps import Steps
-from zcluster.formatting import plural
-from zcluster.histogram import TASKS_MS
 from zcluster.jobs import records
 from zcluster.jobs.backlog import Backlog
 from zcluster.jobs.info import FunctionInfo, QueueInfo, RunnerInfo, ScheduleInfo, seconds
@@ -31,7 +31,7 @@ from zcluster.jobs.records import (
     SummaryRecord,
 )
 from zcluster.jobs.schedule import NEVER, Schedule
-from zcluster.types import SECOND
+from zcluster.text.formatting import plural
 
 EXACT_MAX: Final = 2_000
 DEPLOY: Final = "zcluster jobs deploy MODULE"

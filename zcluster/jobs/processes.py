@@ -20,6 +20,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.config import ClusterSpec
 from zcluster.errors import Error, OverMemory, TaskTimeout, WorkerDied
 from zcluster.jobs import host, stacks
@@ -38,7 +39,6 @@ from zcluster.tasks.worker.inbox import Task
 from zcluster.tasks.worker.limits import MEMORY_POLL_NS, over_memory, timed_out
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import LEAVE_NS, cluster_environment
-from zcluster.types import MS, NEVER, SECOND, Nanoseconds
 
 NAME: Final = "jobs"
 """Stands where a worker's name would."""

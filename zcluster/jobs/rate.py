@@ -9,8 +9,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
+from zcluster.base.types import SECOND
 from zcluster.jobs.records import RATES
-from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from zcluster.base.types import SECOND
 from zcluster.jobs import options
 from zcluster.jobs.definition import JobSpec
 from zcluster.jobs.exceptions import describe
 from zcluster.jobs.options import Duration
 from zcluster.jobs.transitions import Deferred, Raised
-from zcluster.types import SECOND
 
 RETRY_AFTER: Final = SECOND
 """The wait of a `Retry` without `after`, if the function has no `backoff`."""

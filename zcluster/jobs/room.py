@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from zcluster.coordination.steps import Steps
 from zcluster.errors import Busy, Error, LimitReached, TooLarge
-from zcluster.formatting import plural
 from zcluster.jobs import records, transitions
 from zcluster.jobs.overview import listing, queue_names, read
 from zcluster.jobs.records import FORMAT, GaveWayRecord, JobRecord, QueueKeys
 from zcluster.jobs.transitions import Write, add_write
+from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.config import ClusterSpec

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, overl
 
 import msgspec
 
+from zcluster.base.types import SECOND
 from zcluster.errors import (
     Conflict,
     InvalidInput,
@@ -39,7 +40,6 @@ from zcluster.jobs.request import NO_OPTIONS, template_of
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.transitions import Write, add_write
 from zcluster.jobs.values import NONE, PLAIN, Signature, decode_plain, signature_of
-from zcluster.types import SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine

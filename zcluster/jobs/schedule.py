@@ -14,8 +14,8 @@ from bisect import bisect_left
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final, NamedTuple
 
+from zcluster.base.types import SECOND
 from zcluster.errors import InvalidInput
-from zcluster.types import SECOND
 
 NEVER: Final = 2**63 - 1
 _YEARS_AHEAD_MAX: Final = 50

@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from zcluster.base.types import MS, SECOND
 from zcluster.jobs import rate, records, transitions
 from zcluster.jobs.backlog import Backlog, Deadlines, Entry, Rank, ready_rank
 from zcluster.jobs.definition import JobSpec
@@ -38,7 +39,6 @@ from zcluster.jobs.sweeper import Sweeper
 from zcluster.jobs.timetable import Declared, Timetable
 from zcluster.jobs.transitions import SUSPECT_INTERRUPTIONS, NotStarted, Outcome, Policy, Write
 from zcluster.jobs.workload import SHARED, Actions, Workload
-from zcluster.types import MS, SECOND
 
 HOUSEKEEPING_INTERVAL: Final = 500 * MS
 """The time between summaries, and between deletions of expired jobs."""

@@ -12,12 +12,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zcluster.base.types import MS, SECOND
 from zcluster.jobs import records, transitions
 from zcluster.jobs.backlog import Backlog, Entry
 from zcluster.jobs.records import FORMAT, DataKeys, GaveWayRecord, Parent, QueueKeys
 from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.transitions import Write
-from zcluster.types import MS, SECOND
 
 PARENT_CHECK_MIN: Final = 500 * MS
 PARENT_CHECK_MAX: Final = 600 * SECOND

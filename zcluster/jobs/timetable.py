@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from zcluster.base.types import SECOND
 from zcluster.jobs import records, transitions
 from zcluster.jobs.backlog import Backlog
 from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, ScheduleRecord, StoredSchedule
 from zcluster.jobs.schedule import NEVER, Schedule
 from zcluster.jobs.transitions import Policy, Write
 from zcluster.jobs.values import NO_ARGUMENTS
-from zcluster.types import SECOND
 
 
 class Declared(NamedTuple):

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from zcluster.base.types import SECOND
 from zcluster.jobs.records import (
     ATTEMPTS_KEPT,
     ENDED,
@@ -41,7 +42,6 @@ from zcluster.jobs.records import (
     reference,
 )
 from zcluster.jobs.schedule import NEVER
-from zcluster.types import SECOND
 
 BACKOFF_MAX: Final = 86_400 * SECOND
 """The back-off stops doubling here, unless the function has a `backoff_max`."""

@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from zcluster.base.types import MS
 from zcluster.jobs.backlog import Entry
 from zcluster.jobs.schedule import NEVER
 from zcluster.jobs.transitions import FRESH_CLAIM, NotStarted, Outcome, Policy
-from zcluster.types import MS
 
 SLOT: Final = 8 * MS
 """The work that is claimed for each worker. A job counts as its function's measured duration, at most as this."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from zcluster.base.owned_files import OwnedFile
 from zcluster.machines.service import Service
-from zcluster.owned_files import OwnedFile
 
 
 class Snapshot(Protocol):
@@ -51,7 +51,7 @@ class Figures(NamedTuple):
 
 class Machine(Protocol):
     def apply(self, index: int, log_time_ms: int, frames: list[bytes]) -> list[bytes]:
-        """Apply one log entry, and return one encoded result body for each frame (see `zcluster.wire`).
+        """Apply one log entry, and return one encoded result body for each frame (see `zcluster.base.wire`).
 
         Bad input gives an error result, never an exception. MemoryError and RecursionError stop the node.
 

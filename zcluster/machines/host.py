@@ -20,14 +20,8 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster.checksum import crc32
-from zcluster.machines.api import Figures
-from zcluster.machines.kv.state import DEFAULT_LIMITS, StateLimits
-from zcluster.machines.kv.store import KvStore
-from zcluster.machines.service import CheckedFrame, NotNow, Service
-from zcluster.machines.sessions import Session, Sessions, refusal
-from zcluster.machines.snapshot import FirstService, MachineSnapshot, read_snapshot
-from zcluster.wire import (
+from zcluster.base.checksum import crc32
+from zcluster.base.wire import (
     E_BAD_REQUEST,
     FRAME_BYTES_MAX,
     OP_HASH,
@@ -37,6 +31,12 @@ from zcluster.wire import (
     OPS_MAX,
     encode,
 )
+from zcluster.machines.api import Figures
+from zcluster.machines.kv.state import DEFAULT_LIMITS, StateLimits
+from zcluster.machines.kv.store import KvStore
+from zcluster.machines.service import CheckedFrame, NotNow, Service
+from zcluster.machines.sessions import Session, Sessions, refusal
+from zcluster.machines.snapshot import FirstService, MachineSnapshot, read_snapshot
 
 NEW_IDS: Final = 1 << 24
 """Range of the offset at which the session ids of a restored cluster begin; 200 restores in a row leave room."""

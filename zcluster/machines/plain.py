@@ -25,12 +25,12 @@ import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Protocol
 
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.wire import VERSION, decode, encode
 from zcluster.errors import FormatTooNew
 from zcluster.machines.host import SessionMachine
 from zcluster.machines.service import CHUNK_BYTES
 from zcluster.machines.sessions import Session, Sessions, session_rows
-from zcluster.owned_files import OwnedFile
-from zcluster.wire import VERSION, decode, encode
 
 SESSIONS_MAX: Final = 10_000
 

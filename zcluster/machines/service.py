@@ -1,7 +1,7 @@
 """A service: one kind of replicated state, with its operations and its sections of a checkpoint.
 
     class Tally(Service):
-        operations = declare("tally", range(100, 110), [ADD, TOTAL])      # see zcluster.operations
+        operations = declare("tally", range(100, 110), [ADD, TOTAL])      # see zcluster.base.operations
 
         def handlers(self):                   return {ADD.code: self._add, TOTAL.code: self._total}
         def capture(self):                    return Capture([Section(0, self.total)])
@@ -22,9 +22,9 @@ from typing import Annotated, Any, ClassVar, Final, Generic, NamedTuple, Self, T
 
 import msgspec
 
-from zcluster.operations import OperationSet
-from zcluster.owned_files import FileSet
-from zcluster.wire import E_BAD_REQUEST, OPS_MAX, encode
+from zcluster.base.operations import OperationSet
+from zcluster.base.owned_files import FileSet
+from zcluster.base.wire import E_BAD_REQUEST, OPS_MAX, encode
 
 CHUNK_BYTES: Final = 64 << 10
 """The size that a section of a checkpoint should not exceed by much."""
@@ -127,7 +127,7 @@ class Service(ABC):
 
     Attributes:
         applied, queried: How often each operation code ran in this process. For metrics; not replicated.
-        files: The immutable files that are part of the state (see `zcluster.owned_files`).
+        files: The immutable files that are part of the state (see `zcluster.base.owned_files`).
         journal: Used by the handlers of `transaction_handlers`. All services of a machine share one.
     """
 

@@ -26,8 +26,8 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Any, Final
 
+from zcluster.base.wire import E_BAD_REQUEST, E_FULL, E_UNKNOWN_SESSION, E_WINDOW, WINDOW, encode
 from zcluster.machines.service import CHUNK_BYTES
-from zcluster.wire import E_BAD_REQUEST, E_FULL, E_UNKNOWN_SESSION, E_WINDOW, WINDOW, encode
 
 RESULT_BYTES_MAX: Final = 64 << 20
 """When the remembered results of one session exceed this size, its next frame is refused."""

@@ -27,17 +27,17 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster.checksum import crc32
-from zcluster.errors import FormatTooNew
-from zcluster.machines.api import Figures
-from zcluster.machines.service import Capture, Natural, Routes, Section, Service
-from zcluster.machines.sessions import Sessions, session_rows
-from zcluster.owned_files import OwnedFile
-from zcluster.wire import (
+from zcluster.base.checksum import crc32
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.wire import (
     VERSION,
     decode,
     encode,
 )
+from zcluster.errors import FormatTooNew
+from zcluster.machines.api import Figures
+from zcluster.machines.service import Capture, Natural, Routes, Section, Service
+from zcluster.machines.sessions import Sessions, session_rows
 
 DIGEST_BYTES: Final = 16
 DIGEST_SLICE: Final = 256

@@ -19,9 +19,9 @@ from itertools import chain, islice, tee
 from typing import Any, Final, NamedTuple
 
 from zcluster.errors import InvalidInput
-from zcluster.formatting import plural
 from zcluster.mapreduce.batches import short_repr
 from zcluster.mapreduce.lines import FileRange
+from zcluster.text.formatting import plural
 
 DELIMITERS: Final = ",;\t|"
 SAMPLE_ROWS: Final = 20

@@ -19,8 +19,8 @@ from itertools import chain, pairwise
 from typing import Any, Final, NamedTuple, Protocol
 
 from zcluster.errors import InvalidInput, WrongType
-from zcluster.formatting import plural
 from zcluster.mapreduce.input_files import InputFile, find_files, local_path, snapshot
+from zcluster.text.formatting import plural
 
 PathName = str | os.PathLike[str]
 

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from typing import Any, Final, Generic, Self, TypeVar
 
 from zcluster.errors import Closed
-from zcluster.formatting import plural
 from zcluster.mapreduce.codec import Classes, Codec
 from zcluster.mapreduce.files import Extent
 from zcluster.mapreduce.groups import unpack
 from zcluster.mapreduce.scratch import Scratch
+from zcluster.text.formatting import plural
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -17,10 +17,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from zcluster.errors import InvalidInput, WrongType
-from zcluster.formatting import plural
 from zcluster.mapreduce.batches import short_repr
 from zcluster.mapreduce.delimited import BLANK, Options, Table, read_records, read_table, record_ends
 from zcluster.mapreduce.lines import FileRange, Lines, PathName, Split, choose_files, group_ranges
+from zcluster.text.formatting import plural
 
 BLOCK_CHARACTERS: Final = 256 << 10
 JSON_SUFFIXES: Final = (".jsonl", ".ndjson", ".json")

@@ -16,18 +16,19 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from zcluster import overview, wire
+from zcluster import overview
 from zcluster.api import Client
+from zcluster.base import wire
+from zcluster.base.histogram import TASKS_MS
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Error, NotRunning
-from zcluster.escaping import escape
-from zcluster.histogram import TASKS_MS
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
 from zcluster.system import guests
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
 from zcluster.tasks.queries import GetAccounts, ask_router
 from zcluster.tasks.running import read_record
+from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric as Family

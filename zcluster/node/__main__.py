@@ -19,9 +19,10 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from zcluster import platform, wire
+from zcluster import platform
+from zcluster.base import wire
+from zcluster.base.types import Nanoseconds
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.entry import check_arguments
 from zcluster.errors import StorageError
 from zcluster.node import start
 from zcluster.node.memory import default_quota
@@ -30,14 +31,14 @@ from zcluster.node.observe import log
 from zcluster.node.replica import NameOf, Replica
 from zcluster.node.server import Server
 from zcluster.platform import Wakeup
-from zcluster.status import DISK_FULL
+from zcluster.status.problems import DISK_FULL
 from zcluster.storage.disk import Disk, PosixDisk, is_full
 from zcluster.storage.writer import Writer
+from zcluster.system.entry import check_arguments
 from zcluster.transport import marks
 from zcluster.transport.limits import raise_open_files
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import exit_with_owner, start_ticks
-from zcluster.types import Nanoseconds
 
 EXIT_FULL = 73
 EXIT_DISK = 74

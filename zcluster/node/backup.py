@@ -20,7 +20,9 @@ from typing import Final
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.owned_files import OwnedFile, ReadAt, ReadFile
+from zcluster.base.types import Configuration, Identity, Index, SnapshotMeta, Term
 from zcluster.config import FORMAT, ClusterSpec, Settings
 from zcluster.errors import Conflict, Corrupt, StorageError
 from zcluster.machines.host import ClusterMachine
@@ -28,13 +30,11 @@ from zcluster.machines.service import Unfinished
 from zcluster.machines.snapshot import SnapshotSummary, summary_of
 from zcluster.node.features import machine_for
 from zcluster.node.replica import Applied
-from zcluster.owned_files import OwnedFile, ReadAt, ReadFile
 from zcluster.storage.backup_file import Backup, Manifest, Progress, no_files
 from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints, read_checkpoint, verify
 from zcluster.storage.disk import Disk, storage_error
 from zcluster.storage.files import FileDirectory, read_any_copy, reader_of
 from zcluster.storage.recover import CHECKPOINTS, Store, seed_store
-from zcluster.types import Configuration, Identity, Index, SnapshotMeta, Term
 
 BARRIER: Final = wire.encode([wire.LINEARIZABLE, 0, [[wire.OP_INDEX]]])
 """Body of the read whose answer, [[index, revision]], covers every write that was acknowledged before it was asked."""

@@ -30,7 +30,9 @@ from pathlib import Path
 import msgspec
 import zmq
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId, SnapshotMeta
 from zcluster.config import CLIENT, PEER, SNAPSHOT, ClusterSpec
 from zcluster.consensus.api import AnyMessage, InstallSnapshot
 from zcluster.errors import StorageError
@@ -57,12 +59,10 @@ from zcluster.node.snapshot_transfer import (
     open_outgoing,
     reply_to,
 )
-from zcluster.owned_files import OwnedFile
 from zcluster.storage.disk import Disk
 from zcluster.transport.limits import Admission
 from zcluster.transport.links import ClientSocket, Envelope, PeerLinks
 from zcluster.transport.sockets import Inbox, Security, make_socket, serve_authentication
-from zcluster.types import MS, NEVER, Nanoseconds, ReplicaId, SnapshotMeta
 
 Context = zmq.Context[zmq.Socket[bytes]]
 

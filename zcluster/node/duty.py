@@ -19,11 +19,11 @@ from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.owned_files import OwnedFile, ReadAt
+from zcluster.base.types import Index, Nanoseconds, Term
 from zcluster.machines.service import Service
 from zcluster.node.requests import Parked, Reply, Waiter
-from zcluster.owned_files import OwnedFile, ReadAt
-from zcluster.types import Index, Nanoseconds, Term
 
 S = TypeVar("S", bound=Service)
 
@@ -108,7 +108,7 @@ class LeaderDuty(ABC, Generic[S]):
     Attributes:
         service: The duty's service, which it must not change. The replica replaces it after receiving a checkpoint.
         holds_writes: While this is true, client writes stay out of the log, so that the log can become fully committed.
-        request_kinds: The message kinds (see `zcluster.wire`) that go to `take`.
+        request_kinds: The message kinds (see `zcluster.base.wire`) that go to `take`.
     """
 
     stage: ClassVar[Stage] = Stage.AFTER_READS

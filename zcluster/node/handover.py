@@ -18,9 +18,9 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
+from zcluster.base.types import MS, NEVER, NO_REPLICA, Index, Nanoseconds, ReplicaId
 from zcluster.consensus.api import Consensus
 from zcluster.errors import Busy, InvalidInput, NotLeader
-from zcluster.types import MS, NEVER, NO_REPLICA, Index, Nanoseconds, ReplicaId
 
 LAGS: Final = 3
 LAGS_WITHIN: Final[Nanoseconds] = 10_000 * MS

@@ -16,11 +16,11 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any, Final
 
-from zcluster import wire
-from zcluster.histogram import Histogram
+from zcluster.base import wire
+from zcluster.base.histogram import Histogram
+from zcluster.base.operations import TABLE
+from zcluster.base.types import Nanoseconds
 from zcluster.machines.api import Machine
-from zcluster.operations import TABLE
-from zcluster.types import Nanoseconds
 
 ASKED_MAX: Final = 20_000
 """The limit on requests that await an answer. Some never get one, because they were lost with a leader."""

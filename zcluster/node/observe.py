@@ -13,16 +13,16 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from zcluster.base.histogram import Histogram
+from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId
 from zcluster.config import ClusterSpec, parse_durability
 from zcluster.consensus.core import Core
 from zcluster.consensus.slots import Slots
-from zcluster.escaping import escape_lines
 from zcluster.events import EventLog
-from zcluster.histogram import Histogram
 from zcluster.node.replica import Replica
 from zcluster.storage.writer import Completion
+from zcluster.text.escaping import escape_lines
 from zcluster.transport.faults import EVERYBODY, Rule
-from zcluster.types import MS, NEVER, Nanoseconds, ReplicaId
 
 SLOW_SYNC: Final[Nanoseconds] = 100 * MS
 SLOW_SYNC_PAUSE: Final[Nanoseconds] = 1000 * MS

@@ -10,13 +10,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Configuration, Nanoseconds, ReplicaId
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.node.observe import describe_faults
 from zcluster.transport.faults import FaultyNetwork, decode_order
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import ProcessWatch
-from zcluster.types import MS, NEVER, Configuration, Nanoseconds, ReplicaId
 
 MessageT = TypeVar("MessageT")
 

@@ -22,7 +22,24 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.owned_files import FileChanges, OwnedFile, ReadAt
+from zcluster.base.types import (
+    KIND_CONFIG,
+    KIND_FRAMES,
+    KIND_NOOP,
+    MS,
+    NEVER,
+    NO_REPLICA,
+    Configuration,
+    Entry,
+    Index,
+    Nanoseconds,
+    ReplicaId,
+    SnapshotMeta,
+    Term,
+    WriteBatch,
+)
 from zcluster.consensus.api import AnyMessage, AppendReply, Consensus, InstallSnapshot, Load, Ready
 from zcluster.consensus.log import size_bytes
 from zcluster.errors import Busy, FormatTooNew, InvalidInput, NotLeader, StorageError
@@ -50,24 +67,7 @@ from zcluster.node.requests import (
     propose_change,
 )
 from zcluster.node.snapshots import CheckpointPolicy, Checkpoints, Digests
-from zcluster.owned_files import FileChanges, OwnedFile, ReadAt
-from zcluster.status import ChangeStep, text
-from zcluster.types import (
-    KIND_CONFIG,
-    KIND_FRAMES,
-    KIND_NOOP,
-    MS,
-    NEVER,
-    NO_REPLICA,
-    Configuration,
-    Entry,
-    Index,
-    Nanoseconds,
-    ReplicaId,
-    SnapshotMeta,
-    Term,
-    WriteBatch,
-)
+from zcluster.status.problems import ChangeStep, text
 
 APPLY_BYTES: Final = 1 << 20
 APPLY_TURNS_AHEAD: Final = 4

@@ -19,11 +19,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import KIND_FRAMES, Configuration, Entry, Index, Nanoseconds, ReplicaId, Term
+from zcluster.base.wire import BOUND_MS_MAX
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, ConfigChange, Consensus
 from zcluster.errors import Busy, InvalidInput, NotLeader
-from zcluster.types import KIND_FRAMES, Configuration, Entry, Index, Nanoseconds, ReplicaId, Term
-from zcluster.wire import BOUND_MS_MAX
 
 Waiter = tuple[bytes, int]
 """The address of an answer: (client, its request number)."""

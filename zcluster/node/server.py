@@ -20,8 +20,10 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster import engine_words as words
-from zcluster import platform, wire
+from zcluster import platform
+from zcluster.base import wire
+from zcluster.base.owned_files import FileChanges, OwnedFile
+from zcluster.base.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
 from zcluster.config import SNAPSHOT, ClusterSpec
 from zcluster.consensus.api import AnyMessage, Load
 from zcluster.errors import Error, InvalidInput, NotLeader, StorageError
@@ -39,16 +41,15 @@ from zcluster.node.replica import Effects, NameOf, Replica
 from zcluster.node.requests import decode_number
 from zcluster.node.snapshots import REST, SnapshotPump
 from zcluster.node.watchdog import StallWatchdog
-from zcluster.owned_files import FileChanges, OwnedFile
 from zcluster.platform import Wakeup
 from zcluster.storage.checkpoint import BackgroundCheckpoint, prune
 from zcluster.storage.disk import Disk
 from zcluster.storage.files import FileDirectory
 from zcluster.storage.recover import Store
 from zcluster.storage.writer import Completion, Writer
+from zcluster.text import engine_words as words
 from zcluster.transport.links import ClientRequest, Envelope
 from zcluster.transport.sockets import Inbox
-from zcluster.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
 
 PEERS_A_TURN: Final = 512
 CLIENTS_A_TURN: Final = 1024

@@ -22,14 +22,14 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import MS, NO_REPLICA, Nanoseconds, ReplicaId, SnapshotMeta
 from zcluster.consensus.api import InstallSnapshot
 from zcluster.errors import StorageError
 from zcluster.machines.api import Machine
 from zcluster.node.files.fetch import FileReply, FileRequest
-from zcluster.owned_files import OwnedFile
 from zcluster.storage.checkpoint import CheckpointFile, CheckpointReceiver, list_checkpoints, read_checkpoint
 from zcluster.storage.disk import Disk
-from zcluster.types import MS, NO_REPLICA, Nanoseconds, ReplicaId, SnapshotMeta
 
 CHUNK_BYTES: Final = 256 << 10
 WINDOW: Final = 2

@@ -15,12 +15,12 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import MS, NEVER, Index, Nanoseconds, SnapshotMeta
 from zcluster.errors import StorageError
 from zcluster.machines.api import Snapshot
 from zcluster.node.requests import Waiter
-from zcluster.owned_files import OwnedFile
 from zcluster.storage.checkpoint import BackgroundCheckpoint
-from zcluster.types import MS, NEVER, Index, Nanoseconds, SnapshotMeta
 
 WAITERS_MAX: Final = 1_000
 DIGESTS_MAX: Final = 16

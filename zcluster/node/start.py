@@ -13,7 +13,19 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import (
+    MS,
+    NEVER,
+    NO_REPLICA,
+    PAXOS,
+    Configuration,
+    HardState,
+    Identity,
+    Nanoseconds,
+    SnapshotMeta,
+    WriteBatch,
+)
 from zcluster.config import FORMAT, FRESH, LEAVING, MEMBER, ClusterSpec, command
 from zcluster.consensus import engine_class
 from zcluster.consensus.api import CoreSettings, Recovered
@@ -29,18 +41,6 @@ from zcluster.storage.checkpoint import read_checkpoint
 from zcluster.storage.disk import Disk
 from zcluster.storage.recover import RecoveredStore, Store, open_store
 from zcluster.storage.writer import Completion
-from zcluster.types import (
-    MS,
-    NEVER,
-    NO_REPLICA,
-    PAXOS,
-    Configuration,
-    HardState,
-    Identity,
-    Nanoseconds,
-    SnapshotMeta,
-    WriteBatch,
-)
 
 if TYPE_CHECKING:
     from zcluster.consensus import EngineClass

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from zcluster.types import MS, Nanoseconds
+from zcluster.base.types import MS, Nanoseconds
 
 TICK_S: Final = 0.010
 STALL: Final[Nanoseconds] = 15 * MS

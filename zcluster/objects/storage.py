@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zcluster.checksum import crc32
+from zcluster.base.checksum import crc32
 from zcluster.client.lookup import random_number
 from zcluster.coordination.queue import path
 from zcluster.coordination.steps import run

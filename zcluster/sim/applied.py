@@ -22,7 +22,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, Protocol, cast
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import Index, ReplicaId
 from zcluster.config import Settings
 from zcluster.errors import Conflict, InvalidInput, LeaseExpired, LimitReached, NotSupported, TooLarge
 from zcluster.machines.api import Machine
@@ -30,7 +31,6 @@ from zcluster.machines.service import Service
 from zcluster.sim import stream_model
 from zcluster.sim.stream_model import Refused, StreamsModel
 from zcluster.sim.world import Violation
-from zcluster.types import Index, ReplicaId
 
 HASH_EVERY: Final = 16
 PUT_OFF_EVERY: Final = 8

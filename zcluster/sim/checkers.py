@@ -36,14 +36,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster import wire
-from zcluster.consensus import invariants
-from zcluster.consensus.api import AnyMessage, AppendReply, VoteReply, VoteRequest
-from zcluster.consensus.core import LEADER, Core
-from zcluster.sim.applied import AppliedLog, FrameModel
-from zcluster.sim.world import Violation, World
-from zcluster.storage.recover import RecoveredStore
-from zcluster.types import (
+from zcluster.base import wire
+from zcluster.base.types import (
     KIND_CONFIG,
     KIND_FRAMES,
     Configuration,
@@ -57,6 +51,12 @@ from zcluster.types import (
     Term,
     WriteBatch,
 )
+from zcluster.consensus import invariants
+from zcluster.consensus.api import AnyMessage, AppendReply, VoteReply, VoteRequest
+from zcluster.consensus.core import LEADER, Core
+from zcluster.sim.applied import AppliedLog, FrameModel
+from zcluster.sim.world import Violation, World
+from zcluster.storage.recover import RecoveredStore
 
 
 class Checkers:

@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
 from zcluster.client.kv.listing import Listing
 from zcluster.client.kv.operations import take_page
 from zcluster.client.requests import AtReplica
@@ -23,7 +24,6 @@ from zcluster.sim.cluster import Cluster, client_endpoint
 from zcluster.sim.network import Network
 from zcluster.sim.promises import COUNTER, PASSING, Call, Op, Promises
 from zcluster.sim.world import World
-from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
 
 CALLERS_MAX: Final = 100
 FIND_NODE: Final[Nanoseconds] = 50 * MS  # until a client knows where a node is that it heard of

@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Identity, Nanoseconds, ReplicaId
 from zcluster.config import FORMAT
 from zcluster.errors import Corrupt, StorageError, WrongCluster
 from zcluster.node import snapshot_transfer as transfer
@@ -27,7 +28,6 @@ from zcluster.sim.process import Life, Loop, Node, Options, core_of
 from zcluster.sim.world import Violation, World
 from zcluster.storage.recover import Store, open_store
 from zcluster.storage.writer import InlineWriter
-from zcluster.types import MS, NEVER, Identity, Nanoseconds, ReplicaId
 
 OPERATOR: Final = b""  # asks beside the network
 

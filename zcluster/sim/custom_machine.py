@@ -23,7 +23,8 @@ from typing import Any
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import Index
 from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
 from zcluster.machines.api import Machine
 from zcluster.machines.plain import Plain
@@ -32,7 +33,6 @@ from zcluster.sim.checkers import Checkers
 from zcluster.sim.clients import Ask
 from zcluster.sim.promises import Call, Floors, Op, Record
 from zcluster.sim.world import Violation, World
-from zcluster.types import Index
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from zcluster.base.types import MS, Index, Nanoseconds
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import InvalidInput
 from zcluster.sim.checkers import Checkers
@@ -32,7 +33,6 @@ from zcluster.sim.process import AMPLE_BYTES, Node, core_of
 from zcluster.sim.world import World
 from zcluster.storage.record import cluster_digest, find_frames
 from zcluster.storage.wal import SEGMENT_HEADER_BYTES, parse_segment_name
-from zcluster.types import MS, Index, Nanoseconds
 
 NETWORK: Final = "network"
 CRASH: Final = "crash"

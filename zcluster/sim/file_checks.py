@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import zlib
 
-from zcluster.owned_files import OwnedFile
+from zcluster.base.owned_files import OwnedFile
 from zcluster.sim.process import Life
 from zcluster.sim.world import Violation
 from zcluster.storage.files import FILES, file_name

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from zcluster.base.types import MS, PAXOS, Nanoseconds
 from zcluster.config import FORMAT, ClusterSpec, NodeSpec, Settings, parse_durability
 from zcluster.consensus.api import CoreSettings
 from zcluster.machines.api import Machine
@@ -28,7 +29,6 @@ from zcluster.sim.paxos_checkers import PaxosCheckers
 from zcluster.sim.process import AMPLE_BYTES, Options
 from zcluster.sim.world import START, Violation, World
 from zcluster.streams.service import Streams
-from zcluster.types import MS, PAXOS, Nanoseconds
 
 if TYPE_CHECKING:
     from zcluster.consensus import EngineClass

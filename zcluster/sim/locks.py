@@ -17,7 +17,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.client.kv.operations import decode
 from zcluster.coordination.queue import Claim, Queue
 from zcluster.coordination.steps import CALL_S, Change, Sleep, Step, Steps
@@ -27,7 +28,6 @@ from zcluster.sim.clients import Ask, SimulatedClient
 from zcluster.sim.promises import PASSING, Op, Promises
 from zcluster.sim.tenants import CALLER, Holder, SimulatedLease, SimulatedWatch
 from zcluster.sim.world import Violation, World
-from zcluster.types import MS
 
 GUARDED: Final = f"{PASSING}/guarded"
 """What is written under the lock: the token, and who has it."""

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Any, Final
 
+from zcluster.base.types import MS, Nanoseconds
 from zcluster.sim.world import World
-from zcluster.types import MS, Nanoseconds
 
 CLIENTS: Final = 1000
 LATENCY: Final[tuple[Nanoseconds, Nanoseconds]] = (MS // 20, MS // 2)

@@ -16,7 +16,8 @@ from __future__ import annotations
 from random import Random
 from typing import Final
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, Configuration, Nanoseconds, ReplicaId, Term
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, ConfigChange
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.node.requests import decode_configuration, encode_change, is_done
@@ -24,7 +25,6 @@ from zcluster.sim.checkers import Checkers
 from zcluster.sim.cluster import Cluster
 from zcluster.sim.process import Life
 from zcluster.sim.world import Violation, World
-from zcluster.types import MS, Configuration, Nanoseconds, ReplicaId, Term
 
 VOTERS_MAX: Final = 9
 PAUSE: Final[Nanoseconds] = 20 * MS

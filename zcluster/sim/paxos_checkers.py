@@ -29,6 +29,7 @@ from typing import Any
 
 import msgspec
 
+from zcluster.base.types import KIND_CONFIG, Configuration, Entry, Index, ReplicaId, SnapshotMeta, Term, WriteBatch
 from zcluster.consensus import invariants
 from zcluster.consensus.api import Accepted, AnyMessage, Prepare, Promised
 from zcluster.consensus.core import Core
@@ -38,7 +39,6 @@ from zcluster.consensus.slots import Slots
 from zcluster.sim.checkers import NOBODY, Checkers, Configurations, ReplicaModel, check_successor, configuration_of
 from zcluster.sim.world import Violation
 from zcluster.storage.recover import RecoveredStore
-from zcluster.types import KIND_CONFIG, Configuration, Entry, Index, ReplicaId, SnapshotMeta, Term, WriteBatch
 
 Value = tuple[int, bytes]
 

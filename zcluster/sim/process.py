@@ -21,7 +21,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.owned_files import FileChanges, OwnedFile
+from zcluster.base.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
 from zcluster.config import ClusterSpec
 from zcluster.consensus.api import AnyMessage, CoreSettings, InstallSnapshot, Load
 from zcluster.consensus.core import Core
@@ -34,7 +36,6 @@ from zcluster.node.files.effects import UNWRITTEN_BYTES_MAX, FileRead
 from zcluster.node.files.fetch import FileReply, FileRequest
 from zcluster.node.files.keeper import NodeFiles
 from zcluster.node.replica import Effects, Replica
-from zcluster.owned_files import FileChanges, OwnedFile
 from zcluster.sim.checkers import Checkers
 from zcluster.sim.disk import SimulatedDisk
 from zcluster.sim.network import Network
@@ -43,7 +44,6 @@ from zcluster.storage.checkpoint import CheckpointWriter, prune
 from zcluster.storage.files import FileDirectory
 from zcluster.storage.recover import Store
 from zcluster.storage.writer import InlineWriter
-from zcluster.types import MS, NEVER, Entry, Index, Nanoseconds, ReplicaId, SnapshotMeta, Term, WriteBatch
 
 if TYPE_CHECKING:
     from zcluster.consensus import EngineClass

@@ -25,13 +25,13 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Any, Final, NamedTuple
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, Index, Nanoseconds
 from zcluster.client.requests import ScanLost
 from zcluster.errors import Busy, NoQuorum, NotSupported, Timeout, Unknown
 from zcluster.sim.applied import READS, REFUSALS, SINCE, AppliedLog, KeyValueModel, is_told_as, written
 from zcluster.sim.checkers import Checkers
 from zcluster.sim.world import Violation, World
-from zcluster.types import MS, Index, Nanoseconds
 
 NAMES: Final = {
     wire.OP_PUT: "put",

@@ -31,7 +31,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import KIND_FRAMES, MS, Entry, Index
 from zcluster.config import ENGINES, ClusterSpec, NodeSpec, Settings, with_fitting_quorum
 from zcluster.errors import StorageError
 from zcluster.machines.host import ClusterMachine
@@ -48,7 +49,6 @@ from zcluster.sim.world import Violation, World
 from zcluster.storage.backup_file import open_backup, write_backup
 from zcluster.storage.files import FileDirectory
 from zcluster.streams.service import Streams
-from zcluster.types import KIND_FRAMES, MS, Entry, Index
 
 if TYPE_CHECKING:
     from zcluster.storage.recover import RecoveredStore

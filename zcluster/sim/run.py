@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, PAXOS, RAFT, Nanoseconds
 from zcluster.config import ClusterSpec
 from zcluster.consensus import engine_class
 from zcluster.consensus.paxos import Paxos
@@ -62,7 +63,6 @@ from zcluster.sim.restores import ARCHIVIST, Archive, Restores, Successor
 from zcluster.sim.stream_clients import StreamReader, StreamWork
 from zcluster.sim.tenants import Holder, Tenant, Terms, TtlStarts, is_nothing_left
 from zcluster.sim.world import START, Violation, World
-from zcluster.types import MS, PAXOS, RAFT, Nanoseconds
 
 if TYPE_CHECKING:
     from zcluster.consensus import EngineClass

@@ -30,14 +30,7 @@ from typing import Final
 
 import msgspec
 
-from zcluster.consensus import api
-from zcluster.consensus.api import ConfigChange, CoreSettings
-from zcluster.consensus.quorum import ballot_proposer, make_ballot
-from zcluster.errors import Error
-from zcluster.sim import world as simulation
-from zcluster.sim.script_cluster import Cluster, LogWitness, Replica, SlotWitness
-from zcluster.sim.script_parts import ScriptError, Violation, Wire, Wires, number, words_of
-from zcluster.types import (
+from zcluster.base.types import (
     KIND_FRAMES,
     MS,
     PAXOS,
@@ -48,6 +41,13 @@ from zcluster.types import (
     SnapshotMeta,
     Term,
 )
+from zcluster.consensus import api
+from zcluster.consensus.api import ConfigChange, CoreSettings
+from zcluster.consensus.quorum import ballot_proposer, make_ballot
+from zcluster.errors import Error
+from zcluster.sim import world as simulation
+from zcluster.sim.script_cluster import Cluster, LogWitness, Replica, SlotWitness
+from zcluster.sim.script_parts import ScriptError, Violation, Wire, Wires, number, words_of
 
 __all__ = ["ScriptError", "Violation", "World", "main", "replay"]
 

@@ -21,6 +21,19 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from zcluster.base.types import (
+    MS,
+    NEVER,
+    PAXOS,
+    RAFT,
+    Configuration,
+    Entry,
+    Index,
+    Nanoseconds,
+    ReplicaId,
+    Term,
+    WriteBatch,
+)
 from zcluster.consensus import engine_class, invariants, quorum
 from zcluster.consensus.api import AnyMessage, CoreSettings, InstallSnapshot, Recovered
 from zcluster.consensus.core import Core
@@ -31,7 +44,6 @@ from zcluster.sim.applied import KeyValueModel
 from zcluster.sim.paxos_checkers import PaxosCheckers, Value
 from zcluster.sim.script_parts import Disk, ScriptError, SlotDisk, Violation, Wire, Wires, Words, number, words_of
 from zcluster.storage.recover import RecoveredStore
-from zcluster.types import MS, NEVER, PAXOS, RAFT, Configuration, Entry, Index, Nanoseconds, ReplicaId, Term, WriteBatch
 
 
 class Witness:

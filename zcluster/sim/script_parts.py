@@ -15,14 +15,7 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from zcluster.consensus import api
-from zcluster.consensus import membership as members
-from zcluster.consensus.api import Accept, AnyMessage, AppendRequest, InstallSnapshot, Promised, Recovered, TrialPromise
-from zcluster.consensus.core import Core
-from zcluster.consensus.quorum import ballot_text
-from zcluster.consensus.slots import Slots
-from zcluster.errors import Error, InvalidInput, NotLeader
-from zcluster.types import (
+from zcluster.base.types import (
     KIND_CONFIG,
     KIND_NOOP,
     PAXOS,
@@ -35,6 +28,13 @@ from zcluster.types import (
     Term,
     WriteBatch,
 )
+from zcluster.consensus import api
+from zcluster.consensus import membership as members
+from zcluster.consensus.api import Accept, AnyMessage, AppendRequest, InstallSnapshot, Promised, Recovered, TrialPromise
+from zcluster.consensus.core import Core
+from zcluster.consensus.quorum import ballot_text
+from zcluster.consensus.slots import Slots
+from zcluster.errors import Error, InvalidInput, NotLeader
 
 
 class ScriptError(InvalidInput):

@@ -22,7 +22,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, Index
 from zcluster.client.question import Question
 from zcluster.errors import NotSupported
 from zcluster.sim import stream_model as ops
@@ -33,7 +34,6 @@ from zcluster.sim.world import Violation, World
 from zcluster.streams.blocks import decode_records
 from zcluster.streams.operations import Fetch, Fetched
 from zcluster.streams.records import milliseconds_of
-from zcluster.types import MS, Index
 
 NAMES: Final = ("s0", "s0", "s0", "s1", "s1", "s2")
 PAUSES_MS: Final = (0, 10, 50, 200, 1000)

@@ -15,9 +15,9 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import Index
 from zcluster.sim.world import Violation
-from zcluster.types import Index
 
 VERSION: Final = 5
 APPEND, APPEND_ALL, CONFIGURE, TRIM, DELETE, HOLD, RELEASE, EXPIRE, LIMITS = 120, 121, 122, 123, 124, 127, 128, 129, 130

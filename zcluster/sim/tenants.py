@@ -24,7 +24,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, Index, Nanoseconds
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.standing import SessionFeed, keep_alive
 from zcluster.client.kv.watch import Change, Reader
@@ -33,7 +34,6 @@ from zcluster.sim.applied import AppliedLog, KeyValueModel, Ttl
 from zcluster.sim.clients import Ask, SimulatedClient
 from zcluster.sim.promises import PASSING, Promises
 from zcluster.sim.world import Violation, World
-from zcluster.types import MS, Index, Nanoseconds
 
 CALLER: Final = 90
 """The number that tenants have among the callers of their client."""

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from struct import Struct
 from typing import Any, Final
 
-from zcluster.types import MS, Nanoseconds
+from zcluster.base.types import MS, Nanoseconds
 
 START: Final[Nanoseconds] = 10_000 * MS
 RECENT_EVENTS: Final = 60

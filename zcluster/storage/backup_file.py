@@ -26,13 +26,13 @@ from typing import IO, Any, Final, TypeVar
 import msgspec
 
 from zcluster import platform
-from zcluster.checksum import crc32
+from zcluster.base.checksum import crc32
+from zcluster.base.owned_files import OwnedFile, ReadAt, ReadFile
+from zcluster.base.types import Index, Term
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, FormatTooNew, InvalidInput, StorageError
-from zcluster.owned_files import OwnedFile, ReadAt, ReadFile
 from zcluster.storage.checkpoint import CheckpointReader
 from zcluster.storage.disk import Disk, storage_error
 from zcluster.storage.files import file_name, steps
-from zcluster.types import Index, Term
 
 BACKUP_FORMAT: Final = 2
 """A backup without files is written in format 1, which every release can read."""

@@ -35,12 +35,12 @@ from typing import Final
 
 import msgspec
 
-from zcluster import wire
-from zcluster.checksum import crc32
+from zcluster.base import wire
+from zcluster.base.checksum import crc32
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import Index, SnapshotMeta, Term
 from zcluster.errors import Corrupt, FormatTooNew, StorageError, WrongCluster
-from zcluster.owned_files import OwnedFile
 from zcluster.storage.disk import Buffer, Disk, storage_error
-from zcluster.types import Index, SnapshotMeta, Term
 
 CHECKPOINT_FORMAT: Final = 2
 """A checkpoint that names no files is written in format 1, which every release can read."""

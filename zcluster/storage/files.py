@@ -1,4 +1,4 @@
-"""The files that services own (`zcluster.owned_files`), on a node's disk: write, read, and delete them.
+"""The files that services own (`zcluster.base.owned_files`), on a node's disk: write, read, and delete them.
 
     files/<label>-<size>-<checksum>.dat      | content | crc u32 | crc u32 | … |        one crc for each 32 KiB page
 
@@ -25,10 +25,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zcluster import wire
-from zcluster.checksum import crc32
+from zcluster.base import wire
+from zcluster.base.checksum import crc32
+from zcluster.base.owned_files import LABEL, OwnedFile, ReadAt
 from zcluster.errors import Conflict, Corrupt, StorageError
-from zcluster.owned_files import LABEL, OwnedFile, ReadAt
 from zcluster.storage.checkpoint import (
     SYNC_EVERY_BYTES,
     TEMPORARY,

@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from zcluster.base.types import Entry, Index
 from zcluster.errors import Corrupt
 from zcluster.storage import record
 from zcluster.storage.disk import Disk, storage_error
 from zcluster.storage.wal import LiveSegment
-from zcluster.types import Entry, Index
 
 
 class LogReader:

@@ -19,8 +19,8 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.types import KIND_FRAMES, MS, NEVER, Nanoseconds, WriteBatch
 from zcluster.config import parse_durability
-from zcluster.types import KIND_FRAMES, MS, NEVER, Nanoseconds, WriteBatch
 
 GROUP_BYTES_MAX: Final = 4 << 20
 """Bytes of entries in one write: bounds how long a hard state waits behind data. A single larger batch goes alone."""

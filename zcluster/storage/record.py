@@ -59,10 +59,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zcluster import wire
-from zcluster.checksum import crc32
+from zcluster.base import wire
+from zcluster.base.checksum import crc32
+from zcluster.base.types import Entry, Index, ReplicaId, Term
 from zcluster.errors import Corrupt, FormatTooNew
-from zcluster.types import Entry, Index, ReplicaId, Term
 
 MAGIC: Final = b"\xf5zC\x1b"
 FRAME_HEADER: Final = Struct("<4sIIIIIQHBB")

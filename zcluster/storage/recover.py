@@ -43,9 +43,22 @@ from typing import Final
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import (
+    KIND_FRAMES,
+    PAXOS,
+    Entry,
+    HardState,
+    Identity,
+    Index,
+    Nanoseconds,
+    SnapshotMeta,
+    StoredEntry,
+    Term,
+    WriteBatch,
+)
 from zcluster.errors import Conflict, Corrupt, FormatTooNew, QuorumChanged, StorageError, WrongCluster
-from zcluster.owned_files import OwnedFile
 from zcluster.storage import record
 from zcluster.storage.checkpoint import (
     DAMAGED,
@@ -75,19 +88,6 @@ from zcluster.storage.wal import (
     read_watermark,
 )
 from zcluster.storage.writer import InlineWriter
-from zcluster.types import (
-    KIND_FRAMES,
-    PAXOS,
-    Entry,
-    HardState,
-    Identity,
-    Index,
-    Nanoseconds,
-    SnapshotMeta,
-    StoredEntry,
-    Term,
-    WriteBatch,
-)
 
 STORE_FORMAT: Final = 1
 IDENTITY: Final = "identity.json"

@@ -51,6 +51,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from zcluster.base.types import HardState, Index, Nanoseconds, SnapshotMeta, Term, WriteBatch
 from zcluster.errors import Corrupt, FormatTooNew, StorageError, WrongCluster
 from zcluster.storage import record
 from zcluster.storage.disk import Buffer, Disk, storage_error
@@ -68,7 +69,6 @@ from zcluster.storage.record import (
     find_frames,
     scan_frames,
 )
-from zcluster.types import HardState, Index, Nanoseconds, SnapshotMeta, Term, WriteBatch
 
 SEGMENT_MAGIC: Final = b"zcwalseg"
 SEGMENT_FORMAT: Final = 1

@@ -19,10 +19,10 @@ from typing import Protocol
 
 import msgspec
 
+from zcluster.base.types import NEVER, Index, Nanoseconds, WriteBatch
 from zcluster.errors import Closed, StorageError
 from zcluster.storage.policy import Durability, WriterPolicy
 from zcluster.storage.wal import Wal
-from zcluster.types import NEVER, Index, Nanoseconds, WriteBatch
 
 
 class Completion(msgspec.Struct, frozen=True):

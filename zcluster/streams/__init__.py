@@ -2,7 +2,7 @@
 
 An append is an operation of the state machine, so sessions, transactions and both engines need nothing new. Its records
 gather in the stream's *tail*, which is ordinary state. A large tail is *sealed* into an immutable file, a *stream
-segment*, which the node writes, checks, transfers and backs up (`zcluster.owned_files`).
+segment*, which the node writes, checks, transfers and backs up (`zcluster.base.owned_files`).
 
     shared      records      the values that callers see
                 blocks       the formats of records, blocks and stream segments

@@ -23,10 +23,10 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.owned_files import ReadAt
+from zcluster.base.wire import DecodeError, encode
 from zcluster.errors import StorageError
-from zcluster.owned_files import ReadAt
 from zcluster.streams.records import NewRecords, Record, time_of
-from zcluster.wire import DecodeError, encode
 
 ENTRY: Final = struct.Struct("<QQII")
 BLOCKS_PER_SLICE_MAX: Final = 4_096

@@ -8,14 +8,14 @@ from typing import Any
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.operations import Operation
 from zcluster.client.kv.backend import AsyncBackend, Backend
 from zcluster.client.kv.operations import decode
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.requests import OP_BYTES
 from zcluster.coordination.steps import Steps
 from zcluster.errors import NotSupported, TooLarge
-from zcluster.operations import Operation
 from zcluster.streams import operations
 from zcluster.streams.backend import StreamBackend, call
 from zcluster.streams.blocks import decode_records, encode_payload

@@ -16,17 +16,17 @@ from typing import Final
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.owned_files import ReadAt
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.errors import Busy, InvalidInput
 from zcluster.node.duty import LeaderDuty, ReplicaView, Stage, Work
 from zcluster.node.requests import Parked, Reply, Waiter
-from zcluster.owned_files import ReadAt
 from zcluster.streams.blocks import Blocks, SegmentFile
 from zcluster.streams.operations import VERSION, Fetch, Fetched
 from zcluster.streams.records import NO_STREAM
 from zcluster.streams.service import Streams
 from zcluster.streams.state import Head, Segment, StreamState
-from zcluster.types import MS, NEVER, Nanoseconds
 
 PAGE_BYTES: Final = 1 << 20
 TURN_BYTES_MAX: Final = 16 << 20

@@ -26,9 +26,9 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from zcluster.operations import Operation, declare
+from zcluster.base.operations import Operation, declare
+from zcluster.base.wire import FRAME_BYTES_MAX
 from zcluster.streams.records import StreamInfo
-from zcluster.wire import FRAME_BYTES_MAX
 
 VERSION: Final = 5
 """The cluster version that introduces streams."""

@@ -14,6 +14,7 @@ from typing import Any, Final, Self, TypeVar
 
 import msgspec
 
+from zcluster.base.wire import E_BAD_ARGUMENTS, E_CONFLICT, E_LIMIT, encode
 from zcluster.machines.service import Capture, Handler, Handlers, Section, Service
 from zcluster.streams import operations
 from zcluster.streams.blocks import stored_size
@@ -21,7 +22,6 @@ from zcluster.streams.operations import Append, AppendAfter, Configure, Fields, 
 from zcluster.streams.records import NO_STREAM
 from zcluster.streams.sections import Totals, checked, read_sections, write_sections
 from zcluster.streams.state import Head, StreamState
-from zcluster.wire import E_BAD_ARGUMENTS, E_CONFLICT, E_LIMIT, encode
 
 TAILS_PER_SEGMENT: Final = 4
 """When all tails together have the size of this many stream segments, the largest one is sealed."""

@@ -19,7 +19,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from zcluster.owned_files import FileSet, OwnedFile
+from zcluster.base.owned_files import FileSet, OwnedFile
 from zcluster.streams.blocks import ENTRY, Blocks
 from zcluster.streams.operations import Fields, Name, Number
 

@@ -10,12 +10,12 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Index, Nanoseconds
 from zcluster.node.duty import LeaderDuty, OwnProposal, ReplicaView, Stage, Work
 from zcluster.node.requests import Waiter
 from zcluster.streams.operations import EXPIRE, LIMITS, VERSION, Limits
 from zcluster.streams.service import Streams
-from zcluster.types import MS, NEVER, Index, Nanoseconds
 
 AGE_CHECK: Final[Nanoseconds] = 500 * MS
 """The interval at which a leader looks for records that have passed their `max_age`."""

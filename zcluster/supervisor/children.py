@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from zcluster.base.types import MS, SECOND
 from zcluster.config import FRESH, ClusterSpec
 from zcluster.errors import InvalidInput
 from zcluster.supervisor.oom import MemorySamples
@@ -42,7 +43,6 @@ from zcluster.system.deployments import JOBS, Deployment, Report
 from zcluster.system.process import Process
 from zcluster.system.run_files import has_room
 from zcluster.transport.liveness import CLEANUP_VARIABLE, OWNER_VARIABLE
-from zcluster.types import MS, SECOND
 
 ROUTER: Final = "router"
 STARTED_FIRST: Final = ("replica", ROUTER, "worker", JOBS)

@@ -23,12 +23,12 @@ from typing import Any, Final
 import msgspec
 
 from zcluster import config
+from zcluster.base.types import MS, NEVER, SECOND
 from zcluster.errors import Conflict, Error, InvalidInput, Timeout
 from zcluster.supervisor.children import Child, Fleet, Note
 from zcluster.supervisor.requests import Requests
 from zcluster.system import deployments, run_files
 from zcluster.system.deployments import Deployment, Report
-from zcluster.types import MS, NEVER, SECOND
 
 POLL_NS: Final = 20 * MS
 """The interval at which a candidate's report is looked for."""

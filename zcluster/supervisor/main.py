@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from zcluster import __version__, config
+from zcluster.base.types import MS, SECOND
 from zcluster.config import ClusterSpec, load_spec, save_spec
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
 from zcluster.events import encode, new_event
@@ -47,7 +48,6 @@ from zcluster.system.deployments import JOBS, Deployment
 from zcluster.system.process import Process
 from zcluster.transport import marks
 from zcluster.transport.limits import raise_open_files
-from zcluster.types import MS, SECOND
 
 if TYPE_CHECKING:
     from zcluster.supervisor.deploy import Deployer

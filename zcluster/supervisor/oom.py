@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from zcluster import platform
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.platform import cgroups
 from zcluster.supervisor.restart import Evidence
-from zcluster.types import MS, NEVER, Nanoseconds
 
 SAMPLE_EVERY: Final[Nanoseconds] = 2_000 * MS
 DYING: Final[Nanoseconds] = 3_000 * MS

@@ -32,13 +32,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import zmq
 
-from zcluster import config, wire
+from zcluster import config
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, SECOND, Configuration, Index, ReplicaId, Term
 from zcluster.config import LEAVING, ClusterSpec, NodeSpec, save_spec
 from zcluster.consensus.api import ConfigChange
 from zcluster.errors import Conflict, Degraded, Error, NoQuorum, StorageError, Timeout
-from zcluster.formatting import plural
 from zcluster.node.requests import SHOW, decode_configuration, encode_change
-from zcluster.status import ChangeStep, details, text
+from zcluster.status.problems import ChangeStep, details, text
 from zcluster.supervisor import plan as membership
 from zcluster.supervisor.children import GONE, Child, Fleet, Note
 from zcluster.supervisor.plan import Create, Drop, Enter, Propose
@@ -48,7 +49,7 @@ from zcluster.system.ask import Connections
 from zcluster.system.control import CHANGE_S
 from zcluster.tasks.protocol import NO_RERUN
 from zcluster.tasks.running import FINISH, flags_of_running, signal_runner
-from zcluster.types import MS, NEVER, SECOND, Configuration, Index, ReplicaId, Term
+from zcluster.text.formatting import plural
 
 ANSWER_NS: Final = 3 * SECOND
 """A leader that has not answered by then has lost touch: what became of the request is looked up."""

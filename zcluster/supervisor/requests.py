@@ -17,12 +17,13 @@ from typing import Any, Final
 
 import zmq
 
-from zcluster import config, wire
+from zcluster import config
+from zcluster.base import wire
+from zcluster.base.types import SECOND
 from zcluster.config import ClusterSpec
 from zcluster.errors import Error, Timeout
-from zcluster.status import ChangeStep, details, text
+from zcluster.status.problems import ChangeStep, details, text
 from zcluster.transport.sockets import Security, make_socket, serve_authentication
-from zcluster.types import SECOND
 
 BATCH: Final = 64
 """Requests taken at a time, so that a flood of them does not keep the supervisor from its children."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 import signal
 from typing import Final, NamedTuple
 
-from zcluster.status import DISK_FULL, OUT_OF_MEMORY, Failure
+from zcluster.status.problems import DISK_FULL, OUT_OF_MEMORY, Failure
 
 EXIT_MEMORY: Final = 71
 EXIT_CANNOT_WRITE: Final = 73

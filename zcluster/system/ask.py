@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import zmq
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.config import CLIENT, ClusterSpec, command
 from zcluster.errors import NotRunning
 from zcluster.system import fence

@@ -11,8 +11,8 @@ import shlex
 from pathlib import Path
 
 from zcluster import config
+from zcluster.base.permissions import owner_of, user_name
 from zcluster.errors import NoPermission
-from zcluster.permissions import owner_of, user_name
 from zcluster.system import run_files
 from zcluster.system.process import living
 from zcluster.transport.marks import is_foreign

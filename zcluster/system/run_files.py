@@ -15,8 +15,8 @@ from typing import Final
 import msgspec
 
 from zcluster import config, platform
+from zcluster.base.permissions import share
 from zcluster.errors import Conflict, InvalidInput, StorageError
-from zcluster.permissions import share
 from zcluster.storage.disk import is_full
 from zcluster.system.process import Identity, runs_elsewhere
 from zcluster.transport import marks

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from zcluster.permissions import share
+from zcluster.base.permissions import share
 from zcluster.tasks.actor_records import ActorRecord
 from zcluster.tasks.protocol import Assignment, Buffers, Context, Definition
 

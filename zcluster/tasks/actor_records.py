@@ -18,7 +18,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from zcluster.types import SECOND
+from zcluster.base.types import SECOND
 
 State = Literal["starting", "running", "restarting", "ending", "dead"]
 STARTING: Final = "starting"

@@ -52,9 +52,9 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks.actor_records import Hosted, Placement
 from zcluster.tasks.failures import Failure
-from zcluster.types import MS, Nanoseconds
 
 PROTOCOL: Final = 5
 INLINE_BYTES_MAX: Final = 64 << 10

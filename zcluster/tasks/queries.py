@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.tasks.actor_records import ActorRecord
 
 QUERY: Final = 70

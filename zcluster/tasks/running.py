@@ -35,9 +35,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from zcluster import platform
+from zcluster.base.types import Nanoseconds
 from zcluster.tasks.protocol import ANSWERED, RETURNED, RunResult, TaskId
 from zcluster.transport.liveness import start_ticks
-from zcluster.types import Nanoseconds
 
 FINISH: Final = signal.SIGUSR1
 SIZE_BYTES: Final = 88

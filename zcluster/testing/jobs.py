@@ -8,11 +8,11 @@ from types import ModuleType
 from typing import Final
 
 from zcluster.errors import Error, InvalidInput
-from zcluster.escaping import escape_lines
-from zcluster.formatting import plural
 from zcluster.jobs.info import JobInfo
 from zcluster.jobs.runner import JobRunner
 from zcluster.testing.cluster import ClusterUnderTest
+from zcluster.text.escaping import escape_lines
+from zcluster.text.formatting import plural
 
 JOBS_SHOWN: Final = 10
 

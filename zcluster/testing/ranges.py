@@ -8,7 +8,7 @@ from copy import copy
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.requests import Op
 
 if TYPE_CHECKING:

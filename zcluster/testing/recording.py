@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.checker.history import (
     NO_EFFECT,
     Answer,

@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Final
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.checker.history import Operation
 from zcluster.checker.text import window_lines
 from zcluster.checker.verdict import Verdict, describe, quoted
 from zcluster.cli.history import Line, log_files, recent, sentence, who
-from zcluster.escaping import escape_lines
 from zcluster.events import Event
-from zcluster.formatting import plain_table, plural
 from zcluster.testing.ranges import join_scans
 from zcluster.testing.recording import WATCHED, Entry, history, text
+from zcluster.text.escaping import escape_lines
+from zcluster.text.formatting import plain_table, plural
 
 if TYPE_CHECKING:
     from zcluster.testing.cluster import ClusterUnderTest

@@ -25,9 +25,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from zcluster import platform, wire
-from zcluster.permissions import share
-from zcluster.types import MS, Nanoseconds
+from zcluster import platform
+from zcluster.base import wire
+from zcluster.base.permissions import share
+from zcluster.base.types import MS, Nanoseconds
 
 DATAGRAM_BYTES_MAX: Final = 64 << 10
 """The largest datagram that can be received."""

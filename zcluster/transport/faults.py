@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Generic, Literal, TypeVar
 
 import msgspec
 
-from zcluster.types import MS, NEVER, Nanoseconds, ReplicaId
+from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId
 
 if TYPE_CHECKING:
     from random import Random

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Final
 
 from zcluster import platform
+from zcluster.base.permissions import share
 from zcluster.config import command
 from zcluster.errors import LimitReached
-from zcluster.permissions import share
 from zcluster.transport import marks
 from zcluster.transport.liveness import start_ticks
 

@@ -20,7 +20,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 import msgspec
 import zmq
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.transport.datagrams import DIRECT, open_receiver
 from zcluster.transport.limits import Admission
 from zcluster.transport.sockets import Inbox, Security, make_socket, send_multipart

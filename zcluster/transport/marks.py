@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from zcluster import platform
-from zcluster.permissions import share
+from zcluster.base.permissions import share
 from zcluster.platform import Life
 from zcluster.transport.liveness import ProcessWatch, start_ticks
 

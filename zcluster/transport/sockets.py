@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import zmq
 from zmq.backend import Socket as RawSocket
 
+from zcluster.base.permissions import share
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Corrupt, LimitReached
-from zcluster.permissions import share
 from zcluster.transport.limits import check_context
 
 if TYPE_CHECKING:

@@ -6,8 +6,8 @@ import os
 import time
 from typing import Final
 
+from zcluster.base.types import Nanoseconds
 from zcluster.platform import Poller, allowed_processors
-from zcluster.types import Nanoseconds
 
 SPIN_NS: Final = 400_000
 SOON_NS: Final = 500_000

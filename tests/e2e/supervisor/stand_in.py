@@ -20,7 +20,7 @@ if sys.argv[1] != "worker":  # a worker needs nothing of these, and starts three
     gc.disable()  # the imports are a tenth faster without it
     import zmq
 
-    from zcluster import wire
+    from zcluster.base import wire
     from zcluster.config import CLIENT, ClusterSpec, load_spec
 
 

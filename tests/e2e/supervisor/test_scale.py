@@ -29,7 +29,7 @@ from zcluster.admin.directory import create
 from zcluster.admin.lifecycle import up
 from zcluster.config import LEAVING, make_settings, save_spec
 from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum
-from zcluster.status import ChangeStep
+from zcluster.status.problems import ChangeStep
 from zcluster.supervisor.plan import Enter, after
 from zcluster.supervisor.reconcile import ANSWER_NS
 

@@ -20,7 +20,7 @@ from tests.e2e.supervisor.test_scale import assert_settled, when
 from tests.e2e.test_links import LINKED
 from tests.polling import until
 from zcluster.chaos.traffic import Traffic
-from zcluster.status import ChangeStep
+from zcluster.status.problems import ChangeStep
 from zcluster.system import control
 
 pytestmark = pytest.mark.slow

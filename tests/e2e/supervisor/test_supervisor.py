@@ -22,7 +22,7 @@ from zcluster.admin.directory import create
 from zcluster.admin.lifecycle import clusters, down, up
 from zcluster.config import load_spec, make_settings
 from zcluster.errors import Conflict, Degraded, InvalidInput, NoQuorum, NotRunning, Timeout
-from zcluster.status import Fix
+from zcluster.status.problems import Fix
 from zcluster.supervisor import children
 from zcluster.supervisor.children import Fleet
 from zcluster.system import process as system

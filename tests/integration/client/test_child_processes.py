@@ -45,7 +45,7 @@ SCRIPT = """
 import os, sys
 from zcluster.client.channel import Channel
 from zcluster.errors import Closed
-from zcluster.types import NEVER
+from zcluster.base.types import NEVER
 
 answers = set()
 

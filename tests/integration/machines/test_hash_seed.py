@@ -8,7 +8,7 @@ import pytest
 
 SCRIPT = """
 import random
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.machines.host import ClusterMachine
 choose = random.Random(5)
 machine = ClusterMachine(64, 4096, 8)

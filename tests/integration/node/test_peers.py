@@ -10,14 +10,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Configuration
 from zcluster.config import ClusterSpec, NodeSpec, make_settings, save_spec
 from zcluster.errors import Error
 from zcluster.node.peers import REFRESH_EVERY, AddressBook, InjectedFaults
 from zcluster.transport.faults import Order, Rule
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import start_ticks
-from zcluster.types import MS, NEVER, Configuration
 
 # -- addresses ---------------------------------------------------------------------------------------------------------
 N1, N2 = NodeSpec("n1", 1), NodeSpec("n2", 2)

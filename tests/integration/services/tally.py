@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.operations import Operation, declare
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.machines.service import Capture, Handlers, Section, Service
 from zcluster.node.duty import LeaderDuty, OwnProposal, ReplicaView, Work
 from zcluster.node.features import Feature
 from zcluster.node.requests import Waiter
-from zcluster.operations import Operation, declare
-from zcluster.types import MS, NEVER, Nanoseconds
 
 # A real feature raises `wire.VERSION` and puts the new version in its rows.
 ADD = Operation(100, "tally_add", version=4)  # [name, amount] -> the new total

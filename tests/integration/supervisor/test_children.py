@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from zcluster.admin import directory
+from zcluster.base.types import NEVER
 from zcluster.config import FRESH, NodeSpec, make_settings
-from zcluster.status import Failure
+from zcluster.status.problems import Failure
 from zcluster.supervisor.children import GONE, Fleet
-from zcluster.types import NEVER
 
 
 @pytest.fixture

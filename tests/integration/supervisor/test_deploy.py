@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from zcluster.admin import directory
+from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, make_settings
 from zcluster.errors import Conflict, InvalidInput, Timeout
 from zcluster.supervisor.children import Child, Fleet
@@ -21,7 +22,6 @@ from zcluster.supervisor.deploy import Deployer
 from zcluster.supervisor.restart import IMPORT_AGAIN_MS
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
-from zcluster.types import MS
 
 SLEEP = ("-S", "-c", "import time; time.sleep(600)")
 SHOP = Deployment(module="shop", directory="/")

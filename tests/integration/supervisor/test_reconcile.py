@@ -10,18 +10,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from zcluster import wire
 from zcluster.admin import directory
+from zcluster.base import wire
+from zcluster.base.types import SECOND, Configuration
 from zcluster.config import JOINING, ClusterSpec, load_spec, make_settings, save_spec
 from zcluster.errors import Conflict, Degraded, Timeout
 from zcluster.node.requests import SHOW, decode_membership, encode_configuration
-from zcluster.status import ChangeStep
+from zcluster.status.problems import ChangeStep
 from zcluster.supervisor import reconcile
 from zcluster.supervisor.children import Fleet
 from zcluster.supervisor.plan import Create, Enter, after
 from zcluster.supervisor.reconcile import Reconciler
 from zcluster.system.control import CHANGE_S
-from zcluster.types import SECOND, Configuration
 
 IDLE = ("-c", "import signal; signal.pause()")
 

@@ -214,7 +214,7 @@ def test_child_import_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     environment = system.child_environment()
     assert environment["PYTHONPATH"].split(os.pathsep)[0] == str(tmp_path / "lib")
     assert "ZCLUSTER_OWNER" not in environment
-    child = spawn(tmp_path, "-c", "import zmq, zcluster.wire")
+    child = spawn(tmp_path, "-c", "import zmq, zcluster.base.wire")
     assert child.exited(10)
     assert child.reap() == 0, (tmp_path / "log").read_text()
 

@@ -15,12 +15,12 @@ from typing import Any
 
 import zmq
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import NEVER
 from zcluster.client.channel import Channel
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, load_spec, make_settings, save_spec, shared_directories
 from zcluster.tasks.running import read_record
 from zcluster.transport.liveness import OWNER_VARIABLE, start_ticks
-from zcluster.types import NEVER
 
 TIMEOUT_S = 60.0
 

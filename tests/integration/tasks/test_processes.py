@@ -24,7 +24,7 @@ import zmq
 
 from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes, raw_dealer
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.config import CLIENT, WORKER, load_spec, save_spec
 from zcluster.errors import Closed, Conflict, Unpicklable, WorkerDied
 from zcluster.tasks import protocol

@@ -15,9 +15,9 @@ import pytest
 
 import zcluster
 from tests.integration.tasks.processes import TIMEOUT_S
+from zcluster.base.types import MS
 from zcluster.system import control
 from zcluster.tasks import options
-from zcluster.types import MS
 
 DELAY_MS = 50
 HOUR_MS = 3_600_000

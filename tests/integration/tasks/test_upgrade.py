@@ -16,7 +16,7 @@ import pytest
 import zmq
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes, raw_dealer
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.config import CLIENT, WORKER
 from zcluster.errors import Conflict
 from zcluster.tasks import protocol as p

@@ -15,6 +15,7 @@ import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster import platform
+from zcluster.base.types import MS
 from zcluster.platform import peers
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
@@ -23,7 +24,6 @@ from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import zygote
 from zcluster.tasks.worker.loop import Worker
 from zcluster.tasks.worker.runners import FAILED_STARTS_MAX
-from zcluster.types import MS
 
 PROGRAM = p.Definition(b"program", b"")
 CONTEXT = p.Context(b"context", PROGRAM.key)

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from zcluster.base.types import NEVER
 from zcluster.client.channel import Channel
 from zcluster.errors import LimitReached
 from zcluster.transport import limits
 from zcluster.transport.limits import Admission, check_admission, check_closable
-from zcluster.types import NEVER
 
 
 def run_limited(soft: int, hard: int, code: str, *arguments: str) -> str:

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from zcluster import wire
 from zcluster.admin import faults, report
 from zcluster.admin.faults import NetworkFaults, Seen, links_of_isolation, links_of_partition
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER
 from zcluster.config import ClusterSpec, NodeSpec, make_settings
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
 from zcluster.transport.faults import KINDS, Order, Rule, decode_order
-from zcluster.types import MS, NEVER
 
 FIVE = ["n1", "n2", "n3", "n4", "n5"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from zcluster.admin.job_problems import explain_jobs
-from zcluster.status import text
+from zcluster.status.problems import text
 
 Map = dict[str, Any]
 

@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 from zcluster.cli.main import root
 from zcluster.config import Settings, load_spec
 from zcluster.errors import NotSupported
-from zcluster.status import ChangeStep
+from zcluster.status.problems import ChangeStep
 
 Run = Callable[..., Result]
 OnSteps = Callable[[tuple[ChangeStep, ...]], None]

@@ -17,7 +17,7 @@ from zcluster.cli.app import App
 from zcluster.cli.clusters import SERVICE_VARIABLES
 from zcluster.cli.foreground import Terminated
 from zcluster.errors import Conflict, Timeout
-from zcluster.status import ChangeStep
+from zcluster.status.problems import ChangeStep
 
 Given = dict[str, Any]
 

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
 from zcluster.cli.status import plain
 from zcluster.errors import Conflict
-from zcluster.status import Problem, details
+from zcluster.status.problems import Problem, details
 
 
 def test_partition(run: Run, cluster: FakeCluster) -> None:

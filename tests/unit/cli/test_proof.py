@@ -24,7 +24,7 @@ from zcluster.cli.app import App
 from zcluster.cli.main import root
 from zcluster.cli.proof import done_line, outcome_fields, outcome_lines
 from zcluster.sim.run import Case, Outcome, run_case
-from zcluster.status import Fix, details
+from zcluster.status.problems import Fix, details
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status
 from zcluster.cli.status import age_text, colored, draw_live, plain
 from zcluster.dashboard.server import WRITE_COMMAND
 from zcluster.dashboard.view import ACTIONS
-from zcluster.status import Fix, Problem, details
+from zcluster.status.problems import Fix, Problem, details
 
 DEGRADED = a_status(
     state="degraded",

@@ -6,8 +6,8 @@ import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
 from tests.unit.client.session_driver import Driver
+from zcluster.base.types import MS
 from zcluster.client import requests
-from zcluster.types import MS
 
 
 @pytest.fixture

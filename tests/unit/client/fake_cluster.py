@@ -13,7 +13,7 @@ from typing import Any
 
 import zmq
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.history import History

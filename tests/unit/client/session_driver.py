@@ -5,9 +5,9 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.client.session import ClientSession
-from zcluster.types import MS
 
 SECOND = 1000 * MS
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client import channel, loop_connection
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.blocking import bounded

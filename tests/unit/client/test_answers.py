@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.requests import GONE, Batch
 from zcluster.client.session import outcome, timeout_error
 from zcluster.errors import Error, NoQuorum, Timeout, TooLarge, Unknown

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator
 import pytest
 import zmq
 
+from zcluster.base.types import MS, NEVER
 from zcluster.client.channel import Channel
 from zcluster.errors import Closed
-from zcluster.types import MS, NEVER
 
 TIMEOUT_S = 20.0
 

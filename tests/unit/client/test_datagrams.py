@@ -11,7 +11,8 @@ from types import SimpleNamespace
 import pytest
 import zmq
 
-from zcluster import platform, wire
+from zcluster import platform
+from zcluster.base import wire
 from zcluster.client.channel import DATAGRAMS_AFTER, SocketSet
 from zcluster.transport.datagrams import DATAGRAM_BYTES_MAX
 from zcluster.transport.links import ClientRequest, ClientSocket

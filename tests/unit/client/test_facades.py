@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.operations import TABLE, Operation
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.blocking import KV
 from zcluster.errors import InvalidInput, NotSupported, WrongType
-from zcluster.operations import TABLE, Operation
 
 
 def test_both_facades_have_the_same_calls() -> None:

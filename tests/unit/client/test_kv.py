@@ -13,7 +13,7 @@ import pytest
 
 import zcluster
 from tests.unit.client.fake_cluster import FakeCluster
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.kv.blocking import KV, bounded
 from zcluster.client.lookup import find_nodes
 from zcluster.config import save_spec

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import itertools
 
+from zcluster.base.types import MS, NO_REPLICA
 from zcluster.client.session import ASK_NS, ASK_NS_MAX, Nodes
-from zcluster.types import MS, NO_REPLICA
 
 
 def make() -> Nodes:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.operations import OperationBuilder, list_page, take_page
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX, Pipeline, PipelineResult

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.blocking import KV, Consistency, bounded
 from zcluster.errors import InvalidInput, NotSupported, TooLarge, WrongType

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import NEVER
 from zcluster.client.requests import (
     ATTEMPTS_MAX,
     PAUSE_NS,
@@ -17,7 +18,6 @@ from zcluster.client.requests import (
     RequestQueue,
     RequestQueues,
 )
-from zcluster.types import NEVER
 
 LIMITS = FrameLimits(frames_in_flight=2, frame_ops=2, frame_bytes=1000)
 

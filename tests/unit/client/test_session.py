@@ -7,10 +7,10 @@ import itertools
 import pytest
 
 from tests.unit.client.session_driver import Driver
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER
 from zcluster.client import session
 from zcluster.errors import Timeout, TooLarge, Unknown
-from zcluster.types import MS, NEVER
 
 
 # -- first contact ----------------------------------------------------------------------------------------------------

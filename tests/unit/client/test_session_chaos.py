@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from tests.depth import deep
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.client.session import ClientSession
 from zcluster.errors import NoQuorum, Timeout, Unknown
 from zcluster.machines.host import ClusterMachine
-from zcluster.types import MS
 
 SECOND = 1000 * MS
 REPLICAS = (1, 2, 3)

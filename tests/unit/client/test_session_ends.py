@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from tests.unit.client.session_driver import Driver
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER
 from zcluster.client import requests
 from zcluster.errors import Busy, Closed, Error, InvalidInput, NoQuorum, NotSupported, Timeout, TooLarge, Unknown
-from zcluster.types import MS, NEVER
 
 
 # -- the end of patience ----------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.session import NO_SESSION, WINDOW, SessionIds
 
 OPS = [[wire.OP_PUT, "k", b"v"]]

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.kv.blocking import KV
 from zcluster.client.kv.lease import Lease
 from zcluster.client.kv.operations import Versioned

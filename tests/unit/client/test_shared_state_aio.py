@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from tests.unit.client.fake_cluster import FakeCluster
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.operations import Versioned
 from zcluster.errors import Closed, InvalidInput, LeaseExpired, NotSupported

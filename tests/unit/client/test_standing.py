@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from tests.unit.client.session_driver import SECOND, Driver
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.standing import end_watch, keep_alive, poll_changes
 from zcluster.client.kv.watch import Reader
 from zcluster.errors import Closed, Compacted, LimitReached, NotSupported
-from zcluster.types import MS
 
 
 class Kept(Reader):

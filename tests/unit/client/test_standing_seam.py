@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from tests.unit.client.session_driver import SECOND, Driver
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.client.session import make_error
 from zcluster.client.standing import StandingRequest, StandingRequests, StandingSource
 from zcluster.errors import Closed, Error, LimitReached
-from zcluster.types import NEVER, Nanoseconds
 
 TAIL, HEARTBEAT = 25, 26
 

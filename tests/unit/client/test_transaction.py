@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.operations import OperationBuilder, Versioned
 from zcluster.client.kv.transaction import AsyncTransaction, Transaction

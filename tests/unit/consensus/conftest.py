@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.consensus.network import Network
 from tests.unit.consensus.solo import Solo, SoloPaxos, SoloRaft
-from zcluster.types import PAXOS, RAFT
+from zcluster.base.types import PAXOS, RAFT
 
 ENGINES = {RAFT: SoloRaft, PAXOS: SoloPaxos}
 

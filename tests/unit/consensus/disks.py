@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
+from zcluster.base.types import Configuration, Entry, HardState, SnapshotMeta, WriteBatch
 from zcluster.consensus.api import Recovered
-from zcluster.types import Configuration, Entry, HardState, SnapshotMeta, WriteBatch
 
 
 class Disk:

@@ -15,11 +15,11 @@ from typing import Any
 from tests.unit.consensus.disks import SlotDisk
 from tests.unit.consensus.network import Network, Node
 from tests.unit.consensus.oracles import SlotOracle
+from zcluster.base.types import KIND_CONFIG, MS, NEVER, PAXOS, Configuration, Entry
 from zcluster.consensus import membership as members
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, ConfigChange, CoreSettings
 from zcluster.consensus.quorum import prepare_quorum_size, service_quorum_size
 from zcluster.errors import Error
-from zcluster.types import KIND_CONFIG, MS, NEVER, PAXOS, Configuration, Entry
 
 
 class Faults:

@@ -15,10 +15,10 @@ import msgspec
 
 from tests.unit.consensus.disks import Disk, SlotDisk
 from tests.unit.consensus.oracles import LogOracle, Oracle, SlotOracle
+from zcluster.base.types import KIND_FRAMES, MS, NEVER, PAXOS, RAFT, Configuration, SnapshotMeta, WriteBatch
 from zcluster.consensus import engine_class, invariants
 from zcluster.consensus.api import AnyMessage, CoreSettings, InstallSnapshot, Ready
 from zcluster.consensus.core import Core
-from zcluster.types import KIND_FRAMES, MS, NEVER, PAXOS, RAFT, Configuration, SnapshotMeta, WriteBatch
 
 _decode = msgspec.msgpack.Decoder(AnyMessage).decode
 _encode = msgspec.msgpack.Encoder().encode

@@ -6,10 +6,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from zcluster.base.types import KIND_CONFIG, Configuration, Entry, WriteBatch
 from zcluster.consensus import membership as members
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.quorum import accept_quorum_size, ballot_proposer, prepare_quorum_size
-from zcluster.types import KIND_CONFIG, Configuration, Entry, WriteBatch
 
 if TYPE_CHECKING:
     from tests.unit.consensus.network import Network, Node

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, TypeVar
 
 import pytest
 
+from zcluster.base.types import MS, Configuration, Entry, HardState, WriteBatch
 from zcluster.consensus import invariants
 from zcluster.consensus.api import (
     Accept,
@@ -38,7 +39,6 @@ from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.quorum import ballot_proposer, make_ballot
 from zcluster.consensus.raft import Raft
 from zcluster.errors import Busy
-from zcluster.types import MS, Configuration, Entry, HardState, WriteBatch
 
 T = TypeVar("T")
 

@@ -8,9 +8,9 @@ import pytest
 
 from tests.unit.consensus.network import Network
 from tests.unit.consensus.solo import Solo
+from zcluster.base.types import MS, Configuration, SnapshotMeta
 from zcluster.consensus.api import CoreSettings, Heartbeat, HeartbeatReply, InstallSnapshot
 from zcluster.consensus.log import ENTRY_OVERHEAD_BYTES
-from zcluster.types import MS, Configuration, SnapshotMeta
 
 TIMEOUT = 600 * MS
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.consensus.network import Network
 from tests.unit.consensus.solo import Solo
-from zcluster.types import MS
+from zcluster.base.types import MS
 
 TIMEOUT = 600 * MS
 

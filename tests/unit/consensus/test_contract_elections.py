@@ -9,8 +9,8 @@ import pytest
 
 from tests.unit.consensus.network import Network
 from tests.unit.consensus.solo import Solo
+from zcluster.base.types import MS, NEVER
 from zcluster.consensus.api import Heartbeat, TimeoutNow
-from zcluster.types import MS, NEVER
 
 TIMEOUT = 600 * MS
 START = 1_000 * MS

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.consensus.solo import Solo, SoloPaxos, SoloRaft
+from zcluster.base.types import MS, Configuration, Entry, SnapshotMeta
 from zcluster.consensus import api
-from zcluster.types import MS, Configuration, Entry, SnapshotMeta
 
 NewSolo = type[Solo]
 

@@ -10,9 +10,9 @@ import pytest
 
 from tests.unit.consensus.network import Network
 from tests.unit.consensus.solo import Solo, refusal
+from zcluster.base.types import KIND_CONFIG, MS, NEVER, Configuration, Entry
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, ConfigChange, TimeoutNow
 from zcluster.errors import Busy, InvalidInput
-from zcluster.types import KIND_CONFIG, MS, NEVER, Configuration, Entry
 
 TIMEOUT = 600 * MS
 

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import pytest
 
 from tests.unit.consensus.solo import Solo, SoloPaxos, SoloRaft
+from zcluster.base.types import NEVER, Configuration, Entry, SnapshotMeta, StoredEntry
 from zcluster.consensus.api import CoreSettings, InstallSnapshot, Load, Prepare, Promised
 from zcluster.consensus.log import ENTRY_OVERHEAD_BYTES
-from zcluster.types import NEVER, Configuration, Entry, SnapshotMeta, StoredEntry
 
 NewSolo = type[Solo]
 NO_MEMORY = CoreSettings(memory_bytes_max=0, retained_bytes_max=0)

@@ -8,9 +8,9 @@ import pytest
 
 from tests.unit.consensus.network import Network
 from tests.unit.consensus.solo import Solo
+from zcluster.base.types import MS
 from zcluster.consensus.api import REMOVE, ConfigChange, Heartbeat, TimeoutNow
 from zcluster.errors import NotLeader
-from zcluster.types import MS
 
 TIMEOUT = 600 * MS
 LEASE = 540 * MS

@@ -8,9 +8,9 @@ import pytest
 
 from tests.unit.consensus.network import Network
 from tests.unit.consensus.solo import Solo
+from zcluster.base.types import MS
 from zcluster.consensus.api import CoreSettings
 from zcluster.consensus.leader import HELD_BYTES_MAX
-from zcluster.types import MS
 
 DELAY = 5 * MS
 SETTINGS = CoreSettings(thrifty_delay=DELAY)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.unit.consensus.network import Network
-from zcluster.types import MS, PAXOS, RAFT
+from zcluster.base.types import MS, PAXOS, RAFT
 
 IDLE = 500 * MS
 AT_ONCE = (0, 0)

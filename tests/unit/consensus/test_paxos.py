@@ -8,6 +8,7 @@ import pytest
 
 from tests.unit.consensus.network import Network
 from tests.unit.consensus.solo import SoloPaxos
+from zcluster.base.types import KIND_CONFIG, KIND_NOOP, MS, PAXOS, Configuration, Entry, SnapshotMeta
 from zcluster.consensus import membership as members
 from zcluster.consensus.api import (
     Accept,
@@ -25,7 +26,6 @@ from zcluster.consensus.api import (
 )
 from zcluster.consensus.quorum import make_ballot
 from zcluster.consensus.slots import Slots
-from zcluster.types import KIND_CONFIG, KIND_NOOP, MS, PAXOS, Configuration, Entry, SnapshotMeta
 
 TIMEOUT = CoreSettings().election_timeout
 

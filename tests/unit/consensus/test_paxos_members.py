@@ -9,6 +9,7 @@ import pytest
 from tests.unit.consensus.network import Network
 from tests.unit.consensus.solo import SoloPaxos, refusal
 from tests.unit.consensus.test_contract_members import propose_when_accepted
+from zcluster.base.types import KIND_CONFIG, MS, PAXOS, Configuration, Entry
 from zcluster.consensus import membership as members
 from zcluster.consensus.api import (
     ADD_LEARNER,
@@ -25,7 +26,6 @@ from zcluster.consensus.api import (
 )
 from zcluster.consensus.quorum import accept_quorum_size, ballot_proposer, make_ballot, prepare_quorum_size
 from zcluster.errors import Busy
-from zcluster.types import KIND_CONFIG, MS, PAXOS, Configuration, Entry
 
 TIMEOUT = CoreSettings().election_timeout
 

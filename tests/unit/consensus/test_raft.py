@@ -6,6 +6,17 @@ import msgspec
 import pytest
 
 from tests.unit.consensus.solo import SoloRaft, entries
+from zcluster.base.types import (
+    KIND_CONFIG,
+    KIND_NOOP,
+    MS,
+    NEVER,
+    Configuration,
+    Entry,
+    HardState,
+    SnapshotMeta,
+    WriteBatch,
+)
 from zcluster.consensus.api import (
     ADD_LEARNER,
     PROMOTE,
@@ -25,7 +36,6 @@ from zcluster.consensus.api import (
     VoteRequest,
 )
 from zcluster.errors import Busy
-from zcluster.types import KIND_CONFIG, KIND_NOOP, MS, NEVER, Configuration, Entry, HardState, SnapshotMeta, WriteBatch
 
 TIMEOUT = 600 * MS
 

@@ -9,12 +9,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.consensus.solo import SoloRaft, entries
+from zcluster.base.types import Configuration, Entry, SnapshotMeta
 from zcluster.consensus import invariants, quorum
 from zcluster.consensus.api import PreVoteReply
 from zcluster.consensus.leader import PROBE, REPLICATE, SNAPSHOT, Progress
 from zcluster.consensus.log import ENTRY_OVERHEAD_BYTES, Log
 from zcluster.consensus.reads import OPEN_ROUNDS_MAX, Rounds
-from zcluster.types import Configuration, Entry, SnapshotMeta
 
 terms = st.lists(st.integers(1, 4), max_size=12).map(sorted)
 

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from itertools import chain
 from typing import Any
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import NEVER
 from zcluster.client.kv import aio, blocking
 from zcluster.client.kv.backend import AsyncBackend, Backend, BaseBackend
 from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
@@ -20,7 +21,6 @@ from zcluster.client.kv.watch import Change, Reader, Watch
 from zcluster.client.requests import Op, Ops
 from zcluster.config import Settings
 from zcluster.errors import Compacted, LeaseExpired, NotSupported
-from zcluster.types import NEVER
 
 GIVE_UP_S = 30.0
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, NodeSpec, make_settings, save_spec
 from zcluster.dashboard import sampler
 from zcluster.dashboard.sampler import LogSampler, TaskSampler
 from zcluster.tasks import queries
 from zcluster.tasks.protocol import RAISED, RETURNED
-from zcluster.types import MS
 
 Map = dict[str, Any]
 OLD = {"name": "router", "workers": [{"name": "n1.w1"}], "tasks": {}, "queue": [], "cancelled": None}

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from tests.unit.coordination import memory
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.errors import Conflict
 from zcluster.streams import operations
 from zcluster.streams.aio import AsyncStream

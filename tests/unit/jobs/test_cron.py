@@ -7,9 +7,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from zcluster.base.types import SECOND
 from zcluster.errors import InvalidInput
 from zcluster.jobs.schedule import cron_schedule
-from zcluster.types import SECOND
 
 CHANGES = [
     ("Europe/Berlin", "2027-03-28"),

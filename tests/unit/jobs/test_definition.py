@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 import zcluster
+from zcluster.base.types import SECOND
 from zcluster.jobs.definition import find_jobs, load_module, spec_of
 from zcluster.jobs.request import Options
-from zcluster.types import SECOND
 
 
 def new_function():

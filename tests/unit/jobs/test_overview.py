@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from zcluster import overview
 from zcluster.admin.job_problems import explain_jobs
+from zcluster.base.histogram import TASKS_MS, Histogram
+from zcluster.base.types import SECOND
 from zcluster.cli.top import job_table
-from zcluster.histogram import TASKS_MS, Histogram
 from zcluster.jobs import overview as reading
 from zcluster.jobs import records
 from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, RunnerRecord, ScheduleRecord, SummaryRecord
 from zcluster.metrics import collect
-from zcluster.status import text
-from zcluster.types import SECOND
+from zcluster.status.problems import text
 
 KEYS = QueueKeys("mail")
 FUNCTIONS = {"shop:send": ("mail", 0), "shop:unused": ("mail", 0), "shop:elsewhere": ("other", 0)}

@@ -9,11 +9,11 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tests.unit.jobs.world import ATTEMPTS_MAX, KEYS, START, World, function
+from zcluster.base.types import SECOND
 from zcluster.jobs import backlog, records
 from zcluster.jobs.records import Parent, Wait
 from zcluster.jobs.schedule import Schedule, cron_schedule
 from zcluster.jobs.transitions import Lost, NotStarted, Raised, Returned, Suspended
-from zcluster.types import SECOND
 
 RAISED = Raised("ValueError: no", "builtins.ValueError", "Traceback")
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -9,13 +9,13 @@ import pytest
 
 import zcluster
 from tests.unit.jobs.world import ATTEMPTS_MAX, DAY, HOOK, KEYS, World, function
+from zcluster.base.types import SECOND
 from zcluster.jobs import Abort, Retry, on_failure, records
 from zcluster.jobs.definition import JobSpec
 from zcluster.jobs.records import AttemptRecord, Parent, SummaryRecord, Wait
 from zcluster.jobs.retries import outcome_of
 from zcluster.jobs.schedule import Schedule
 from zcluster.jobs.transitions import Deferred, Lost, NotStarted, Raised, Returned, Suspended
-from zcluster.types import SECOND
 
 RAISED = Raised("ValueError: no", "builtins.ValueError", "Traceback")
 MINUTE = 60 * SECOND

@@ -8,10 +8,10 @@ import pytest
 
 from tests.depth import SEED, deep
 from tests.unit.jobs.world import HOOK, KEYS, Process, Runner, Transaction, World, function
+from zcluster.base.types import SECOND
 from zcluster.jobs.records import Parent, Wait
 from zcluster.jobs.schedule import Schedule
 from zcluster.jobs.transitions import Deferred, Lost, NotStarted, Outcome, Raised, Returned, Suspended
-from zcluster.types import SECOND
 
 MS = SECOND // 1000
 FUNCTIONS = {

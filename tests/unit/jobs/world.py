@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from zcluster.base.types import SECOND
 from zcluster.jobs import backlog, records, transitions
 from zcluster.jobs.records import FORMAT, JobRecord, PauseRecord, QueueKeys, RunnerRecord, StoredSchedule
 from zcluster.jobs.schedule import Schedule
@@ -17,7 +18,6 @@ from zcluster.jobs.scheduler import Batch, Deployed, Scheduler
 from zcluster.jobs.sweeper import SPARED
 from zcluster.jobs.transitions import FRESH_CLAIM, NotStarted, Outcome, Policy, Returned, Version, Write, add_write
 from zcluster.jobs.values import NO_ARGUMENTS, NONE
-from zcluster.types import SECOND
 
 KEYS = QueueKeys("q")
 DAY = 86_400 * SECOND

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.machines.kv.history import History
 from zcluster.machines.kv.state import StateLimits
 from zcluster.machines.kv.store import KvStore

@@ -9,10 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zcluster.machines.kv import key_index, keymap, listings, state
-from zcluster.machines.kv.store import KvStore
-from zcluster.machines.service import NotNow
-from zcluster.wire import (
+from zcluster.base.wire import (
     E_BAD_REQUEST,
     E_FULL,
     E_NOT_A_NUMBER,
@@ -26,6 +23,9 @@ from zcluster.wire import (
     OP_PUT,
     OP_REGISTER,
 )
+from zcluster.machines.kv import key_index, keymap, listings, state
+from zcluster.machines.kv.store import KvStore
+from zcluster.machines.service import NotNow
 
 
 def make_store() -> KvStore:

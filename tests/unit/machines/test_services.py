@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.integration.services.tally import ADD, RING, TOTAL, Tally
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.errors import FormatTooNew
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.state import StateLimits

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.machines import sessions as sessions_module
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.sessions import IDLE_MS_MAX, WINDOW, Session, Sessions

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.history import History
 from zcluster.machines.kv.state import StateLimits
@@ -19,7 +19,7 @@ SESSION = 1 << 32 | 7
 
 
 class Refused(Exception):
-    """With a code of zcluster.wire."""
+    """With a code of zcluster.base.wire."""
 
 
 class Model:

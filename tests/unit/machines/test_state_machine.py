@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.errors import FormatTooNew
 from zcluster.machines.api import Machine, Snapshot
 from zcluster.machines.host import ClusterMachine

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv import scans
 from zcluster.machines.kv.quota import KEY_BYTES

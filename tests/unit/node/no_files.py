@@ -2,8 +2,8 @@
 
 from collections.abc import Callable, Sequence
 
+from zcluster.base.owned_files import OwnedFile
 from zcluster.node.files.fetch import ABSENT, FileReply, FileRequest
-from zcluster.owned_files import OwnedFile
 
 
 class NoFiles:

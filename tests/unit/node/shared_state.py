@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from tests.unit.node.test_replica import META0, ScriptedCore
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import KIND_FRAMES, MS, Entry
 from zcluster.consensus.api import Ready, Status
 from zcluster.machines.host import ClusterMachine
 from zcluster.node.kv.duties import WATCHES_SINCE, store_duties
 from zcluster.node.replica import Replica
 from zcluster.node.snapshots import CheckpointPolicy
-from zcluster.types import KIND_FRAMES, MS, Entry
 
 A, B = b"client-a", b"client-b"
 SECOND = 1_000 * MS

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from tests.unit.storage.faulty_disk import FaultyDisk
-from zcluster import wire
 from zcluster.admin.recover import Finding, explain
+from zcluster.base import wire
+from zcluster.base.types import KIND_FRAMES, KIND_NOOP, PAXOS, RAFT, Entry, Identity, WriteBatch
 from zcluster.config import FORMAT, ClusterSpec, NodeSpec, Settings
 from zcluster.node.backup import Rebuilt, rebuild
 from zcluster.storage.recover import open_store
 from zcluster.storage.writer import InlineWriter
-from zcluster.types import KIND_FRAMES, KIND_NOOP, PAXOS, RAFT, Entry, Identity, WriteBatch
 
 ROOT = Path("/data/n1")
 

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.crash.stream_cluster import STREAM, StreamCluster, fetch_body
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER
 from zcluster.errors import Corrupt, DamagedBackup
 from zcluster.node.backup import SeedState, from_backup, manifest_of, open_for_backup, rebuild, seed_nodes
 from zcluster.node.files.checks import SCRUB_EVERY
@@ -23,7 +24,6 @@ from zcluster.storage.backup_file import open_backup, stream_backup, write_backu
 from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.files import FileDirectory
 from zcluster.streams import operations
-from zcluster.types import MS, NEVER
 
 both_engines = pytest.mark.parametrize("engine", ["raft", "paxos"])
 BACKUP = Path("/backup.zb")

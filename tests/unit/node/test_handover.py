@@ -6,10 +6,10 @@ from itertools import pairwise
 
 import pytest
 
+from zcluster.base.types import MS, NEVER, Configuration
 from zcluster.consensus.api import Status
 from zcluster.errors import Busy
 from zcluster.node.handover import LAG_REST, LOOK_EVERY, STEADY_MAX, STEADY_MIN, HandoverPolicy
-from zcluster.types import MS, NEVER, Configuration
 
 TIMEOUT = 600 * MS
 

@@ -9,11 +9,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.unit.node.shared_state import SECOND, A, Leader, ended_by
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER
 from zcluster.errors import Busy
 from zcluster.machines.kv.leases import Leases
 from zcluster.node.kv.leases import ENDED_MAX, PAUSE, TICK, LeaseClock
-from zcluster.types import MS, NEVER
 
 LEASE = 17
 

@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from tests.unit.node.test_replica import META0, A, B, ScriptedCore, effects, make, refusal, result
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, Configuration, Entry
 from zcluster.consensus.api import ADD_LEARNER, PROMOTE, REMOVE, Ready
 from zcluster.errors import Busy, InvalidInput
 from zcluster.node.replica import Replica
 from zcluster.node.requests import SHOW, MembershipRequest, decode_configuration
-from zcluster.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, Configuration, Entry
 
 
 def ask(replica: Replica, action: str, who: int, *, client: bytes = A, request: int = 1, at: int | None = None) -> None:

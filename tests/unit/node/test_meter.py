@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.machines.host import ClusterMachine
 from zcluster.node import meter
 from zcluster.node.meter import Meter
-from zcluster.types import MS
 
 READ = wire.encode([wire.EVENTUAL, 0, []])
 

@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from zcluster.base.types import KIND_NOOP, MS, Configuration, Entry, HardState, ReplicaId
 from zcluster.consensus.api import CoreSettings, Recovered
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
@@ -16,7 +17,6 @@ from zcluster.events import EventLog
 from zcluster.node.observe import EventRecorder, describe_log
 from zcluster.node.replica import Replica
 from zcluster.storage.writer import Completion
-from zcluster.types import KIND_NOOP, MS, Configuration, Entry, HardState, ReplicaId
 
 
 @dataclass

@@ -8,7 +8,17 @@ from typing import Any
 import msgspec
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import (
+    KIND_CONFIG,
+    KIND_FRAMES,
+    KIND_NOOP,
+    NEVER,
+    Configuration,
+    Entry,
+    SnapshotMeta,
+    WriteBatch,
+)
 from zcluster.consensus.api import (
     AppendReply,
     AppendRequest,
@@ -26,7 +36,6 @@ from zcluster.machines.host import ClusterMachine
 from zcluster.node.replica import APPLY_DELAY, AfterPersistQueue, Applied, Effects, Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
 from zcluster.node.snapshots import RETRY_AFTER, WAITERS_MAX, CheckpointPolicy
-from zcluster.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, NEVER, Configuration, Entry, SnapshotMeta, WriteBatch
 
 META0 = SnapshotMeta(0, 0, Configuration((1, 2, 3)))
 A, B = b"client-a", b"client-b"

@@ -6,10 +6,10 @@ import pytest
 
 from tests.unit.node.test_members import ask, commit, config_entry, confirm, in_force
 from tests.unit.node.test_replica import A, B, effects, make, refusal, result
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import Configuration, SnapshotMeta
 from zcluster.consensus.api import ADD_LEARNER
 from zcluster.node.snapshots import CheckpointPolicy
-from zcluster.types import Configuration, SnapshotMeta
 
 
 @pytest.mark.shows(mistake="Paxos: a frame that is chosen twice, under two ballots")

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, Configuration, Entry
 from zcluster.consensus.api import ADD_LEARNER
 from zcluster.errors import InvalidInput
 from zcluster.node.requests import (
@@ -18,7 +19,6 @@ from zcluster.node.requests import (
     decode_number,
     decode_read,
 )
-from zcluster.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, Configuration, Entry
 
 OPS = [[wire.OP_GET, "k"]]
 

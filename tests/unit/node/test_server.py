@@ -12,7 +12,8 @@ import msgspec
 import pytest
 import zmq
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Configuration, Index, SnapshotMeta, WriteBatch
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings, save_spec
 from zcluster.machines.host import ClusterMachine
 from zcluster.node import server as server_module
@@ -24,7 +25,6 @@ from zcluster.storage.disk import PosixDisk
 from zcluster.storage.writer import Completion
 from zcluster.transport.links import Envelope
 from zcluster.transport.sockets import make_socket
-from zcluster.types import MS, NEVER, Configuration, Index, SnapshotMeta, WriteBatch
 
 TURNS_MAX = 1000
 

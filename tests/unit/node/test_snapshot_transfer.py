@@ -13,7 +13,8 @@ import pytest
 import zmq
 
 from tests.unit.node.no_files import NoFiles
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import Configuration, SnapshotMeta
 from zcluster.machines.api import Machine
 from zcluster.machines.host import ClusterMachine
 from zcluster.node.connections import SnapshotReceiver
@@ -22,7 +23,6 @@ from zcluster.storage.checkpoint import CheckpointWriter, list_checkpoints
 from zcluster.storage.disk import PosixDisk
 from zcluster.transport.links import Envelope
 from zcluster.transport.sockets import make_socket
-from zcluster.types import Configuration, SnapshotMeta
 
 WATCHDOG_S = 20
 CLUSTER = "c-1"

@@ -8,6 +8,7 @@ from itertools import count
 from pathlib import Path
 from typing import cast
 
+from zcluster.base.types import NEVER, Configuration, SnapshotMeta
 from zcluster.machines.api import Snapshot
 from zcluster.node.snapshots import (
     BUSY_FACTOR,
@@ -23,7 +24,6 @@ from zcluster.node.snapshots import (
     SnapshotPump,
 )
 from zcluster.storage.checkpoint import BackgroundCheckpoint
-from zcluster.types import NEVER, Configuration, SnapshotMeta
 
 # -- digests -----------------------------------------------------------------------------------------------------------
 A = (b"a", 1)

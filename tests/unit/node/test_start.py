@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from tests.unit.storage.faulty_disk import FaultyDisk
+from zcluster.base.types import KIND_FRAMES, MS, NEVER, Configuration, Entry, HardState, SnapshotMeta, WriteBatch
 from zcluster.config import FRESH, ClusterSpec, NodeSpec, make_settings, save_spec
 from zcluster.consensus.api import CoreSettings
 from zcluster.consensus.raft import Raft
@@ -32,7 +33,6 @@ from zcluster.storage.checkpoint import CheckpointWriter
 from zcluster.storage.disk import storage_error
 from zcluster.storage.recover import RecoveredStore, Store
 from zcluster.storage.writer import InlineWriter
-from zcluster.types import KIND_FRAMES, MS, NEVER, Configuration, Entry, HardState, SnapshotMeta, WriteBatch
 
 SPEC = ClusterSpec(
     format=1,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from tests.unit.node.shared_state import SECOND, A, Leader
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.node.kv.leases import IDLE_AFTER, TICK
 from zcluster.node.kv.ttl_clock import INTERVAL_MAX, INTERVAL_MIN
-from zcluster.types import MS
 
 LEASE = 17
 STEP = 10 * MS

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.node.shared_state import SECOND, A, B, Leader
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.machines.host import ClusterMachine
 from zcluster.machines.kv.history import History
 from zcluster.machines.kv.state import StateLimits

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field, replace
 
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, IDENTITY, ROOT, Node, entry, meta, open_at
+from zcluster.base.types import HardState
 from zcluster.storage.checkpoint import CheckpointFile, CheckpointReceiver, CheckpointWriter, prune
 from zcluster.storage.disk import Disk
 from zcluster.storage.recover import RecoveredStore
-from zcluster.types import HardState
 
 
 @dataclass(frozen=True)

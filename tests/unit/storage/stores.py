@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.unit.storage.faulty_disk import FaultyDisk
+from zcluster.base.types import Configuration, Entry, HardState, Identity, SnapshotMeta, WriteBatch
 from zcluster.storage.disk import Disk
 from zcluster.storage.recover import RecoveredStore, Store, open_store
 from zcluster.storage.writer import InlineWriter
-from zcluster.types import Configuration, Entry, HardState, Identity, SnapshotMeta, WriteBatch
 
 ROOT = Path("/data/n1")
 WAL = ROOT / "wal"

@@ -10,12 +10,12 @@ import pytest
 
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, IDENTITY, ROOT, SEGMENT, meta, recover
+from zcluster.base.types import HardState
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, FormatTooNew, InvalidInput, StorageError
 from zcluster.storage.backup_file import HEADER, MAGIC, Manifest, open_backup, stream_backup, write_backup
 from zcluster.storage.checkpoint import CheckpointReader, CheckpointWriter, read_checkpoint
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.recover import seed_store
-from zcluster.types import HardState
 
 CHUNKS = [b"first", b"second" * 30]
 

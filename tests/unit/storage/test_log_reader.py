@@ -7,11 +7,11 @@ import pytest
 
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import IDENTITY, ROOT, SEGMENT, Node, entry, new_node, segments
+from zcluster.base.types import KIND_CONFIG, PAXOS, Entry, Identity, StoredEntry, WriteBatch
 from zcluster.errors import Corrupt, StorageError
 from zcluster.storage import wal
 from zcluster.storage.recover import Store, open_store
 from zcluster.storage.writer import InlineWriter
-from zcluster.types import KIND_CONFIG, PAXOS, Entry, Identity, StoredEntry, WriteBatch
 
 
 @pytest.fixture(autouse=True)

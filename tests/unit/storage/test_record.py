@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from zcluster.base.types import Entry
 from zcluster.errors import Corrupt, FormatTooNew
 from zcluster.storage import record
 from zcluster.storage.record import FRAME_HEADER_BYTES, WalState, decode_frame, encode_frame_header, scan_frames
-from zcluster.types import Entry
 
 DIGEST = record.cluster_digest("a")
 STATE = WalState(7, 3, 11, True)

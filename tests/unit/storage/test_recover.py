@@ -27,13 +27,13 @@ from tests.unit.storage.stores import (
     recover,
     segments,
 )
+from zcluster.base.types import Entry, HardState, Identity, WriteBatch
 from zcluster.errors import Conflict, FormatTooNew, StorageError, WrongCluster
 from zcluster.storage.checkpoint import CheckpointWriter
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.record import WATERMARK, cluster_digest
 from zcluster.storage.recover import RecoveredStore, open_store
 from zcluster.storage.wal import SEGMENT_HEADER_BYTES, read_segment
-from zcluster.types import Entry, HardState, Identity, WriteBatch
 
 DIGEST = cluster_digest(IDENTITY.cluster_id)
 

@@ -21,6 +21,7 @@ from tests.unit.storage.stores import (
     recover,
     segments,
 )
+from zcluster.base.types import HardState, WriteBatch
 from zcluster.errors import Conflict, StorageError
 from zcluster.storage import wal as wal_module
 from zcluster.storage.checkpoint import CheckpointWriter
@@ -28,7 +29,6 @@ from zcluster.storage.disk import PosixDisk
 from zcluster.storage.record import StartMark, cluster_digest
 from zcluster.storage.recover import Store, open_store
 from zcluster.storage.wal import Wal, WalPosition
-from zcluster.types import HardState, WriteBatch
 
 
 def new_wal(disk: FaultyDisk, size: int = SEGMENT) -> Wal:

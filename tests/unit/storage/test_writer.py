@@ -10,10 +10,10 @@ import pytest
 
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import entry, indices, new_node, open_at, recover, segments
+from zcluster.base.types import KIND_CONFIG, KIND_NOOP, MS, NEVER, Entry, HardState, WriteBatch
 from zcluster.errors import Closed, InvalidInput, StorageError
 from zcluster.storage.policy import GROUP_BYTES_MAX, Durability, WriterPolicy
 from zcluster.storage.writer import InlineWriter, Writer
-from zcluster.types import KIND_CONFIG, KIND_NOOP, MS, NEVER, Entry, HardState, WriteBatch
 
 TIMEOUT = 10.0
 

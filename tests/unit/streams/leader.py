@@ -5,7 +5,8 @@ from __future__ import annotations
 from itertools import count
 from typing import Any
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS
 from zcluster.client.kv.backend import Backend
 from zcluster.client.kv.blocking import KV
 from zcluster.client.session import is_error, make_error, operation_error
@@ -16,7 +17,6 @@ from zcluster.node.requests import Reply
 from zcluster.streams import Stream
 from zcluster.streams.cluster import ClusterStreams
 from zcluster.streams.feature import FEATURE
-from zcluster.types import MS
 
 START_MS = 1_800_000_000_000
 SESSION = 1 << 32 | 7

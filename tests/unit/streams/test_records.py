@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.depth import deep
 from tests.unit.streams.leader import START_MS, Leader
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.coordination.steps import run
 from zcluster.errors import (
     Compacted,

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from zcluster.base.types import MS, NEVER
 from zcluster.tasks.protocol import (
     ANSWERED,
     DIED,
@@ -47,7 +48,6 @@ from zcluster.tasks.router.policy import make_policy
 from zcluster.tasks.router.queue import Queue
 from zcluster.tasks.router.recovery import REPORT_WAIT_NS
 from zcluster.tasks.running import LoanTotals
-from zcluster.types import MS, NEVER
 
 P = Definition(b"program", b"where it lies")
 F = Definition(b"f" * 16, b"pickled", "m:f")

@@ -15,13 +15,13 @@ import pytest
 
 from tests.depth import deep
 from tests.unit.tasks.toy_gate import DelayGate
+from zcluster.base.types import MS, NEVER
 from zcluster.tasks import protocol as p
 from zcluster.tasks.router.actions import ToClient
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.invariants import check_invariants
 from zcluster.tasks.router.loans import Loans
 from zcluster.tasks.router.policy import make_policy
-from zcluster.types import MS, NEVER
 
 ATTEMPTS_MAX = 3
 PROGRAMS = [p.Definition(b"program%d" % n, b"") for n in range(2)]

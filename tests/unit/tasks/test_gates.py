@@ -6,11 +6,11 @@ import pytest
 
 from tests.unit.tasks.test_dispatcher import A, Bench, context
 from tests.unit.tasks.toy_gate import DelayGate
+from zcluster.base.types import MS, NEVER
 from zcluster.tasks.protocol import RAISED, RESUBMITTED, CancelReply, OptionValue, TaskId
 from zcluster.tasks.router.actions import Actions
 from zcluster.tasks.router.invariants import check_invariants
 from zcluster.tasks.router.task import State, Task
-from zcluster.types import MS, NEVER
 
 
 class OneAtATime:

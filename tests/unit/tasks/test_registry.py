@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from zcluster.base.types import NEVER
 from zcluster.tasks import actor_records as a
 from zcluster.tasks.actor_records import ActorRecord, Hosted, Placement, ProcessId
 from zcluster.tasks.router.registry import BACKOFF_NS, BACKOFF_NS_MAX, STEADY_NS, Registry
-from zcluster.types import NEVER
 
 CREATOR, W1, W2 = ProcessId(10, 1), ProcessId(11, 1), ProcessId(12, 1)
 WORKERS = {W1: "n1.w1", W2: "n1.w2"}

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.unit.tasks.test_dispatcher import A, Bench, context
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.tasks import queries
 from zcluster.tasks.protocol import ENDED, LOST, RAISED, CancelReply, Definition, Result, TaskId
 from zcluster.tasks.queries import CancelTask, GetAccounts, GetTimeline, ListTasks, Query

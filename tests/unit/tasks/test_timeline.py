@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from tests.unit.tasks.test_dispatcher import LONG, A, Bench
+from zcluster.base.types import MS
 from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, Done, RunResult, TaskId
 from zcluster.tasks.router.timeline import Bar, Timeline
-from zcluster.types import MS
 
 
 class Recorded(Bench):

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import sys
 
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks.protocol import OptionValue, TaskId
-from zcluster.types import MS, NEVER, Nanoseconds
 
 
 class DelayGate:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.checker.history import Operation
 from zcluster.checker.verdict import check_record
 from zcluster.errors import NoQuorum, Timeout, Unknown

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.checker.verdict import check_record
 from zcluster.testing.recording import Entry, history
 from zcluster.testing.report import OPERATIONS_SHOWN, complaint, timeline

@@ -8,10 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER
 from zcluster.transport.faults import DELAY_MAX, HELD_MAX, FaultyNetwork, Order, Rule, decode_order
 from zcluster.transport.links import Envelope
-from zcluster.types import MS, NEVER
 
 SECOND = 1000 * MS
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 import zmq
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.config import ipc_endpoint
 from zcluster.errors import PathTooLong
 from zcluster.transport.links import ClientSocket, Envelope, PeerLinks

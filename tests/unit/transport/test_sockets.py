@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 import zcluster
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.kv.blocking import KV
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings
 from zcluster.errors import Corrupt, NoQuorum, Timeout

@@ -10,7 +10,7 @@ threads and event loops share them.
                                            twice, which etcd does not take: read, computed here, and written if nothing
                                            that was read has changed
 
-Operations are those of `zcluster.wire`, as `OperationBuilder`, pipelines and transactions make them.
+Operations are those of `zcluster.base.wire`, as `OperationBuilder`, pipelines and transactions make them.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
-from zcluster import wire
 from zcluster.adapters.etcd import messages as m
 from zcluster.adapters.etcd.attempts import LOCAL, READ, REPEATABLE, WRITE, LeaseExists, LeaseGone
+from zcluster.base import wire
+from zcluster.base.operations import TABLE
 from zcluster.client.lookup import random_number
 from zcluster.client.requests import OP_BYTES, Op, Ops
 from zcluster.errors import (
@@ -39,7 +40,6 @@ from zcluster.errors import (
     Unknown,
 )
 from zcluster.machines.kv.operations import is_counter
-from zcluster.operations import TABLE
 
 T = TypeVar("T")
 

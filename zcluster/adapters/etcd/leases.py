@@ -16,10 +16,10 @@ from weakref import WeakSet
 
 from zcluster import platform
 from zcluster.adapters.etcd.calls import is_key_lease
+from zcluster.base.types import MS, Nanoseconds
 from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 from zcluster.client.lookup import random_number
 from zcluster.transport import liveness
-from zcluster.types import MS, Nanoseconds
 
 RETRY_NS: Final = 250 * MS
 """After a renewal that has failed."""

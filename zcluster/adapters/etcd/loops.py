@@ -12,7 +12,6 @@ from typing import Any, TypeVar
 import grpc
 import grpc.aio
 
-from zcluster import wire
 from zcluster.adapters.etcd import calls
 from zcluster.adapters.etcd import messages as m
 from zcluster.adapters.etcd.address import CHANNEL_OPTIONS, EtcdAddress
@@ -32,6 +31,7 @@ from zcluster.adapters.etcd.store import CHANCE, QUEUED_WAITERS_MAX, SETTINGS, U
 from zcluster.adapters.etcd.threads import LEADER, LOGIN_S, REACH_S
 from zcluster.adapters.etcd.updates import GRACE_S, INTERRUPTED, Target, Update, UpdateQueues
 from zcluster.adapters.etcd.watches import Feed, LazyFeed, LoopFeed
+from zcluster.base import wire
 from zcluster.client.kv.backend import AsyncBackend
 from zcluster.client.kv.lease import AsyncLease, HeldLease
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, timeout_ns

@@ -6,13 +6,13 @@ import random
 from itertools import chain
 from typing import Any, Final
 
-from zcluster import wire
 from zcluster.adapters.etcd import calls
+from zcluster.base import wire
+from zcluster.base.types import NO_REPLICA
 from zcluster.client.requests import AtReplica, Consistency, Op, consistency_code
 from zcluster.config import Settings
 from zcluster.errors import NotSupported
 from zcluster.transport import liveness
-from zcluster.types import NO_REPLICA
 
 SETTINGS: Final = Settings(key_bytes_max=65_536, value_bytes_max=16 << 20, transaction_ops_max=16_384)
 """Generous limits for the facade's checks; etcd enforces its own."""

@@ -11,8 +11,8 @@ import time
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
-from zcluster import wire
 from zcluster.adapters.etcd import calls
+from zcluster.base import wire
 from zcluster.client.requests import Op, timeout_ns
 from zcluster.errors import Busy, Unknown
 

@@ -7,7 +7,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Literal, Self, overload
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.operations import TABLE, Operation
 from zcluster.client.kv.backend import AsyncBackend
 from zcluster.client.kv.cluster import no_advice
 from zcluster.client.kv.cluster_aio import AsyncClusterBackend
@@ -22,7 +23,6 @@ from zcluster.client.requests import Consistency, Op, ScanLost, timeout_ns
 from zcluster.client.session import FRAMES_IN_FLIGHT
 from zcluster.config import ClusterSpec
 from zcluster.errors import NotSupported
-from zcluster.operations import TABLE, Operation
 
 
 class AsyncKV:

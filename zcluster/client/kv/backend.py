@@ -1,7 +1,7 @@
 """The interface between the store's facades (`KV`, `AsyncKV`) and the system that holds the data.
 
 A facade checks arguments, builds operations and decodes results. A backend executes the operations. It receives them
-as `zcluster.wire` defines them, `(code, *arguments)`, and returns results in the wire's form too.
+as `zcluster.base.wire` defines them, `(code, *arguments)`, and returns results in the wire's form too.
 
     kv.cluster, kv.cluster_aio      a zcluster cluster
     adapters.etcd                   an etcd cluster

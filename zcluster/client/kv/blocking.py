@@ -10,7 +10,8 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.operations import TABLE, Operation
 from zcluster.client.kv.backend import Backend
 from zcluster.client.kv.cluster import ClusterBackend, no_advice
 from zcluster.client.kv.lease import HeldLease, Lease
@@ -23,7 +24,6 @@ from zcluster.client.requests import Bounded, Consistency, Op, ScanLost, bounded
 from zcluster.client.session import FRAMES_IN_FLIGHT
 from zcluster.config import ClusterSpec
 from zcluster.errors import NotSupported
-from zcluster.operations import TABLE, Operation
 
 if TYPE_CHECKING:
     from zcluster.client.kv.watch import Watch
@@ -237,7 +237,7 @@ class KV:
         A read-only operation is sent as a read with the given `consistency`. Any other is applied exactly once.
 
         Args:
-            operation: A row that the service has declared with `zcluster.operations.declare`.
+            operation: A row that the service has declared with `zcluster.base.operations.declare`.
             arguments: Values that MessagePack can encode.
         Raises: The typed error for the service's `[code, text]` result; otherwise as `put` and `get`.
         """

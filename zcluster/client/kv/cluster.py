@@ -12,7 +12,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, Nanoseconds
 from zcluster.client.connection import ThreadConnection
 from zcluster.client.kv.backend import Backend, BaseBackend
 from zcluster.client.kv.lease import HeldLease
@@ -22,7 +23,6 @@ from zcluster.client.session import CLOSED
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, NotSupported
 from zcluster.transport import liveness
-from zcluster.types import MS, Nanoseconds
 
 VERSION_WAIT_NS: Final = 1_000 * MS
 """Retry an operation this long while the cluster does not know it."""

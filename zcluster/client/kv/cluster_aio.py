@@ -14,7 +14,7 @@ from contextlib import suppress
 from threading import get_ident
 from typing import Any, Final, TypeVar
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.kv.backend import AsyncBackend
 from zcluster.client.kv.cluster import (
     VERSION_PROBE,

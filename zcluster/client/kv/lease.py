@@ -15,13 +15,13 @@ from collections.abc import Callable, Generator
 from types import TracebackType
 from typing import Any, Final, Protocol, Self
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, Nanoseconds
+from zcluster.base.wire import TTL_MS_MAX, TTL_MS_MIN
 from zcluster.client.lookup import random_number
 from zcluster.client.requests import Op
 from zcluster.errors import Error, InvalidInput, LeaseExpired, Timeout, WrongType
 from zcluster.transport import liveness
-from zcluster.types import MS, Nanoseconds
-from zcluster.wire import TTL_MS_MAX, TTL_MS_MIN
 
 GRANT_BYTES: Final = 32
 """The approximate size of a grant or a revoke."""

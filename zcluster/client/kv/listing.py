@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.kv.operations import checked_range, list_page, take_page
 from zcluster.client.requests import AtReplica, Consistency, Op, ScanLost, consistency_code
 from zcluster.errors import NotSupported

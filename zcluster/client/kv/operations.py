@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.operations import TABLE, Operation
+from zcluster.base.wire import COUNTER_MAX, LIST_COUNT_MAX
 from zcluster.client.kv.lease import HeldLease, live_lease_id, ttl_ms
 from zcluster.client.requests import OP_BYTES, Op, text
 from zcluster.config import Settings
 from zcluster.errors import InvalidInput, TooLarge, WrongType
 from zcluster.machines.kv.operations import Versioned
-from zcluster.operations import TABLE, Operation
-from zcluster.wire import COUNTER_MAX, LIST_COUNT_MAX
 
 __all__ = [
     "OperationBuilder",
@@ -148,7 +148,7 @@ class OperationBuilder:
 def build_call(operation: Operation, arguments: tuple[object, ...]) -> tuple[Op, int]:
     """Build an operation of any service, and return it with its size. Raises: WrongType, InvalidInput, TooLarge."""
     if not isinstance(operation, Operation):
-        raise WrongType(f"call() takes a zcluster.operations.Operation, not {type(operation).__name__}")
+        raise WrongType(f"call() takes a zcluster.base.operations.Operation, not {type(operation).__name__}")
     if TABLE.get(operation.code) != operation:
         raise InvalidInput(f"{operation.name!r} is not in the table of operations; add it with operations.declare()")
     if operation.by_leader:

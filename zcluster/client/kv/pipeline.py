@@ -14,13 +14,13 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeVar, overload
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.operations import TABLE, Operation
+from zcluster.base.types import Nanoseconds
 from zcluster.client.kv.lease import GRANT_BYTES, AsyncLease, HeldLease, Lease
 from zcluster.client.kv.operations import OperationBuilder, Versioned, build_call, checked_range, list_page, take_page
 from zcluster.client.requests import OP_BYTES, Op, Ops
 from zcluster.errors import InvalidInput, TooLarge
-from zcluster.operations import TABLE, Operation
-from zcluster.types import Nanoseconds
 
 T = TypeVar("T")
 Held = TypeVar("Held", bound=HeldLease)

@@ -14,11 +14,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 from weakref import ref
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client.session import ClientSession, make_error
 from zcluster.client.standing import StandingRequest, StandingRequests, StandingSource
 from zcluster.errors import Compacted, Error, NotSupported
-from zcluster.types import MS, NEVER, Nanoseconds
 
 if TYPE_CHECKING:
     from zcluster.client.kv.lease import HeldLease

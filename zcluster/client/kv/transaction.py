@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from zcluster import wire
+from zcluster.base import wire
 from zcluster.client.kv.operations import OperationBuilder, checked_revision
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX, Operations, settle, settle_all
 from zcluster.client.requests import OP_BYTES, Op

@@ -5,14 +5,7 @@ from __future__ import annotations
 from types import NoneType
 from typing import Any
 
-from zcluster.machines.kv.leases import OWN
-from zcluster.machines.kv.state import (
-    BAD_ARGUMENTS,
-    QUOTA_SINCE,
-    StoreState,
-)
-from zcluster.machines.kv.values import ValueOperations
-from zcluster.wire import (
+from zcluster.base.wire import (
     E_BAD_ARGUMENTS,
     E_LIMIT,
     E_NO_LEASE,
@@ -20,6 +13,13 @@ from zcluster.wire import (
     TTL_MS_MAX,
     TTL_MS_MIN,
 )
+from zcluster.machines.kv.leases import OWN
+from zcluster.machines.kv.state import (
+    BAD_ARGUMENTS,
+    QUOTA_SINCE,
+    StoreState,
+)
+from zcluster.machines.kv.values import ValueOperations
 
 
 class ExpiryOperations:

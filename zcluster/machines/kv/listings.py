@@ -13,6 +13,14 @@ from operator import add
 from types import NoneType
 from typing import Any, Final, NamedTuple
 
+from zcluster.base.wire import (
+    E_BAD_ARGUMENTS,
+    E_BAD_REQUEST,
+    E_FULL,
+    E_NO_SCAN,
+    E_TOO_LARGE,
+    LIST_COUNT_MAX,
+)
 from zcluster.machines.kv.keymap import present
 from zcluster.machines.kv.quota import total_size
 from zcluster.machines.kv.scans import Scan
@@ -27,14 +35,6 @@ from zcluster.machines.kv.state import (
 from zcluster.machines.service import (
     NotNow,
     Unfinished,
-)
-from zcluster.wire import (
-    E_BAD_ARGUMENTS,
-    E_BAD_REQUEST,
-    E_FULL,
-    E_NO_SCAN,
-    E_TOO_LARGE,
-    LIST_COUNT_MAX,
 )
 
 LIST_BYTES_MAX: Final = 1 << 20

@@ -1,4 +1,4 @@
-"""The key-value store's rows in the table of operations. `zcluster.wire` lists their arguments and results.
+"""The key-value store's rows in the table of operations. `zcluster.base.wire` lists their arguments and results.
 
 Clients import this module too, so it imports nothing else of the store.
 """
@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from zcluster import wire
-from zcluster.operations import Operation, declare
+from zcluster.base import wire
+from zcluster.base.operations import Operation, declare
 
 COUNTER_DIGITS_MAX: Final = 20
 

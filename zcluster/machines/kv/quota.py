@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
+from zcluster.base.wire import E_LIMIT
 from zcluster.machines.kv.history import REVISION_BYTES
-from zcluster.wire import E_LIMIT
 
 KEY_BYTES: Final = 160
 """Memory that a key takes besides its characters and its value: two objects, a revision, places in map and index."""

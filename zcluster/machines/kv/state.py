@@ -12,6 +12,11 @@ from operator import itemgetter
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
+from zcluster.base.wire import (
+    COUNTER_MAX,
+    E_TOO_LARGE,
+    PREFIX_KEYS_MAX,
+)
 from zcluster.config import Settings
 from zcluster.machines.kv.history import BYTES_MAX, BYTES_MIN, CHANGES_MAX, REVISION_BYTES, History
 from zcluster.machines.kv.keymap import KeyMap
@@ -22,11 +27,6 @@ from zcluster.machines.kv.scans import Scans
 from zcluster.machines.kv.sections import REVISIONS_SINCE, new_map, read_sections
 from zcluster.machines.service import (
     Section,
-)
-from zcluster.wire import (
-    COUNTER_MAX,
-    E_TOO_LARGE,
-    PREFIX_KEYS_MAX,
 )
 
 REPLY_BYTES_MAX: Final = 8 << 20

@@ -14,6 +14,34 @@ from typing import Any, Final, Literal, Self
 
 import msgspec
 
+from zcluster.base.wire import (
+    E_FULL,
+    OP_APPEND,
+    OP_CAS,
+    OP_COUNT,
+    OP_DELETE,
+    OP_DELETE_PREFIX,
+    OP_EXPIRE,
+    OP_GET,
+    OP_GET_META,
+    OP_GRANT,
+    OP_IDLE,
+    OP_INCREMENT,
+    OP_INCREMENT_TTL,
+    OP_LIST,
+    OP_PUT,
+    OP_PUT_LEASE,
+    OP_PUT_TTL,
+    OP_QUOTA,
+    OP_RENEW,
+    OP_RESUME,
+    OP_REVOKE,
+    OP_SCAN,
+    OP_TICK,
+    OP_TRANSACT,
+    OP_TTL,
+    encode,
+)
 from zcluster.machines.api import Figures
 from zcluster.machines.kv.expiry import ExpiryOperations
 from zcluster.machines.kv.history import REVISION_BYTES, History
@@ -44,34 +72,6 @@ from zcluster.machines.service import (
     run_operation,
 )
 from zcluster.machines.snapshot import FirstService
-from zcluster.wire import (
-    E_FULL,
-    OP_APPEND,
-    OP_CAS,
-    OP_COUNT,
-    OP_DELETE,
-    OP_DELETE_PREFIX,
-    OP_EXPIRE,
-    OP_GET,
-    OP_GET_META,
-    OP_GRANT,
-    OP_IDLE,
-    OP_INCREMENT,
-    OP_INCREMENT_TTL,
-    OP_LIST,
-    OP_PUT,
-    OP_PUT_LEASE,
-    OP_PUT_TTL,
-    OP_QUOTA,
-    OP_RENEW,
-    OP_RESUME,
-    OP_REVOKE,
-    OP_SCAN,
-    OP_TICK,
-    OP_TRANSACT,
-    OP_TTL,
-    encode,
-)
 
 _NOT_IN_TRANSACTIONS: Final = frozenset(
     {OP_CAS, OP_TRANSACT, OP_GRANT, OP_REVOKE, OP_EXPIRE, OP_TICK, OP_IDLE, OP_RESUME, OP_QUOTA}

@@ -5,6 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
+from zcluster.base.wire import (
+    E_BAD_ARGUMENTS,
+    E_LIMIT,
+    decode,
+)
 from zcluster.machines.kv.state import (
     StoreState,
 )
@@ -12,11 +17,6 @@ from zcluster.machines.service import (
     Handlers,
     Journal,
     run_operation,
-)
-from zcluster.wire import (
-    E_BAD_ARGUMENTS,
-    E_LIMIT,
-    decode,
 )
 
 

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from typing import Any
 
-from zcluster.machines.kv.history import REVISION_BYTES
-from zcluster.machines.kv.operations import is_counter
-from zcluster.machines.kv.state import (
-    BAD_ARGUMENTS,
-    REPLY_BYTES_MAX,
-    StoreState,
-)
-from zcluster.wire import (
+from zcluster.base.wire import (
     COUNTER_MAX,
     E_BAD_ARGUMENTS,
     E_BAD_REQUEST,
     E_FULL,
     E_NOT_A_NUMBER,
     E_TOO_LARGE,
+)
+from zcluster.machines.kv.history import REVISION_BYTES
+from zcluster.machines.kv.operations import is_counter
+from zcluster.machines.kv.state import (
+    BAD_ARGUMENTS,
+    REPLY_BYTES_MAX,
+    StoreState,
 )
 
 

@@ -12,8 +12,8 @@ from operator import itemgetter
 from typing import Final
 
 from zcluster.errors import JobFailed
-from zcluster.formatting import shorten
 from zcluster.mapreduce.streaming.keys import Record
+from zcluster.text.formatting import shorten
 
 
 def _java_double(number: float) -> bytes:

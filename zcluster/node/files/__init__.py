@@ -1,4 +1,4 @@
-"""The life of owned files on one node: write, read, check, repair and delete them (see `zcluster.owned_files`).
+"""The life of owned files on one node: write, read, check, repair and delete them (see `zcluster.base.owned_files`).
 
     created by an entry --> unwritten, read from memory --> durable --> dropped --> deleted by a sweep
                                                             |     ^

@@ -7,12 +7,12 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.errors import StorageError
 from zcluster.node.files.local import LocalFiles
 from zcluster.node.files.repairs import Repairs
-from zcluster.owned_files import OwnedFile
 from zcluster.storage.files import file_name, read_whole
-from zcluster.types import MS, NEVER, Nanoseconds
 
 SCRUB_EVERY: Final[Nanoseconds] = 10_000 * MS
 """One file is read in the background at this interval: 4 GiB in three hours."""

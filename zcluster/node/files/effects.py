@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from zcluster.base.owned_files import NewFile, OwnedFile, ReadAt
 from zcluster.errors import Busy
 from zcluster.node.requests import Waiter
-from zcluster.owned_files import NewFile, OwnedFile, ReadAt
 
 UNWRITTEN_BYTES_MAX: Final = 32 << 20
 """While more than this waits to be written, the replica applies nothing and refuses writes.

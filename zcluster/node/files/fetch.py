@@ -18,9 +18,9 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.owned_files import NewFile, OwnedFile
+from zcluster.base.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
 from zcluster.machines.service import Natural
-from zcluster.owned_files import NewFile, OwnedFile
-from zcluster.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
 
 PIECE_BYTES: Final = 1 << 20
 FETCHING_BYTES_MAX: Final = 16 << 20

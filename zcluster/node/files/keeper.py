@@ -7,6 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from zcluster.base.owned_files import FileChanges, NewFile, OwnedFile
+from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId
 from zcluster.errors import StorageError
 from zcluster.node.files.checks import Checks
 from zcluster.node.files.fetch import PIECE_BYTES
@@ -14,9 +16,7 @@ from zcluster.node.files.local import DiskQueue, FileLoop, LocalFiles
 from zcluster.node.files.repairs import Repairs, Transfer
 from zcluster.node.files.sweeper import LATER, SOON, Sweeper
 from zcluster.node.replica import Replica
-from zcluster.owned_files import FileChanges, NewFile, OwnedFile
 from zcluster.storage.files import FileDirectory
-from zcluster.types import MS, NEVER, Nanoseconds, ReplicaId
 
 REWRITE_AFTER: Final[Nanoseconds] = 1000 * MS
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 
+from zcluster.base.owned_files import NewFile, OwnedFile, ReadAt
+from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId
 from zcluster.errors import StorageError
 from zcluster.node.files.fetch import FileRequest
 from zcluster.node.replica import Replica
-from zcluster.owned_files import NewFile, OwnedFile, ReadAt
 from zcluster.storage.files import FileDirectory, file_name, reader_of
-from zcluster.types import MS, NEVER, Nanoseconds, ReplicaId
 
 FREE_BYTES_MIN: Final = 256 << 20
 """With less free space the disk counts as low. The rest is for the log, and for the checkpoints that a trim needs."""

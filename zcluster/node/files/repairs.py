@@ -11,15 +11,15 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Final
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.owned_files import NewFile, OwnedFile
+from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId
 from zcluster.errors import Corrupt, StorageError
 from zcluster.node.files.effects import FileRead
 from zcluster.node.files.fetch import ABSENT, DAMAGED, INTACT, RETRY_AFTER, Fetcher, FileReply, FileRequest
 from zcluster.node.files.local import LocalFiles
 from zcluster.node.requests import Waiter
-from zcluster.owned_files import NewFile, OwnedFile
 from zcluster.storage.files import file_name, read_whole
-from zcluster.types import MS, NEVER, Nanoseconds, ReplicaId
 
 READS_MAX: Final = 1_000
 ANSWERS_MAX: Final = 32

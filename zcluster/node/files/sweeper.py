@@ -11,11 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from zcluster.base.owned_files import OwnedFile
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.errors import StorageError
 from zcluster.node.files.local import LocalFiles
-from zcluster.owned_files import OwnedFile
 from zcluster.storage.files import Swept
-from zcluster.types import MS, NEVER, Nanoseconds
 
 SOON: Final[Nanoseconds] = 300 * MS
 LATER: Final[Nanoseconds] = 3000 * MS

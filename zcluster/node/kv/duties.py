@@ -8,7 +8,8 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import NEVER, Index, Nanoseconds, Term
 from zcluster.errors import InvalidInput
 from zcluster.machines.kv.history import PREVIOUS_SINCE
 from zcluster.machines.kv.leases import LeaseId
@@ -19,7 +20,6 @@ from zcluster.node.kv.leases import LeaseClock
 from zcluster.node.kv.quota import QuotaCheck, QuotaOf, no_quota
 from zcluster.node.kv.watches import Watches, WatchRequest, decode_unwatch, decode_watch
 from zcluster.node.requests import Parked, Reply, Waiter, decode
-from zcluster.types import NEVER, Index, Nanoseconds, Term
 
 WATCHERS_MAX: Final = 10_000
 WATCHES_SINCE: Final = 3

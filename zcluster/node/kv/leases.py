@@ -33,10 +33,10 @@ from collections.abc import Sequence
 from heapq import heapify, heappop, heappush
 from typing import Any, Final
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Index, Nanoseconds, Term
 from zcluster.machines.kv.leases import LeaseId, Leases
 from zcluster.node.kv.ttl_clock import TtlClock
-from zcluster.types import MS, NEVER, Index, Nanoseconds, Term
 
 TICK: Final[Nanoseconds] = 100 * MS
 PAUSE: Final[Nanoseconds] = 1_000 * MS

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from zcluster.base.types import MS, Nanoseconds, Term
 from zcluster.machines.kv.quota import Quota
-from zcluster.types import MS, Nanoseconds, Term
 
 CHECK_EVERY: Final[Nanoseconds] = 2_000 * MS
 CHECK_BYTES: Final = 4 << 20

@@ -13,9 +13,9 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.machines.kv.history import Block, History
-from zcluster.types import MS, NEVER, Nanoseconds
 
 VALUE_BYTES_MAX: Final = 4 << 10
 SMALL_CHANGE_BYTES: Final = 512

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Index, Nanoseconds
 from zcluster.machines.kv.leases import Leases
-from zcluster.types import MS, NEVER, Index, Nanoseconds
 
 INTERVAL_MIN: Final[Nanoseconds] = 250 * MS
 INTERVAL_MAX: Final[Nanoseconds] = 30_000 * MS

@@ -33,13 +33,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.errors import InvalidInput
 from zcluster.machines.kv.history import History
 from zcluster.node.kv.feeds import Feed, FeedIndex, backfill
 from zcluster.node.kv.trail import Trail
 from zcluster.node.requests import Reply, Waiter
-from zcluster.types import MS, NEVER, Nanoseconds
 
 LOOK_MAX: Final = 5_000
 """Past changes that a turn looks through, and changes that it encodes for watches that are behind."""

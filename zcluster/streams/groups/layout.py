@@ -21,7 +21,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from zcluster.checksum import crc32
+from zcluster.base.checksum import crc32
 from zcluster.errors import InvalidInput
 from zcluster.streams.records import Record
 

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from zcluster.base.wire import TTL_MS_MAX
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.log import LOGGER
 from zcluster.coordination.claims import holder_name
@@ -52,7 +53,6 @@ from zcluster.streams.groups.layout import (
 from zcluster.streams.groups.partition import UNKNOWN, Partition, backoff_s, pause_s
 from zcluster.streams.handle import StreamClient
 from zcluster.streams.records import NewRecords, Record, compacted
-from zcluster.wire import TTL_MS_MAX
 
 REFRESH_S: Final = 0.5
 SLOW_S: Final = 1.0

@@ -16,10 +16,10 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client.channel import Channel
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call, CallTable
-from zcluster.types import MS, NEVER, Nanoseconds
 
 AHEAD_MAX: Final = 4096
 """Maximum number of tasks that are asked for ahead of their cancellation."""

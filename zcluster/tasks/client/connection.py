@@ -25,6 +25,7 @@ from itertools import repeat
 from typing import Final
 
 from zcluster import errors
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client import channel as channels
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import find_successor, why_silent
@@ -48,7 +49,6 @@ from zcluster.tasks.worker import runner
 from zcluster.transport import liveness, marks
 from zcluster.transport.limits import prepare_client
 from zcluster.transport.sockets import Security
-from zcluster.types import MS, NEVER, Nanoseconds
 
 ROUTER: Final = 0
 ANSWERS: Final = 1

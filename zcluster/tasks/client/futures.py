@@ -18,6 +18,7 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.errors import Closed
 from zcluster.tasks.client.backend import TaskBackend, TaskFuture
 from zcluster.tasks.client.call import NOT_PREPARED, Call
@@ -28,7 +29,6 @@ from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.definitions import PreparedCall
 from zcluster.tasks.worker import runner, startup
 from zcluster.transport import liveness
-from zcluster.types import NEVER, Nanoseconds
 
 T = TypeVar("T")
 
@@ -221,7 +221,7 @@ class ClusterFuture(TaskFuture[T]):
         return f"<TaskFuture at {id(self):#x} state={state}>"
 
     def _repr_html_(self) -> str:
-        from zcluster.notebook import future_form
+        from zcluster.text.notebook import future_form
 
         prepared = self.prepared  # another thread clears the attribute when the task ends
         if self._state is not FINISHED:

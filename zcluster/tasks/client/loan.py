@@ -40,11 +40,11 @@ from time import monotonic_ns
 from typing import Final
 
 from zcluster import platform
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client.channel import Channel
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.worker.runner_protocol import LOANED_ARGUMENT_BYTES_MAX, LoanedTask, encode, loan_socket_path
-from zcluster.types import MS, NEVER, Nanoseconds
 
 LOANS_MAX: Final = 16
 """Each loan takes a descriptor, and one thread cannot keep more workers busy with short tasks."""

@@ -18,6 +18,7 @@ from contextlib import nullcontext
 from itertools import chain, islice, repeat
 from typing import Any, Final, cast
 
+from zcluster.base.types import MS
 from zcluster.errors import Error, Unpicklable
 from zcluster.tasks.client.backend import MapRequest, TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED
@@ -28,7 +29,6 @@ from zcluster.tasks.protocol import CHUNK, LOST, OVER_MEMORY, RETURNED, Buffers
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.pickling.futures import Futures
 from zcluster.tasks.shipping.program import Program
-from zcluster.types import MS
 
 CHUNK_NS: Final = 8 * MS
 ITEMS_MAX: Final = 32_768

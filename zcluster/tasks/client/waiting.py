@@ -13,11 +13,11 @@ from collections.abc import Callable
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.protocol import RETURNED
 from zcluster.tasks.shared_files import LENT_BYTES_MAX, InFile, Lent
 from zcluster.tasks.shipping.calls import Outcome
-from zcluster.types import NEVER, Nanoseconds
 
 WAITING_BYTES_MAX: Final = LENT_BYTES_MAX
 """With this many bytes in waiting calls, a program waits before it submits further dependants."""

@@ -7,7 +7,7 @@ if __name__ == "__main__":
 
 import sys
 
-from zcluster.entry import check_arguments
+from zcluster.system.entry import check_arguments
 from zcluster.tasks.router.loop import main
 
 if __name__ == "__main__":

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from zcluster.histogram import TASKS_MS, Histogram
+from zcluster.base.histogram import TASKS_MS, Histogram
+from zcluster.base.types import Nanoseconds
 from zcluster.tasks.protocol import Definition
-from zcluster.types import Nanoseconds
 
 FUNCTIONS_MAX: Final = 1_000
 """Functions beyond this many are summed up under OTHERS."""

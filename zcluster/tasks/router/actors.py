@@ -12,6 +12,7 @@ from collections import deque
 from functools import partial
 from typing import Final
 
+from zcluster.base.types import MS, SECOND, Nanoseconds
 from zcluster.tasks import actor_records as a
 from zcluster.tasks import protocol as p
 from zcluster.tasks.actor_files import ActorFiles, remove_sockets
@@ -20,7 +21,6 @@ from zcluster.tasks.router.backend import Backend, WorkerPeer
 from zcluster.tasks.router.registry import Registry
 from zcluster.transport import marks
 from zcluster.transport.liveness import ProcessWatch
-from zcluster.types import MS, SECOND, Nanoseconds
 
 DEAD_KEPT: Final = 200
 """The records of this many dead actors are kept, to tell their callers the cause."""

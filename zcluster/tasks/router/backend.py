@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from zcluster import platform
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import WORKER
 from zcluster.tasks import protocol as p
 from zcluster.tasks import shared_files
@@ -24,7 +25,6 @@ from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocke
 from zcluster.tasks.router.timeline import Timeline
 from zcluster.tasks.running import SUFFIX, RunningTaskReader, read_record
 from zcluster.transport.liveness import ProcessWatch
-from zcluster.types import MS, NEVER, Nanoseconds
 
 
 class WorkerPeer:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from typing import Final
 
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks import protocol as p
 from zcluster.tasks.protocol import ANSWERED, LOANED, LOST, NO_RERUN, RESUBMITTED, RETURNED, Buffers, TaskId
 from zcluster.tasks.router.accounts import Accounts
@@ -44,7 +45,6 @@ from zcluster.tasks.router.task import (
     Worker,
 )
 from zcluster.tasks.router.worker_death import judge_process_death, judge_worker_death
-from zcluster.types import MS, NEVER, Nanoseconds
 
 CANCELLED_BY_OPERATOR: Final = b"the task was cancelled from outside its program"
 LOST_IN_RESTART: Final = b"the router was restarted; the task may have run, and must not run again"

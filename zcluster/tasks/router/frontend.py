@@ -7,7 +7,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final
 
-from zcluster import wire
+from zcluster.base import wire
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import CLIENT
 from zcluster.tasks import protocol as p
 from zcluster.tasks import queries, shared_files
@@ -19,7 +20,6 @@ from zcluster.tasks.router.queries import Reporter
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
 from zcluster.transport import marks
 from zcluster.transport.liveness import ProcessWatch
-from zcluster.types import MS, NEVER, Nanoseconds
 
 _CLIENT_KINDS: Final = frozenset({p.SUBMIT, p.CANCEL, p.OUTPUT_READ, p.RETIRE, p.PING, p.BYE})
 

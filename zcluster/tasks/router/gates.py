@@ -22,9 +22,9 @@ from typing import Final, Protocol
 
 import msgspec
 
+from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.tasks.protocol import OptionValue, TaskId
 from zcluster.tasks.router.task import WAITING, Task
-from zcluster.types import NEVER, Nanoseconds
 
 
 class Gate(Protocol):

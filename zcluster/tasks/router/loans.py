@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.types import Nanoseconds
 from zcluster.tasks.protocol import LOANABLE, Loan, TaskId
 from zcluster.tasks.router.accounts import Accounts
 from zcluster.tasks.router.outgoing import Outgoing
@@ -26,7 +27,6 @@ from zcluster.tasks.router.placement import Durations, Placement
 from zcluster.tasks.router.queue import Queue
 from zcluster.tasks.router.task import Task, Worker
 from zcluster.tasks.running import LoanTotals
-from zcluster.types import Nanoseconds
 
 _NO_TOTALS: Final = LoanTotals(0, 0, 0)
 

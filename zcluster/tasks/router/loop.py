@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from zcluster import platform
+from zcluster.base.types import MS
 from zcluster.config import BALANCERS, FALLBACK_BALANCE, ClusterSpec, load_spec
 from zcluster.platform import Wakeup
 from zcluster.tasks import shared_files
@@ -37,7 +38,6 @@ from zcluster.transport.limits import Admission, raise_open_files
 from zcluster.transport.liveness import exit_with_owner
 from zcluster.transport.sockets import Security, serve_authentication
 from zcluster.transport.waiting import AdaptiveSpin
-from zcluster.types import MS
 
 if TYPE_CHECKING:
     from zcluster.tasks.router.user_policy import UserPolicy

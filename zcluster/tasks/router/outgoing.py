@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from typing import Final
 
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks.protocol import LOST, RETURNED, Buffers, CancelReply, Result, TaskId
 from zcluster.tasks.router.actions import Actions, ToClient, ToWorker
 from zcluster.tasks.router.task import FINISHED, Client, Task, Worker
-from zcluster.types import MS, NEVER, Nanoseconds
 
 
 class Outgoing:

@@ -13,10 +13,10 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final, Protocol
 
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks.protocol import CHUNK
 from zcluster.tasks.router.policy import LeastLoaded, Policy
 from zcluster.tasks.router.task import Task, Worker
-from zcluster.types import MS, NEVER, Nanoseconds
 
 
 class Durations:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, assert_never
 
+from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks import queries
 from zcluster.tasks.protocol import PROTOCOL
 from zcluster.tasks.router.actors import Actors
@@ -14,7 +15,6 @@ from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.task import Task
 from zcluster.tasks.router.timeline import Timeline
-from zcluster.types import MS, Nanoseconds
 
 Answer = dict[str, Any]
 Pids = Mapping[int, int]

@@ -9,12 +9,12 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
 
+from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.tasks.protocol import LOANED, Assignment
 from zcluster.tasks.router.definitions import DefinitionCache
 from zcluster.tasks.router.outgoing import Outgoing
 from zcluster.tasks.router.placement import Durations, Placement
 from zcluster.tasks.router.task import ASSIGNED, BACKOFF, QUEUED, Client, Task, Worker
-from zcluster.types import NEVER, Nanoseconds
 
 
 class _Backoff(NamedTuple):

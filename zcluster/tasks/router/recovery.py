@@ -18,9 +18,9 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks.protocol import DIED, Buffers, Output, TaskId
 from zcluster.tasks.router.task import Task, Worker
-from zcluster.types import MS, NEVER, Nanoseconds
 
 REPORT_WAIT_NS: Final = 3_000 * MS
 ORPHANS_MAX: Final = 10_000

@@ -19,9 +19,9 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.tasks import actor_records as a
 from zcluster.tasks.actor_records import ActorRecord, Hosted, Placement, ProcessId
-from zcluster.types import MS, NEVER, SECOND, Nanoseconds
 
 BACKOFF_NS: Final = 50 * MS
 BACKOFF_NS_MAX: Final = 5 * SECOND

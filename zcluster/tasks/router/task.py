@@ -15,9 +15,9 @@ from collections.abc import Callable, Mapping
 from enum import IntEnum, auto
 from typing import Final
 
+from zcluster.base.types import Nanoseconds
 from zcluster.tasks.protocol import NO_RERUN, Buffers, Context, TaskId
 from zcluster.tasks.router.actions import ToClient, ToWorker
-from zcluster.types import Nanoseconds
 
 
 class State(IntEnum):

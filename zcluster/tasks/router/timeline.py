@@ -18,11 +18,11 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks.failures import FailedRun, FailureGroup
 from zcluster.tasks.protocol import ANSWERED, DIED, RAISED, RETURNED, RunResult, TaskId
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.task import Task
-from zcluster.types import MS, Nanoseconds
 
 _kind = attrgetter("function", "context.options.name")
 

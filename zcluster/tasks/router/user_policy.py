@@ -19,13 +19,13 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zcluster import events, platform
+from zcluster.base.types import SECOND, Nanoseconds
 from zcluster.config import FALLBACK_BALANCE, ClusterSpec
-from zcluster.escaping import escape
 from zcluster.tasks.balancing import IMPORT_S, TEXT_MAX, PolicyProcess, Question, Reply, TaskInfo, WorkerInfo
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.placement import Placement
 from zcluster.tasks.router.task import Task, Worker
-from zcluster.types import SECOND, Nanoseconds
+from zcluster.text.escaping import escape
 
 ANSWER_S: Final = 5
 REPORT_NS: Final = 60 * SECOND

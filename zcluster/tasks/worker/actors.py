@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.tasks import actor_records as a
 from zcluster.tasks import protocol as p
 from zcluster.tasks.actor_files import ActorFiles
@@ -30,7 +31,6 @@ from zcluster.tasks.worker.outbox import Frames, Outbox
 from zcluster.tasks.worker.output import OutputRelay
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, EventLoop, Runners
-from zcluster.types import NEVER, Nanoseconds
 
 EXCEPTION_BYTES_MAX: Final = 1 << 20
 """Of a larger exception of a constructor, only the text is reported."""

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.types import Nanoseconds
 from zcluster.tasks import protocol as p
-from zcluster.types import Nanoseconds
 
 BATCH_MAX: Final = 64
 BATCH_BYTES: Final = 48 << 10

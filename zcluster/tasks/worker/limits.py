@@ -10,13 +10,13 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.worker.inbox import Inbox
 from zcluster.tasks.worker.outbox import Outbox
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess
 from zcluster.tasks.worker.runners import Runners
-from zcluster.types import MS, NEVER, Nanoseconds
 
 START_POLL_NS: Final = 10 * MS
 """Interval between checks whether a task that has a timeout, or is cancelled, has started."""

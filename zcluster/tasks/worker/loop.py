@@ -26,6 +26,7 @@ import msgspec
 import zmq
 
 from zcluster import platform
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import WORKER, ClusterSpec, load_spec
 from zcluster.platform import Wakeup
 from zcluster.tasks import protocol as p
@@ -51,7 +52,6 @@ from zcluster.transport.sockets import (
     receive_multipart,
     send_multipart,
 )
-from zcluster.types import MS, NEVER, Nanoseconds
 
 EXIT_CANNOT_WRITE: Final = 73
 EXIT_REFUSED: Final = 78

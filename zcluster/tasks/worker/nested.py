@@ -13,6 +13,7 @@ import time
 from contextlib import ExitStack, closing, suppress
 from typing import Final
 
+from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
@@ -27,7 +28,6 @@ from zcluster.tasks.worker.inbox import Task
 from zcluster.tasks.worker.limits import timed_out
 from zcluster.tasks.worker.runner_process import RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import LEAVE_NS, cluster_environment
-from zcluster.types import NEVER, Nanoseconds
 
 _POLL_MS: Final = 10
 

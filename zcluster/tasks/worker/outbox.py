@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.tasks import protocol as p
 from zcluster.tasks.failures import Failure
 from zcluster.tasks.worker.runner_protocol import Buffers
-from zcluster.types import MS, NEVER, Nanoseconds
 
 RESULTS_PER_FRAME: Final = 32
 RESULT_DELAY_NS: Final = 1 * MS

@@ -19,7 +19,8 @@ from typing import Final
 import msgspec
 
 from zcluster import platform
-from zcluster.permissions import share
+from zcluster.base.permissions import share
+from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.platform import peers
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
@@ -29,7 +30,6 @@ from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import zygote
 from zcluster.tasks.worker.inbox import Task
 from zcluster.tasks.worker.output import STDERR, STDOUT, OutputPipes
-from zcluster.types import NEVER, Nanoseconds
 
 STACK_BYTES_MAX: Final = 16 << 10
 

@@ -16,6 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
+from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import ClusterSpec, command
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import RunningTask
@@ -23,7 +24,6 @@ from zcluster.tasks.worker import zygote
 from zcluster.tasks.worker.inbox import Inbox, Task
 from zcluster.tasks.worker.outbox import Outbox
 from zcluster.tasks.worker.runner_process import RunnerProcess
-from zcluster.types import MS, NEVER, Nanoseconds
 
 RUNNERS_MAX: Final = 32
 """With this many runners, a worker ends the least recently used idle one before it starts another. It never ends one

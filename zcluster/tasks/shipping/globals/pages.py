@@ -13,7 +13,7 @@ import ctypes
 import mmap
 from typing import Any, Final
 
-from zcluster.checksum import crc32
+from zcluster.base.checksum import crc32
 from zcluster.platform.pages import protect
 
 _PY_BUFFER_WORDS: Final = 10

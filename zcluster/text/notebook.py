@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from html import escape
 from typing import Any, Final
 
-from zcluster import engine_words as words
 from zcluster.errors import Error, InvalidInput, NotRunning, NotSupported
-from zcluster.escaping import escape_lines
-from zcluster.status import age_text
+from zcluster.status.problems import age_text
+from zcluster.text import engine_words as words
+from zcluster.text.escaping import escape_lines
 
 EVERY_S_MIN: Final = 0.1
 MESSAGE_MAX: Final = 1_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from unicodedata import category, east_asian_width
 
-from zcluster.escaping import escape
+from zcluster.text.escaping import escape
 
 
 def width(text: str) -> int:

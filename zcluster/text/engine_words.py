@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from zcluster.types import PAXOS, RAFT
+from zcluster.base.types import PAXOS, RAFT
 
 _ID_BITS: Final = 16  # of a ballot, as in consensus.quorum, which is not for quick commands
 

@@ -16,7 +16,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from zcluster.checksum import crc32
+from zcluster.base.checksum import crc32
 
 LABEL: Final = r"[a-z0-9][a-z0-9_-]{0,99}"
 

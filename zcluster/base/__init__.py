@@ -1,0 +1,10 @@
+"""The definitions that replicas, clients and tools share. They depend on nothing above them.
+
+types        identifiers and value types
+wire         the bytes of entries, frames and messages
+operations   the table of operation codes
+checksum     the CRC-32 of logs and checkpoints
+histogram    durations in fixed buckets
+owned_files  descriptions of the files that a replicated service owns
+permissions  who may use a cluster's files
+"""

@@ -1,0 +1,1 @@
+"""A cluster's status as data. `problems` has the codes of its problems, with their facts and fixes."""
