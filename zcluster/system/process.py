@@ -15,7 +15,7 @@ import signal
 import site
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -147,15 +147,21 @@ def _installation(executable: str, environment: dict[str, str]) -> str:
     return os.path.realpath(next(roots, os.path.dirname(executable)))
 
 
-def find_processes(directory: Path | str) -> Iterator[tuple[int, dict[str, str]]]:
-    """(pid, variables) of all living processes that were started, directly or not, for the cluster in `directory`."""
+def find_processes(directory: Path | str) -> list[tuple[int, dict[str, str]]]:
+    """(pid, variables) of all living processes that were started, directly or not, for the cluster in `directory`.
+
+    The list is complete before a caller kills any of them. A runner dies with its parent, and if it were missed for
+    that reason, its process group would survive.
+    """
+    found = []
     for pid in platform.process_ids():
         if pid != os.getpid():
             variables = read_environment(pid)
             if "ZCLUSTER_RUN_ID" in variables and _is_for(pid, variables, directory):
                 stat = read_stat(pid)
                 if stat is not None and not stat.dead:
-                    yield pid, variables
+                    found.append((pid, variables))
+    return found
 
 
 def _is_for(pid: int, variables: Mapping[str, str], directory: Path | str) -> bool:

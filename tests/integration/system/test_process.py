@@ -181,6 +181,21 @@ def test_find_processes_of_cluster(tmp_path: Path) -> None:
         end(child)
 
 
+def test_find_processes_includes_one_that_dies_when_another_is_killed(tmp_path: Path) -> None:
+    children = [spawn(tmp_path, "-c", SLEEPER) for _ in range(2)]
+    found = set()
+    try:
+        for pid, _ in system.find_processes(tmp_path):
+            found.add(pid)
+            for child in children:
+                child.signal(signal.SIGKILL)
+                assert child.exited(10)
+        assert found == {child.pid for child in children}
+    finally:
+        for child in children:
+            end(child)
+
+
 def test_owner_is_watched_by_pid_and_start(tmp_path: Path) -> None:
     child = spawn(tmp_path, "-c", SLEEPER)
     text = system.owner_text(child.pid)
