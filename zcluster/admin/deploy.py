@@ -6,7 +6,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -78,7 +78,7 @@ def deploy(
         raise InvalidInput(f"cannot deploy {source!r} from {deployment.directory!r}: a name is not UTF-8") from None
     _require_current_release(cluster)
     runner = cluster.control.call("deploy", deployment=request, timeout_s=timeout)
-    return runner | {"serving": _wait_for_handover(cluster, runner["pid"], runner["retiring"])}
+    return runner | {"serving": _wait_for_handover(cluster, runner, runner["retiring"])}
 
 
 def deployment_of(cluster: Cluster, source: str) -> Deployment | None:
@@ -151,12 +151,13 @@ def _require_current_release(cluster: Cluster) -> None:
     cluster.control.take_over_from_older_release("extra_grace_s")
 
 
-def _wait_for_handover(cluster: Cluster, new_pid: int | None, old_pids: Collection[int]) -> bool:
-    """Wait until the new job runner is registered and the old ones claim no more jobs. Return whether that is so.
+def _wait_for_handover(cluster: Cluster, new: Mapping[str, Any] | None, old_pids: Collection[int]) -> bool:
+    """Wait until the new job runner gets work and the old ones take no more. Return whether that is so.
 
-    A job that is enqueued afterwards does not run on the old code.
+    A job, call or record that comes afterwards does not meet the old code.
     """
     give_up = time.monotonic() + HANDOVER_S
+    old_names = [name for name, one in run_files.read_run_files(cluster.directory).items() if one.pid in old_pids]
     with Client(cluster.spec) as client:
         while (left_s := give_up - time.monotonic()) > 0:
             try:
@@ -164,7 +165,20 @@ def _wait_for_handover(cluster: Cluster, new_pid: int | None, old_pids: Collecti
             except Error:
                 return False
             claiming = {runner.pid for queue in queues for runner in queue.runners if runner.state != "draining"}
-            if claiming.isdisjoint(old_pids) and (new_pid is None or new_pid in claiming):
+            has_taken_over = new is None or _is_serving(cluster.directory, new, claiming)
+            if has_taken_over and claiming.isdisjoint(old_pids) and _have_retired(cluster.directory, old_names):
                 return True
             time.sleep(POLL_S)
     return False
+
+
+def _is_serving(directory: Path, runner: Mapping[str, Any], claiming: Collection[int]) -> bool:
+    report = deployments.read_report(directory, runner["name"])
+    if report is not None and (report.services or report.consumers):
+        return report.serving
+    return runner["pid"] in claiming  # the module's Python may have an older zcluster, which reports no takeover
+
+
+def _have_retired(directory: Path, names: Iterable[str]) -> bool:
+    reports = filter(None, (deployments.read_report(directory, name) for name in names))
+    return all(report.retired for report in reports if report.services or report.consumers)

@@ -1,4 +1,4 @@
-"""Import a module of jobs, and decide where the processes of its jobs come from. For `jobs deploy` and `jobs run`.
+"""Import an application's module, and decide where the processes of its jobs, services and consumers come from.
 
     fork --> import --> fork --> a trial process
 
@@ -18,13 +18,14 @@ import socket
 import stat
 import sys
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from types import ModuleType
 from typing import Final, NamedTuple
 
 from zcluster import platform
+from zcluster.apps.contents import Contents
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput
 from zcluster.jobs import definition
@@ -32,8 +33,7 @@ from zcluster.jobs.definition import Function
 from zcluster.jobs.launch import Fork
 from zcluster.jobs.logs import use_default_handler
 from zcluster.jobs.processes import NotReady
-from zcluster.jobs.records import HOOK_PREFIX
-from zcluster.jobs.runner import Code
+from zcluster.jobs.runner import require_workers
 from zcluster.text.formatting import shorten
 
 NAMES_CHARACTERS_MAX: Final = 200
@@ -44,8 +44,7 @@ _FORK_AWARE_THREADS: Final = ("zcluster", "owner-watch", "sentry", "Otel")
 class JobProgram(NamedTuple):
     """An imported module whose jobs can start. The caller closes `fork`."""
 
-    module: ModuleType
-    functions: list[str]
+    contents: Contents
     fork: Fork
     warnings: list[str]
 
@@ -66,13 +65,15 @@ def load(
         on_error.callback(fork.close)
         descriptors = set(_descriptors())
         module = _import(source, logs)
-        code = Code([module])
-        _check_reservations(module, code, workers)
+        contents = Contents(module)
+        if contents.code is not None:
+            require_workers(spec)
+        _check_reservations(contents, workers)
         _close_django_connections()
         opened = [one for number in _descriptors() if number not in descriptors and (one := _describe(number, spec))]
         unshareable = ", ".join(dict.fromkeys([*(one for one in opened if one != _LISTENER), *_threads()]))
         unshareable = shorten(unshareable, NAMES_CHARACTERS_MAX)
-        warnings = list(_missed_schedules(module, code))
+        warnings = list(contents.warnings())
         if unshareable and _LISTENER in opened:
             warnings.append(
                 f"The jobs' processes are forks: they lack the threads of the import, and share its connections and "
@@ -86,16 +87,15 @@ def load(
         if not unshareable or _LISTENER in opened:
             fork.close()
             _flush_log_handlers()
-            fork = Fork(lambda: code.functions, workers, max_jobs, grace_s)
+            fork = Fork(lambda: contents.functions, workers, max_jobs, grace_s)
             on_error.callback(fork.close)
         try:
             fork.check_start(spec)
         except NotReady as error:
-            raise InvalidInput(f"the jobs of {module.__name__} cannot start: {error}") from error
+            subject = "processes" if contents.code is None else "jobs"
+            raise InvalidInput(f"the {subject} of {module.__name__} cannot start: {error}") from error
         on_error.pop_all()
-    return JobProgram(
-        module, sorted(name for name in code.functions if not name.startswith(HOOK_PREFIX)), fork, warnings
-    )
+    return JobProgram(contents, fork, warnings)
 
 
 def log_to_stderr() -> None:
@@ -113,21 +113,17 @@ def _import(source: str, logs: bool) -> ModuleType:
 
 
 def _functions_after_import(source: str, logs: bool) -> Mapping[str, Function]:
-    return Code([_import(source, logs)]).functions
+    return Contents(_import(source, logs)).functions
 
 
-def _check_reservations(module: ModuleType, code: Code, workers: Mapping[str, int]) -> None:
-    if unknown := sorted(workers.keys() - code.queues):
+def _check_reservations(contents: Contents, workers: Mapping[str, int]) -> None:
+    queues, module = set() if contents.code is None else contents.code.queues, contents.module.__name__
+    if unknown := sorted(workers.keys() - queues):
+        known = f"the queues of {module} are {', '.join(sorted(queues))}" if queues else f"{module} has no jobs"
         raise InvalidInput(
-            f"workers are reserved for the queue {unknown[0]!r}, but the queues of {module.__name__} are "
-            f"{', '.join(sorted(code.queues))}; correct the name, or end the reservation with --workers {unknown[0]}=0"
+            f"workers are reserved for the queue {unknown[0]!r}, but {known}; "
+            f"correct the name, or end the reservation with --workers {unknown[0]}=0"
         )
-
-
-def _missed_schedules(module: ModuleType, code: Code) -> Iterator[str]:
-    for name, function in sorted(definition.defined.items()):
-        if name not in code.functions and definition.required_spec(function).schedule is not None:
-            yield f"{name} has a schedule, but is not among the jobs; to run it, import it in {module.__name__}"
 
 
 # -- what forks cannot share ------------------------------------------------------------------------------------------

@@ -1,10 +1,10 @@
 """`python -m zcluster.admin.job_runner CLUSTER_DIRECTORY NAME DEPLOYMENT`: the process of a deployed job runner.
 
 The process enters the deployment's directory and environment, loads its module (`job_program`), reports the outcome to
-the supervisor (see `supervisor.deploy`) and runs jobs until it gets a signal:
+the supervisor (see `supervisor.deploy`) and runs its jobs, services and consumers until it gets a signal:
 
-    SIGUSR1           retire: hand the queues over, and exit when the running jobs have ended
-    SIGTERM, SIGINT   the same, but after the grace period the running jobs are interrupted and put back, uncharged
+    SIGUSR1           retire: hand the work over, and exit when the work in hand is done
+    SIGTERM, SIGINT   the same, but after the grace period that work is interrupted, and jobs are put back uncharged
 
 `zcluster jobs run` shares the functions here. Scheduling is in `zcluster.jobs`.
 """
@@ -19,21 +19,20 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterable, Iterator
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import Final
 
 import msgspec
 
 from zcluster.admin.job_program import JobProgram, load, log_to_stderr
 from zcluster.api import new_client
+from zcluster.apps.application import Application
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Error, InvalidInput
-from zcluster.jobs.launch import Fork
 from zcluster.jobs.processes import NotReady
-from zcluster.jobs.runner import JobRunner, require_workers
 from zcluster.system import deployments
 from zcluster.system.deployments import Deployment, Report
 from zcluster.system.entry import check_arguments
@@ -58,7 +57,7 @@ class Signals:
         for number in numbers:
             signal.signal(number, lambda arrived, frame: self._arrived.put(arrived))
 
-    def until_end(self, runner: JobRunner) -> Iterator[int]:
+    def until_end(self, runner: Application) -> Iterator[int]:
         """Yield each signal until the job runner has ended. Raises: the error that ended it, if any."""
 
         def wait_for_end() -> None:
@@ -81,7 +80,7 @@ def use_env_file(path: Path) -> None:
 
 def import_traceback(error: BaseException) -> str:
     """Return the traceback of the user's code behind a failed start, without the frames of the import machinery."""
-    cause = error.__cause__ if isinstance(error, Error) else error
+    cause = error.__cause__ if isinstance(error, Error) and not isinstance(error, NotReady) else error
     if cause is None:
         return ""
     if isinstance(cause, NotReady):
@@ -108,7 +107,6 @@ def _pass_on_python(paths: Iterable[str]) -> None:
 
 
 def _load(spec: ClusterSpec, deployment: Deployment) -> JobProgram:
-    require_workers(spec)
     try:
         os.chdir(deployment.directory)
     except OSError as error:
@@ -127,16 +125,48 @@ def _wait_until_deployed(directory: Path, number: int) -> None:
         time.sleep(POLL_S)
 
 
-def _serve(directory: Path, module: ModuleType, fork: Fork) -> None:
+def _serve(application: Application, grace_s: float, update_report: Callable[..., None]) -> None:
+    def report_takeover() -> None:
+        with suppress(Exception):  # the main thread raises it
+            application.wait_ready()
+            update_report(serving=True)
+
+    def drain() -> None:
+        application.drain()
+        update_report(retired=True)
+
     signals = Signals([deployments.RETIRE, signal.SIGTERM, signal.SIGINT])
-    with new_client(load_spec(directory)) as client:
-        runner = JobRunner(client, [module], (), False, fork)
-        for number in signals.until_end(runner):
-            runner.drain()
-            if number != deployments.RETIRE:
-                interruption = threading.Timer(fork.grace_s, runner.stop, kwargs={"wait": False})
-                interruption.daemon = True
-                interruption.start()
+    application.start()
+    threading.Thread(target=report_takeover, name="zcluster-takeover", daemon=True).start()
+    for number in signals.until_end(application):
+        threading.Thread(target=drain, name="zcluster-drain", daemon=True).start()
+        if number != deployments.RETIRE:
+            interruption = threading.Timer(grace_s, application.stop, kwargs={"wait": False})
+            interruption.daemon = True
+            interruption.start()
+
+
+class _Reporter:
+    """Keeps the report of this process up to date. For any thread."""
+
+    def __init__(self, directory: Path, name: str, report: Report) -> None:
+        self._write = partial(deployments.write_report, directory, name)
+        self._report = report
+        self._lock = threading.Lock()
+        self._write(report)
+
+    def update(self, **changes: object) -> None:
+        with self._lock, suppress(OSError):  # a full disk must not end the application
+            self._report = msgspec.structs.replace(self._report, **changes)
+            self._write(self._report)
+
+
+def _report_failure(directory: Path, name: str, error: Exception) -> None:
+    message = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
+    report = Report(error=escape_lines(message), traceback=escape_lines(import_traceback(error)))
+    log_to_stderr()
+    LOGGER.error("%s", f"{name}: {report.error}\n{report.traceback}".rstrip())
+    deployments.write_report(directory, name, report)
 
 
 def main(arguments: list[str]) -> int:
@@ -145,23 +175,29 @@ def main(arguments: list[str]) -> int:
     deployment = msgspec.json.decode(arguments[2], type=Deployment)
     exit_with_owner()
     marks.hold(directory)
-    try:
-        module, functions, fork, warnings = _load(load_spec(directory), deployment)
-    except Exception as error:
-        message = str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
-        report = Report(error=escape_lines(message), traceback=escape_lines(import_traceback(error)))
-        log_to_stderr()
-        LOGGER.error("%s", f"{name}: {report.error}\n{report.traceback}".rstrip())
-        deployments.write_report(directory, name, report)
-        return 1
-    with closing(fork):
-        deployments.write_report(directory, name, Report(functions=tuple(functions), warnings=tuple(warnings)))
+    with ExitStack() as opened:
+        try:
+            contents, fork, warnings = _load(load_spec(directory), deployment)
+            opened.callback(fork.close)
+            application = Application(opened.enter_context(new_client(load_spec(directory))), contents, fork)
+            if not deployment.deployed_ms:
+                application.prepare()
+        except Exception as error:
+            _report_failure(directory, name, error)
+            return 1
+        report = Report(
+            functions=contents.job_names(),
+            services=contents.names("service"),
+            consumers=contents.names("consumer"),
+            warnings=tuple(warnings),
+        )
+        reporter = _Reporter(directory, name, report)
         if not deployment.deployed_ms:
             _wait_until_deployed(directory, deployment.number)
-        LOGGER.info("%s runs %s from %s", name, module.__name__, deployment.directory)
+        LOGGER.info("%s runs %s from %s", name, contents.module.__name__, deployment.directory)
         for warning in warnings:
             LOGGER.warning("%s", escape_lines(warning))
-        _serve(directory, module, fork)
+        _serve(application, fork.grace_s, reporter.update)
     return 0
 
 

@@ -22,7 +22,7 @@ from zcluster.text.formatting import plural, shorten
 if TYPE_CHECKING:
     from zcluster.admin.job_runner import Signals
     from zcluster.admin.reload import Reloader
-    from zcluster.jobs.runner import JobRunner
+    from zcluster.apps.application import Application
 
 NOTE_CHARACTERS_MAX: Final = 100
 RESERVED_MAX: Final = 256
@@ -183,9 +183,9 @@ def run(
     """
     from zcluster.admin import job_program, job_runner
     from zcluster.admin.reload import Reloader
+    from zcluster.apps.application import Application
     from zcluster.cli.tasks import choose_cluster
     from zcluster.errors import Error, InvalidInput
-    from zcluster.jobs.runner import JobRunner
 
     cluster = app.running_cluster()
     app.require_workers(cluster, "jobs")
@@ -198,7 +198,7 @@ def run(
                 job_runner.use_env_file(env_file)
             choose_cluster(os.environ, app, cluster)
             reserved = {queue: count for queue, count in workers.items() if count}
-            imported, functions, fork, warnings = job_program.load(
+            contents, fork, warnings = job_program.load(
                 cluster.spec, module, reserved, max_jobs or 0, logs=not app.quiet
             )
         except Error as error:
@@ -212,17 +212,20 @@ def run(
             app.say(escape(warning))
         ignored = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN  # by nohup
         signals = job_runner.Signals([signal.SIGINT, signal.SIGTERM, *([] if ignored else [signal.SIGHUP])])
-        with closing(fork), cluster.connect() as client, JobRunner(client, [imported], (), False, fork) as runner:
-            runner.wait_ready()
+        with closing(fork), cluster.connect() as client, Application(client, contents, fork) as runner:
+            runner.prepare()
+            runner.start()
+            runner.wait_ready(2)
+            functions = contents.job_names()
             with redirect_stdout(output):
-                app.emit({"cluster": cluster.name, "module": imported.__name__, "functions": functions})
+                app.emit({"cluster": cluster.name, "module": contents.module.__name__, "functions": functions})
             app.say(escape(f"Running {_functions_text(functions)}. Press Ctrl-C to stop"))
             changed = _follow(app, runner, signals, reloader)
     if reloader is not None and changed:
         reloader.restart(changed)
 
 
-def _follow(app: App, runner: JobRunner, signals: Signals, reloader: Reloader | None) -> list[str]:
+def _follow(app: App, runner: Application, signals: Signals, reloader: Reloader | None) -> list[str]:
     """Wait until a signal or a change has ended the job runner. Return the changed files, unless there was a signal."""
     changed: list[str] = []
 
@@ -240,6 +243,6 @@ def _follow(app: App, runner: JobRunner, signals: Signals, reloader: Reloader | 
             continue
         is_signalled = True
         runner.drain()
-        if runner.running:
-            app.say(f"Waiting for {plural(runner.running, 'running job')}; press Ctrl-C again to interrupt")
+        if runner.jobs is not None and runner.jobs.running:
+            app.say(f"Waiting for {plural(runner.jobs.running, 'running job')}; press Ctrl-C again to interrupt")
     return [] if is_signalled else changed

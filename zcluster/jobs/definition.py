@@ -9,7 +9,7 @@ import importlib
 import inspect
 import os
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from types import FunctionType, MethodType, ModuleType
@@ -299,11 +299,7 @@ def find_jobs(module: ModuleType) -> dict[str, Function]:
     Raises: Conflict, if two of them have the same name.
     """
     functions: dict[str, Function] = {}
-    packages = {_package(function.__module__ or "") for function in defined.values()} - {"zcluster", "__main__"}
-    for function in (
-        *_attributes(module, packages | {_package(module.__name__)}, set()),
-        *hooked_jobs(module).values(),
-    ):
+    for function in (*_job_functions(attributes(module, defined.values())), *hooked_jobs(module).values()):
         add_job(functions, function)
     return functions
 
@@ -338,14 +334,28 @@ def _package(module: str) -> str:
     return module.partition(".")[0]
 
 
-def _attributes(module: ModuleType, packages: set[str], visited: set[str]) -> Iterator[Function]:
-    """Yield the job functions among the attributes of a module, of its classes, and of its modules of `packages`."""
+def attributes(module: ModuleType, decorated: Iterable[Function]) -> Iterator[object]:
+    """Yield the attributes of a module, and those of the modules among them in which declarations can be.
+
+    These are the modules of its own package, and of the packages that define any of `decorated`.
+    """
+    packages = {_package(one.__module__ or "") for one in decorated} - {"zcluster", "__main__"}
+    return _attributes(module, packages | {_package(module.__name__)}, set())
+
+
+def _attributes(module: ModuleType, packages: set[str], visited: set[str]) -> Iterator[object]:
     visited.add(module.__name__)
     for value in list(vars(module).values()):
-        if type(value) is ModuleType:
-            if value.__name__ not in visited and _package(value.__name__) in packages:
-                yield from _attributes(value, packages, visited)
-        elif issubclass(type(value), type):
+        if type(value) is not ModuleType:
+            yield value
+        elif value.__name__ not in visited and _package(value.__name__) in packages:
+            yield from _attributes(value, packages, visited)
+
+
+def _job_functions(values: Iterable[Any]) -> Iterator[Function]:
+    """Yield the job functions among some values, and among the static methods of those that are classes."""
+    for value in values:
+        if issubclass(type(value), type):
             members = [member.__func__ for member in vars(value).values() if type(member) is staticmethod]
             yield from filter(spec_of, members)
         else:

@@ -57,6 +57,12 @@ load_functions: Callable[[], Mapping[str, Function]] = dict
 """Returns the job functions by name, in a process that descends from a `launch.Fork`."""
 
 
+def set_up_fork() -> None:
+    """Make a process that descends from a `launch.Fork` ready for the user's code. Raises: the error of that code."""
+    load_functions()
+    hooks.start_process(hooks.defined()[0])
+
+
 class Target(NamedTuple):
     """Everything that the runs of one function in one queue have in common.
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from zcluster.jobs import event_loop, execute, hooks, records, stacks
+from zcluster.jobs import event_loop, execute, records, stacks
 from zcluster.jobs.execute import JobTask, job_task
 from zcluster.platform import peers
 from zcluster.tasks import interrupt
@@ -77,8 +77,7 @@ def serve(targets: Mapping[str, tuple[Any, ...]], overlap: int, address: str) ->
 
 def check_start(address: str) -> None:
     """Set a fork of the program up as for a job, and connect to the job runner."""
-    execute.load_functions()
-    hooks.start_process(hooks.defined()[0])
+    execute.set_up_fork()
     with peers.connect(address) as connection:
         connection.recv(1)
 

@@ -52,9 +52,13 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """The outcome of a job runner's start: the names of its jobs, or an error."""
+    """The outcome of a job runner's start: the names of its jobs, services and consumers, or an error."""
 
     functions: tuple[str, ...] = ()
+    services: tuple[str, ...] = ()
+    consumers: tuple[str, ...] = ()
+    serving: bool = False  # all of them have taken over
+    retired: bool = False  # its services and consumers take no new work
     warnings: tuple[str, ...] = ()
     error: str = ""
     traceback: str = ""

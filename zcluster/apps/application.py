@@ -1,0 +1,145 @@
+"""`Application`: runs the jobs, services and consumers of one module in this program, each on a thread of its own."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import FIRST_EXCEPTION, Future, wait
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Final, Self
+
+from zcluster.apps.contents import Contents
+from zcluster.apps.parts import Host, Part
+from zcluster.errors import Closed
+from zcluster.jobs import definition, execute, hooks
+from zcluster.jobs.launch import Fork
+from zcluster.jobs.runner import JobRunner
+from zcluster.system.deployments import GRACE_S
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+
+POLL_S: Final = 0.02
+
+
+class Application:
+    """The running parts of a module. As a context manager, it stops at the end of the block.
+
+    Attributes:
+        jobs: the job runner, once it has started; None if the module has no jobs.
+    Raises: NotSupported.
+    """
+
+    def __init__(self, client: Client, contents: Contents, fork: Fork | None = None, *, skip_delays: bool = False):
+        self.contents = contents
+        self.jobs: JobRunner | None = None
+        self._start_jobs = partial(JobRunner, client, [contents.module], (), skip_delays, fork)
+        name = definition.module_name(contents.module.__name__)
+        if fork is None:
+            host = Host(client, name, None, partial(hooks.start_process, hooks.defined()[0]), GRACE_S)
+        else:
+            host = Host(client, name, fork.program, execute.set_up_fork, fork.grace_s)
+        self.parts: list[Part] = [one.part(target, host) for target, one in contents.declarations.items()]
+        self._runs: list[Future[None]] = []
+
+    def prepare(self) -> None:
+        """Show that each service and consumer can run, without taking any work. Raises: the first one's error."""
+        attempts = [_on_thread(part.prepare) for part in self.parts]
+        try:
+            for attempt in wait(attempts, return_when=FIRST_EXCEPTION).done:
+                attempt.result()
+        except BaseException:
+            self.stop(wait=False)
+            wait(attempts)
+            for part in self.parts:
+                part.close()
+            raise
+
+    def start(self) -> None:
+        """Take over the work. If one part ends with an error, the others are stopped."""
+        self._runs = [_on_thread(partial(self._run_part, part)) for part in self.parts]
+        if self.contents.code is not None:
+            try:
+                self.jobs = self._start_jobs()
+            except BaseException:
+                self.stop()
+                raise
+            self._runs.append(_on_thread(self.jobs.wait))
+        for run in self._runs:
+            run.add_done_callback(self._stop_after_error)
+
+    def _run_part(self, part: Part) -> None:
+        try:
+            part.run()
+        finally:
+            part.close()
+
+    def _stop_after_error(self, run: Future[None]) -> None:
+        if run.exception() is not None:
+            self.stop(wait=False)
+
+    def wait_ready(self, timeout: float | None = None) -> bool:
+        """Wait until all parts get work, and return whether they do. Raises: the error that ended the application."""
+        events = [*(part.serving for part in self.parts), *([] if self.jobs is None else [self.jobs.ready])]
+        deadline = None if timeout is None else time.monotonic() + timeout
+        for event in events:
+            while not event.wait(POLL_S):
+                if self.wait(0):
+                    raise Closed(f"the application {self.contents.module.__name__} has ended")
+                if deadline is not None and time.monotonic() >= deadline:
+                    return False
+        return True
+
+    def drain(self) -> None:
+        """Return once no service or consumer takes new work. The application ends when the work in hand is done."""
+        if self.jobs is not None:
+            self.jobs.drain()
+        for draining in [_on_thread(part.drain) for part in self.parts]:
+            draining.result()
+
+    def stop(self, wait: bool = True) -> None:
+        """Interrupt the work in hand, and end within a few seconds.
+
+        Args:
+            wait: return only after the end.
+        """
+        if self.jobs is not None:
+            self.jobs.stop(wait=False)
+        for part in self.parts:
+            part.stop()
+        for run in self._runs if wait else ():
+            run.exception()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the application has ended, and return whether it has. Raises: the error that ended it."""
+        if wait(self._runs, timeout).not_done:
+            return False
+        for run in self._runs:
+            run.result()
+        return True
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.stop()
+
+
+def _on_thread(call: Callable[[], object]) -> Future[None]:
+    """Make a call on a daemon thread. The threads of an executor would keep the program from exiting."""
+    future: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            call()
+        except BaseException as error:
+            future.set_exception(error)
+        else:
+            future.set_result(None)
+
+    threading.Thread(target=run, name="zcluster-application", daemon=True).start()
+    return future

@@ -1,0 +1,72 @@
+"""`Contents`: the jobs, services and consumers that a module declares."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from types import ModuleType
+from typing import Any
+
+from zcluster.apps import parts
+from zcluster.apps.parts import Declaration, Kind
+from zcluster.errors import Conflict, InvalidInput
+from zcluster.jobs import definition
+from zcluster.jobs.definition import Function
+from zcluster.jobs.records import HOOK_PREFIX
+from zcluster.jobs.runner import Code
+
+
+class Contents:
+    """The declarations that a module defines or imports, itself or through the modules that it imports.
+
+    Attributes:
+        code: its job functions; None if it has none.
+        declarations: its services and consumers, by the class or function that was decorated.
+    Raises: InvalidInput (it declares nothing), Conflict (two declarations have one name), WrongType.
+    """
+
+    def __init__(self, module: ModuleType) -> None:
+        self.module = module
+        self.code = Code([module]) if definition.find_jobs(module) else None
+        self.declarations = _find_declarations(module)
+        if self.code is None and not self.declarations:
+            raise InvalidInput(
+                f"there is no job function, service or consumer in {module.__name__}; "
+                "decorate one with @zcluster.job, @zcluster.service or @zcluster.consumer"
+            )
+
+    @property
+    def functions(self) -> Mapping[str, Function]:
+        """The job functions by name, with those that call the hooks of `on_failure`."""
+        return {} if self.code is None else self.code.functions
+
+    def job_names(self) -> tuple[str, ...]:
+        return tuple(sorted(name for name in self.functions if not name.startswith(HOOK_PREFIX)))
+
+    def names(self, kind: Kind) -> tuple[str, ...]:
+        return tuple(sorted(one.name for one in self.declarations.values() if one.kind == kind))
+
+    def warnings(self) -> Iterator[str]:
+        """Name what the import has declared, but nothing would run, because the module does not lead to it."""
+        advice = f"to run it, import it in {self.module.__name__}"
+        for name, function in sorted(definition.defined.items()):
+            if name not in self.functions and definition.required_spec(function).schedule is not None:
+                yield f"{name} has a schedule, but is not among the jobs; {advice}"
+        missed = filter(None, map(parts.declaration_of, set(parts.declared) - self.declarations.keys()))
+        for kind, name in sorted({(one.kind, one.name) for one in missed}):
+            if name not in self.names(kind):
+                yield f"The {kind} {name} is not deployed; {advice}"
+
+
+def _find_declarations(module: ModuleType) -> dict[Callable[..., object], Declaration]:
+    targets: dict[tuple[Kind, str], Any] = {}
+    declarations = {}
+    target: Any
+    for target in definition.attributes(module, parts.declared):
+        if (declaration := parts.declaration_of(target)) is None:
+            continue
+        other = targets.setdefault((declaration.kind, declaration.name), target)
+        if other is not target:
+            both = " and ".join(f"{one.__module__}.{one.__qualname__}" for one in (other, target))
+            raise Conflict(f"{both} are both the {declaration.kind} {declaration.name!r}; give one another name")
+        declarations[target] = declaration
+    return declarations
