@@ -56,8 +56,6 @@ nav: # in the order of docs/README.md
       - docs/extending.md
       - docs/paxos.md
       - docs/decisions.md
-      - docs/pitfalls.md
-      - docs/crash-points.md
       - CONTRIBUTING.md
 theme:
   name: material

@@ -15,8 +15,8 @@ import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
-from zcluster.sim.crash_points import PAGE_BYTES, SECTOR_BYTES
-from zcluster.sim.recording_disk import Create, Image, RecordingDisk, Rename, Write
+from tests.crash.crash_points import PAGE_BYTES, SECTOR_BYTES
+from tests.crash.recording_disk import Create, Image, RecordingDisk, Rename, Write
 
 Fault = tuple[str, Path, int, Image]
 """(kind, file, offset, the disk with it)"""

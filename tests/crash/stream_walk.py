@@ -13,34 +13,17 @@ from random import Random
 from typing import NamedTuple
 from unittest.mock import patch
 
+from tests.crash.crash_points import Bounds, count_crash_states, crash_states
 from tests.crash.faults import all_faults
+from tests.crash.recording_disk import Image, RecordingDisk
 from tests.crash.stream_cluster import StreamCluster
 from tests.crash.walk import Progress, Tally, silent
 from zcluster.base.owned_files import FileSet, OwnedFile
 from zcluster.errors import Corrupt, StorageError
-from zcluster.sim.crash_points import Bounds, count_crash_states, crash_states
-from zcluster.sim.recording_disk import Create, Image, RecordingDisk, Rename, SyncDirectory
 from zcluster.storage import files
 from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints
 from zcluster.storage.files import FileDirectory, read_whole, reader_of
 from zcluster.storage.recover import CHECKPOINTS
-
-
-class NodeDisk(RecordingDisk):
-    """A `RecordingDisk` with what a simulated node expects of its disk."""
-
-    errors = 0
-
-    @property
-    def durable(self) -> set[str]:
-        """The paths of the files that exist, and have not been created or renamed since their directory's last sync."""
-        unsynced: set[Path] = set()
-        for operation in self.trace:
-            if isinstance(operation, Create | Rename):
-                unsynced.add(operation.target if isinstance(operation, Rename) else operation.path)
-            elif isinstance(operation, SyncDirectory):
-                unsynced = {path for path in unsynced if path.parent != operation.path}
-        return {str(path) for path in self._names.keys() - unsynced}
 
 
 class Promise(NamedTuple):
@@ -56,7 +39,7 @@ class Recording:
 
     def __init__(self, engine: str, nodes: int, durability: str) -> None:
         self.replica, self.durability = nodes, durability
-        self.disks = {replica: NodeDisk() for replica in range(1, nodes + 1)}
+        self.disks = {replica: RecordingDisk() for replica in range(1, nodes + 1)}
         self.disk = self.disks[self.replica]
         self.cluster = StreamCluster(engine, nodes, self.disks, durability=durability).start()
         self.promises: list[Promise] = []
@@ -137,8 +120,8 @@ def check_checkpoints(image: Image, data_directory: Path) -> None:
 
 def check_restart(recording: Recording, image: Image, promise: Promise) -> None:
     """Assert that the cluster serves what was promised, needs no repair, goes on, and leaves no file behind."""
-    others = {replica: NodeDisk(disk.now()) for replica, disk in recording.disks.items()}
-    disks = others | {recording.replica: NodeDisk(image)}
+    others = {replica: RecordingDisk(disk.now()) for replica, disk in recording.disks.items()}
+    disks = others | {recording.replica: RecordingDisk(image)}
     engine = recording.cluster.spec.settings.engine
     cluster = StreamCluster(engine, len(disks), disks, boot=2, durability=recording.durability).start()
     offsets = cluster.read()

@@ -16,13 +16,13 @@ from collections import Counter
 
 import pytest
 
+from tests.crash.crash_points import Bounds, crash_states
 from tests.crash.faults import flips, stale_sectors, truncations, with_bytes, with_file
+from tests.crash.recording_disk import RecordingDisk
 from tests.crash.walk import Tally, inject, start, verdict
 from tests.crash.workloads import record
 from tests.depth import DEPTH
 from tests.unit.storage.stores import ROOT, WAL
-from zcluster.sim.crash_points import Bounds, crash_states
-from zcluster.sim.recording_disk import RecordingDisk
 from zcluster.storage.record import WATERMARK
 
 

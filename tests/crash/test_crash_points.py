@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import pytest
 
+from tests.crash.crash_points import durable
+from tests.crash.recording_disk import RecordingDisk, Sync, SyncDirectory
 from tests.crash.walk import NARROW, WIDE, Tally, walk
 from tests.crash.workloads import WORKLOADS, record
 from tests.depth import deep
 from tests.unit.storage.lives import reopen
 from zcluster.errors import StorageError
-from zcluster.sim.crash_points import durable
-from zcluster.sim.recording_disk import RecordingDisk, Sync, SyncDirectory
 
 STATES_MAX = deep(150)
 """Of one workload, in the tests marked slow; `bin/crash-walk` takes all."""

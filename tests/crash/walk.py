@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from tests.crash.crash_points import Bounds, count_crash_states, crash_states, durable
 from tests.crash.faults import Fault, all_faults
+from tests.crash.recording_disk import Image, RecordingDisk
 from tests.crash.workloads import record
 from tests.unit.storage.lives import Life, Moment, reopen
 from tests.unit.storage.stores import CHECKPOINTS, WAL, Node, open_at
 from zcluster.errors import StorageError
-from zcluster.sim.crash_points import Bounds, count_crash_states, crash_states, durable
-from zcluster.sim.recording_disk import Image, RecordingDisk
 from zcluster.storage.checkpoint import read_checkpoint
 from zcluster.storage.recover import RecoveredStore
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from tests.crash.recording_disk import RecordingDisk
 from tests.unit.storage.lives import Life
-from zcluster.sim.recording_disk import RecordingDisk
 
 
 def group_commit(life: Life) -> None:

@@ -47,7 +47,7 @@ def test_without_arguments_the_user_learns_what_to_use_instead(module: str) -> N
 
 
 def test_a_script_that_is_not_there_is_named() -> None:
-    done = by_hand("zcluster.sim.script", "/no/where.txt")
+    done = by_hand("tests.scripts.replay", "/no/where.txt")
     assert (done.returncode, done.stderr) == (1, "")
     assert "/no/where.txt" in done.stdout
     assert "No such file" in done.stdout

@@ -1,4 +1,4 @@
-"""Each known mistake that docs/pitfalls.md lists is shown by a test or a script, which names it in its own place."""
+"""Each known mistake that tests/PITFALLS.md lists is shown by a test or a script, which names it in its own place."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parent.parent
-PAGE = (TESTS.parent / "docs" / "pitfalls.md").read_text()
+PAGE = (TESTS / "PITFALLS.md").read_text()
 MISTAKES = re.findall(r"^\* (.+)$", PAGE, flags=re.MULTILINE)
 
 

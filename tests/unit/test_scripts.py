@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.scripts.replay import ScriptError, Violation, World, main, replay
 from zcluster.base.types import Entry
-from zcluster.sim.script import ScriptError, Violation, World, main, replay
 
 ROOT = Path(__file__).parent.parent / "scripts"
 SCRIPTS = sorted(ROOT.rglob("*.txt"))

@@ -1,4 +1,4 @@
-"""The simulator: runs production code in seeded worlds, and enumerates the states that a crash can leave.
+"""The simulator: runs production code in seeded worlds.
 
 Its purpose is to find a broken promise and make it reproducible: the same seed gives the same run. None of it runs in a
 real cluster. It imports the pure parts of the product (replica, consensus, machines, storage, client session), but
@@ -16,6 +16,4 @@ Read in this order:
     checkers         invariants of replicas; also `paxos_checkers`, and `applied` for the log and its models
     promises         checks the answers that clients got
     run              runs one seed; `prove` runs many, and shrinks one that fails
-    script           scenarios as data; `script_cluster` and `script_parts` execute them
-    recording_disk   records a workload's writes; `crash_points` lists every disk that a crash can leave
 """

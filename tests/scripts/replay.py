@@ -12,7 +12,7 @@ seeded election timeouts. After every input the cores' invariants are checked, a
 together: with Raft one leader a term, one entry an index, no commit without a durable majority; with Paxos (`engine
 paxos`) one value a slot and a ballot, kept promises, sealed changes; with both no stale read.
 
-    python -m zcluster.sim.script [--write] FILE..
+    python -m tests.scripts.replay [--write] FILE..
 
 Does not live here: seeds, random faults and real files (the simulator); node, machines and clients.
 """
@@ -30,6 +30,8 @@ from typing import Final
 
 import msgspec
 
+from tests.scripts.cluster import Cluster, LogWitness, Replica, SlotWitness
+from tests.scripts.parts import ScriptError, Violation, Wire, Wires, number, words_of
 from zcluster.base.types import (
     KIND_FRAMES,
     MS,
@@ -46,8 +48,6 @@ from zcluster.consensus.api import ConfigChange, CoreSettings
 from zcluster.consensus.quorum import ballot_proposer, make_ballot
 from zcluster.errors import Error
 from zcluster.sim import world as simulation
-from zcluster.sim.script_cluster import Cluster, LogWitness, Replica, SlotWitness
-from zcluster.sim.script_parts import ScriptError, Violation, Wire, Wires, number, words_of
 
 __all__ = ["ScriptError", "Violation", "World", "main", "replay"]
 
@@ -396,7 +396,7 @@ def _blocks(text: str) -> Iterator[tuple[int, list[str], list[str]]]:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Replay scripts; print what differs. Returns 0, or 1 where something did and was not written."""
-    parser = argparse.ArgumentParser(prog="python -m zcluster.sim.script", description="Replay scripts of a cluster.")
+    parser = argparse.ArgumentParser(prog="python -m tests.scripts.replay", description="Replay scripts of a cluster.")
     parser.add_argument("files", nargs="+", type=Path, metavar="FILE")
     parser.add_argument("--write", action="store_true", help="put the output that comes into the file")
     options = parser.parse_args(arguments)

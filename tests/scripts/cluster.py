@@ -10,7 +10,7 @@ ends with a `Witness` looking at all replicas together. A witness knows nothing 
     Paxos    everything that the simulator's checkers demand (`paxos_checkers`), and that a value which anybody has
              applied stays the slot's value, whatever the power took
 
-Does not live here: the commands (`script`), disks, wires and words (`script_parts`), one core by itself
+Does not live here: the commands (`replay`), disks, wires and words (`parts`), one core by itself
 (`consensus.invariants`).
 """
 
@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from tests.scripts.parts import Disk, ScriptError, SlotDisk, Violation, Wire, Wires, Words, number, words_of
 from zcluster.base.types import (
     MS,
     NEVER,
@@ -42,7 +43,6 @@ from zcluster.consensus.quorum import ballot_text
 from zcluster.consensus.raft import Raft
 from zcluster.sim.applied import KeyValueModel
 from zcluster.sim.paxos_checkers import PaxosCheckers, Value
-from zcluster.sim.script_parts import Disk, ScriptError, SlotDisk, Violation, Wire, Wires, Words, number, words_of
 from zcluster.storage.recover import RecoveredStore
 
 

@@ -29,7 +29,7 @@ from typing import Final
 
 import msgspec
 
-from zcluster.sim.recording_disk import (
+from tests.crash.recording_disk import (
     DIRECTORY,
     Change,
     Image,

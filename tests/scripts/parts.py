@@ -4,8 +4,8 @@
     Disk      what survives a crash, and the writes on their way there; one kind for each engine
     Wires     what is under way between the replicas, and which links carry nothing
 
-Nothing here moves by itself. Does not live here: replicas and what must hold of them (`script_cluster`), the language
-(`script`).
+Nothing here moves by itself. Does not live here: replicas and what must hold of them (`cluster`), the language
+(`replay`).
 """
 
 from __future__ import annotations
