@@ -8,13 +8,6 @@ by a receiver that does not have it yet.
 
 from __future__ import annotations
 
-import builtins
-import io
-import marshal
-import pickle
-import sys
-import types
-import weakref
 from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
@@ -22,86 +15,16 @@ from typing import Any, Final, NamedTuple
 from zcluster.errors import Unpicklable
 from zcluster.tasks.protocol import Buffers
 from zcluster.tasks.shipping import payload
-from zcluster.tasks.shipping.definitions import GlobalName
 from zcluster.tasks.shipping.globals.references import Scattered
 from zcluster.tasks.shipping.inputs import join
-from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals, rebuild
+from zcluster.tasks.shipping.pickling import rebuild
 from zcluster.tasks.shipping.pickling.futures import collecting
-from zcluster.tasks.shipping.pickling.pickler import Pickler
+from zcluster.tasks.shipping.pickling.pickler import ACTOR_CALL, Pickler
 from zcluster.tasks.shipping.pickling.plain import Keep
 
 _SCATTERED: Final = rebuild.find_scattered.__name__.encode()
-_class_pickles: Final[weakref.WeakKeyDictionary[type, bytes]] = weakref.WeakKeyDictionary()
 
 
-class _StandalonePickler(Pickler):
-    """Writes each function of a script together with the globals that it reads."""
-
-    def __init__(self, file: io.BytesIO, keep: Keep | None, lenient: bool) -> None:
-        super().__init__(file, {}, keep, lenient=lenient)
-        self._namespaces: dict[str, dict[str, Any]] = {}  # written empty, and shared by the functions of a module
-
-    def _function(self, function: types.FunctionType, name: GlobalName, serial: int) -> Any:
-        reduced = super()._function(function, name, serial)
-        if reduced is NotImplemented or reduced[0] is not rebuild.make_function:
-            return reduced
-        (module, _), _, code, cells, reads = reduced[1]
-        if not module.startswith("="):
-            return reduced
-        own = function.__globals__
-        namespace = self._namespaces.setdefault(module, {key: own.get(key) for key in ("__name__", "__package__")})
-        values = {read: own[read] for read in reads if read in own}
-        return _make_function, (code, namespace, cells), (reduced[2], values), None, None, _set_function
-
-    def _class_by_value(self, cls: type, name: GlobalName) -> Any:
-        return (*super()._class_by_value(cls, name)[:-1], _set_class_if_new)
-
-
-class _ValuePickler(_StandalonePickler):
-    """Writes arguments and results. Each class is a pickle of its own, which is made once and read only if needed."""
-
-    def reducer_override(self, value: Any) -> Any:
-        if type(value) is Scattered:
-            return rebuild.load_definition, (value.definition,)
-        return super().reducer_override(value)
-
-    def _class_by_value(self, cls: type, name: GlobalName) -> Any:
-        data = _class_pickles.get(cls)
-        if data is None:
-            file = io.BytesIO()
-            _StandalonePickler(file, None, lenient=True).dump(cls)
-            data = _class_pickles[cls] = file.getvalue()
-        return _find_class, (cloudpickle_internals.class_number(cls), cls.__name__, data)
-
-
-# -- called while unpickling ------------------------------------------------------------------------------------------
-def _make_function(code: bytes, namespace: dict[str, Any], cells: tuple[types.CellType, ...] | None) -> Any:
-    namespace["__builtins__"] = builtins
-    return types.FunctionType(marshal.loads(code), namespace, None, None, cells)
-
-
-def _set_function(function: types.FunctionType, state: tuple[dict[str, Any], dict[str, Any]]) -> None:
-    attributes, values = state
-    function.__globals__.update(values)
-    rebuild.set_function(function, attributes)
-
-
-def _set_class_if_new(cls: type, state: Any) -> None:
-    if cls not in classes.received:
-        rebuild.set_class(cls, state)
-    elif rebuild.receiver is not None:
-        rebuild.receiver.end_class()
-
-
-def _find_class(number: str, name: str, data: bytes) -> Any:
-    known = cloudpickle_internals.numbered_classes()
-    if number not in known and rebuild.receiver is not None:
-        getattr(sys.modules["__main__"], name, None)  # a runner builds the classes of its program on first use
-    cls = known.get(number)
-    return pickle.loads(data) if cls is None else cls
-
-
-# -- the interface ----------------------------------------------------------------------------------------------------
 class Arguments(NamedTuple):
     """The pickled arguments of a call, and the futures among them, whose results are still missing."""
 
@@ -112,9 +35,12 @@ class Arguments(NamedTuple):
 
 def dump_standalone(value: Any, keep: Keep | None, lenient: bool) -> bytes:
     """Implement `payload.DumpByValue`."""
-    file = io.BytesIO()
-    _ValuePickler(file, keep, lenient).dump(value)
-    return file.getvalue()
+    return Pickler(ACTOR_CALL, keep=keep, lenient=lenient, override=_inline_scattered).dumps(value)
+
+
+def _inline_scattered(_: Pickler, value: Any) -> Any:
+    """Reduce a handle from `scatter` to its value, because an actor receives no definitions."""
+    return (rebuild.load_definition, (value.definition,)) if type(value) is Scattered else None
 
 
 def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:

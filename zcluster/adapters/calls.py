@@ -5,15 +5,15 @@ Those workers need zcluster installed, like every other package that the tasks u
 
 from __future__ import annotations
 
-import io
 import pickle
 import threading
 from collections.abc import Callable, Sequence
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from types import CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from zcluster.base.pickles import dump_with_code
 from zcluster.errors import NotSupported, Unpicklable, WorkerDied
 from zcluster.tasks.protocol import RETURNED, Buffers
 from zcluster.tasks.shipping import calls, payload
@@ -80,22 +80,13 @@ def _scattered_value(index: int) -> Any:
     return _thread_state.values[index]
 
 
-@cache
-def _pickler_class() -> Any:
-    import cloudpickle
-
-    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-        def reducer_override(self, value: Any) -> Any:
-            return reduce_future(value) if is_future(value) else super().reducer_override(value)
-
-    return Pickler
+def _reduce_if_future(value: Any) -> Any:
+    return reduce_future(value) if is_future(value) else NotImplemented
 
 
 def _by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
     """Pickle the script's functions and classes with their code and the globals that they use."""
-    file = io.BytesIO()
-    _pickler_class()(file, 5, buffer_callback=keep).dump(value)
-    return file.getvalue()
+    return dump_with_code(value, _reduce_if_future, keep)
 
 
 def dump_value(value: Any) -> bytes:

@@ -20,15 +20,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NoReturn
 
-import cloudpickle
-
+from zcluster.base.pickles import MAKE_CLASS, dump_by_name, dump_with_code
 from zcluster.errors import Unpicklable
 
 _SCRIPT_MODULES: Final = ("__main__", "__mp_main__")
 """The second is the script's name in a process that multiprocessing has spawned."""
 _MODULES: Final = {"__mp_main__": "__main__", "pathlib._local": "pathlib"}
 """Where to find the classes of modules that not every program has. Python 3.13 pickles paths as `pathlib._local`."""
-_MAKE_CLASS: Final = "_make_skeleton_class"
 _MAKE_ENUM: Final = "_make_skeleton_enum"
 _FILL_CLASS: Final = "_class_setstate"
 _MAKE_FUNCTION: Final = "_make_function"
@@ -43,21 +41,17 @@ def dump(value: object, what: str = "", *, without: type | None = None) -> bytes
     Args:
         without: A class that is neither stored nor named. `load` is given the class to use in its place.
     """
+
+    def leave_out(part: object) -> Any:
+        return (given_class, ()) if part is without else NotImplemented
+
     try:
-        return _dump(_Pickler, value, without)
+        return dump_with_code(value, leave_out)
     except Exception as error:
         with suppress(Exception):  # a class that cannot be copied can still be named
-            return _dump(_NamingPickler, value, without)
+            return dump_by_name(value, leave_out)
         what = what or f"a value of a Dict (a {type(value).__name__})"
         raise Unpicklable(f"{what} cannot be pickled: {error}") from error
-
-
-def _dump(kind: type[_Pickler | _NamingPickler], value: object, without: type | None) -> bytes:
-    file = io.BytesIO()
-    pickler = kind(file, pickle.HIGHEST_PROTOCOL)
-    pickler.without = without
-    pickler.dump(value)
-    return file.getvalue()
 
 
 def stamped(data: bytes) -> bytes:
@@ -82,28 +76,6 @@ def load(data: bytes, given: type | None = None) -> Any:
 def given_class() -> type:
     """Stands in a pickle for the class that `dump` left out; `load` replaces it."""
     raise pickle.UnpicklingError("this is the state of a replicated object; read it with zcluster.objects.Replicated")
-
-
-class _NamingPickler(pickle.Pickler):
-    without: type | None = None
-
-    def reducer_override(self, value: object) -> Any:
-        return (given_class, ()) if value is self.without else NotImplemented
-
-
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no type hints
-    """Adds the qualified name to a stored class: it tells nested and local classes from others of the same name."""
-
-    without: type | None = None
-
-    def reducer_override(self, value: object) -> Any:
-        if value is self.without:
-            return given_class, ()
-        reduced = super().reducer_override(value)
-        if isinstance(value, type) and isinstance(reduced, tuple) and reduced[0].__name__ == _MAKE_CLASS:
-            _, _, _, namespace, *_ = reduced[1]
-            namespace["__qualname__"] = value.__qualname__
-        return reduced
 
 
 class _Unpickler(pickle.Unpickler):
@@ -198,7 +170,7 @@ def _fill_class(own_classes: list[type], fill: Callable[..., type], target: type
 
 
 _REPLACEMENTS: Final[dict[str, Callable[..., type]]] = {
-    _MAKE_CLASS: _make_class,
+    MAKE_CLASS: _make_class,
     _MAKE_ENUM: _make_enum,
     _FILL_CLASS: _fill_class,
 }

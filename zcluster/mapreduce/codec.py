@@ -6,7 +6,6 @@ from tokens to classes travels in the arguments and results of tasks, where the 
 
 from __future__ import annotations
 
-import io
 import os
 import pickle
 from collections.abc import Mapping
@@ -14,6 +13,7 @@ from types import FunctionType
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from zcluster.base.pickles import dump_by_name
 from zcluster.errors import Unpicklable
 from zcluster.tasks.shipping.payload import BY_NAME
 
@@ -42,52 +42,40 @@ class Codec:
                 return data
         except Exception:
             pass
-        file = io.BytesIO()
         try:
-            _Pickler(file, self).dump(value)
+            return dump_by_name(value, self._reduce)
         except (MemoryError, RecursionError):
             raise
         except Exception as error:
             raise Unpicklable(f"a {type(value).__name__} cannot be pickled for the shuffle: {error}") from error
-        return file.getvalue()
 
     def dumps_block(self, records: Any) -> bytes:
         """Like `dumps`, for many small objects without cycles. It spares built-in types the costly memo."""
-        file = io.BytesIO()
-        pickler = _BuiltInsPickler(file, 5)
-        pickler.fast = True
         try:
-            pickler.dump(records)
+            return dump_by_name(records, _refuse, memo=False)
         except pickle.PicklingError:
             return self.dumps(records)
-        return file.getvalue()
 
-
-class _BuiltInsPickler(pickle.Pickler):
-    def reducer_override(self, value: Any) -> Any:
-        raise pickle.PicklingError("not of a built-in type")
-
-
-class _Pickler(pickle.Pickler):
-    def __init__(self, file: io.BytesIO, codec: Codec) -> None:
-        super().__init__(file, 5)
-        self._codec = codec
-
-    def reducer_override(self, value: Any) -> Any:
+    def _reduce(self, value: Any) -> Any:
+        """Reduce an unimportable class to its token, and an unimportable function to its code."""
         if isinstance(value, type):
             token = _tokens.get(value)
             if token is None:
                 if _has_name(value):
                     return NotImplemented
                 token = _tokens[value] = os.urandom(8)
-            if token not in self._codec.classes:
-                self._codec.learn({token: value})
+            if token not in self.classes:
+                self.learn({token: value})
             return _class_of, (token,)
         if type(value) is FunctionType and value is not _class_of and not _has_name(value):
             import cloudpickle  # for example for the factory of a `defaultdict`
 
             return pickle.loads, (cloudpickle.dumps(value),)
         return NotImplemented
+
+
+def _refuse(value: Any) -> Any:
+    raise pickle.PicklingError("not of a built-in type")
 
 
 def _has_name(value: Any) -> bool:

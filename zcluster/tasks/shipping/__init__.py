@@ -16,7 +16,7 @@ How a changed global reaches a worker:
      1  program              `Program.prepare` has the context of the last submit of `price`. Does it still hold?
      2  globals.changes      The `ChangeDetector` of that context sees that `rate` is another object.
      3  globals.variables    `Variables.collect` follows what `price` reads, and pickles `rate` again.
-     4  pickling.pickler     A value with code or other globals in it is written by `GlobalPickler`.
+     4  pickling.pickler     A value with code or other globals in it is written by the `Pickler`.
      5  definitions          The pickle becomes a definition with a new key. That of `price` stays as it is.
      6  globals.selection    The variables form a new `Selection`, of which `program` makes a new context.
     on the way               Client, router and worker each pass on only the definitions that the next one lacks.

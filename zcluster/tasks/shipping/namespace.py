@@ -14,7 +14,6 @@ Threads: tasks run one at a time, on one thread.
 from __future__ import annotations
 
 import importlib.util
-import io
 import linecache
 import multiprocessing.process
 import multiprocessing.spawn
@@ -40,7 +39,7 @@ from zcluster.tasks.shipping.definitions import GLOBAL_KINDS, GlobalName, Kind, 
 from zcluster.tasks.shipping.globals.binding import Binder
 from zcluster.tasks.shipping.pickling import classes, rebuild
 from zcluster.tasks.shipping.pickling.modules import forget_received, globals_of, new_module
-from zcluster.tasks.shipping.pickling.pickler import ResultPickler
+from zcluster.tasks.shipping.pickling.pickler import RESULT, Pickler
 from zcluster.tasks.shipping.pickling.plain import Evaluated, Keep, plain_pickle
 from zcluster.tasks.shipping.setup import environment, logs, own_modules, settings
 from zcluster.tasks.shipping.setup.environment import EnvironmentDescription
@@ -179,10 +178,7 @@ class Namespace:
 
     def _dump_by_value(self, value: Any, keep: Keep | None, lenient: bool) -> bytes:
         """Pickle a result that contains functions or classes of the program or of the task."""
-        file = io.BytesIO()
-        pickler = ResultPickler(file, self._binder.function_names(), keep, lenient=lenient)
-        pickler.dump(value)
-        return pickler.with_listing(file.getvalue())
+        return Pickler(RESULT, self._binder.function_names(), keep, lenient=lenient).dumps(value)
 
     # -- contexts -----------------------------------------------------------------------------------------------------
     def _enter_context(self, context: Context) -> None:

@@ -12,7 +12,6 @@ Not here: the function and its globals (`program`), running the call (`calls`), 
 
 from __future__ import annotations
 
-import io
 import operator
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -64,11 +63,9 @@ _CONNECTION: Final = b"multiprocessing.connection"
 
 def dump_by_value(value: Any, keep: Keep | None, lenient: bool) -> bytes:
     """Pickle a value together with the code of the script's functions and classes in it."""
-    from zcluster.tasks.shipping.pickling.pickler import Pickler
+    from zcluster.tasks.shipping.pickling.pickler import VALUE, Pickler  # slow to import
 
-    file = io.BytesIO()
-    Pickler(file, {}, keep, lenient=lenient).dump(value)
-    return file.getvalue()
+    return Pickler(VALUE, keep=keep, lenient=lenient).dumps(value)
 
 
 def dump(value: Any, by_value: DumpByValue = dump_by_value) -> tuple[bytes, Buffers]:

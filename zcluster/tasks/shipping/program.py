@@ -18,7 +18,6 @@ Threads: any thread may submit. `_lock` guards the tables of all programs; the f
 
 from __future__ import annotations
 
-import io
 import os
 import threading
 import time
@@ -46,9 +45,9 @@ from zcluster.tasks.shipping.pickling import rebuild
 from zcluster.tasks.shipping.pickling.bytecode import CODES_MAX
 from zcluster.tasks.shipping.pickling.futures import Futures, current
 from zcluster.tasks.shipping.pickling.modules import forget_old_modules, globals_of, is_importable
-from zcluster.tasks.shipping.pickling.pickler import TaskPickler, dump_for_here
+from zcluster.tasks.shipping.pickling.pickler import ARGUMENT, LOCAL_RESULT, Pickler
 from zcluster.tasks.shipping.pickling.placeholders import FORK
-from zcluster.tasks.shipping.pickling.plain import plain_pickle
+from zcluster.tasks.shipping.pickling.plain import Keep, plain_pickle
 from zcluster.tasks.shipping.pickling.rebuild import load_definition, own_scattered
 from zcluster.tasks.shipping.pickling.value_types import is_frozen
 from zcluster.tasks.shipping.setup import logs
@@ -323,7 +322,7 @@ class Program:
         except BaseException as error:
             return calls.failed_call(error)
         reload = partial(load_definition, prepared.function) if prepared.function.blob[0] == Kind.FRESH else None
-        return calls.run_call(function, data, buffers, flags, dump_for_here, reload=reload)
+        return calls.run_call(function, data, buffers, flags, _dump_local_result, reload=reload)
 
     # -- checking for changes ------------------------------------------------------------------------------------------
     def _big_unchanged(self, big: list[Snapshot]) -> bool:
@@ -418,12 +417,10 @@ class Program:
             )
             target.harmless = is_harmless_import(function)
             return target
-        file = io.BytesIO()
-        pickler = TaskPickler(file, self._variables.names)
-        pickler.inheritance = self._variables.inheritance
+        pickler = Pickler(ARGUMENT, self._variables.names, inheritance=self._variables.inheritance)
         try:
             with recording() as references:
-                pickler.dump(function)
+                data = pickler.dumps(function)
         except Exception as error:
             name = getattr(function, "__qualname__", repr(function))
             raise Unpicklable(f"the function {name} cannot be pickled: {error}") from error
@@ -435,7 +432,7 @@ class Program:
         detector = ChangeDetector()
         held, harmless = track_code(detector, pickler)
         is_reference = bool(pickler.reads) and not pickler.functions
-        definition = self._define_target(function, file.getvalue(), cached, reusable and not is_reference)
+        definition = self._define_target(function, data, cached, reusable and not is_reference)
         steady = reusable and all(map(is_frozen, held))
         target = Target(_weak_reference(function, self._targets), definition, detector if steady else None)
         target.reflective = is_reflective(pickler)
@@ -659,6 +656,10 @@ def _after_fork() -> None:
 
 
 liveness.after_fork(_after_fork)
+
+
+def _dump_local_result(value: Any, keep: Keep | None, lenient: bool) -> bytes:
+    return Pickler(LOCAL_RESULT, keep=keep, lenient=lenient).dumps(value)
 
 
 def _weak_reference(value: Any, table: dict[int, Target]) -> Callable[[], Any]:

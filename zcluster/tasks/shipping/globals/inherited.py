@@ -26,8 +26,8 @@ from zcluster.tasks.shipping.globals.changes import ChangeDetector, Snapshot
 from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals
 from zcluster.tasks.shipping.pickling.bytecode import analyze
 from zcluster.tasks.shipping.pickling.modules import goes_by_value, is_importable, module_name
-from zcluster.tasks.shipping.pickling.pickler import TaskPickler
-from zcluster.tasks.shipping.pickling.plain import BoundedFile, Keep
+from zcluster.tasks.shipping.pickling.pickler import ARGUMENT, Pickler
+from zcluster.tasks.shipping.pickling.plain import Keep
 from zcluster.tasks.shipping.pickling.rebuild import baselines, own_classes, refer
 from zcluster.tasks.shipping.pickling.value_types import CLASS_CACHES, HEAP_TYPE
 
@@ -103,12 +103,50 @@ class Inheritance:
     def note_attribute(self, cls: type, name: str, detector: ChangeDetector) -> None:
         self._attributes.setdefault(id(cls), {})[name] = vars(cls)[name], detector
 
-    def fingerprint(
-        self, names: Mapping[int, GlobalName], value: Any, keep: Keep | None, limit: int = sys.maxsize
-    ) -> bytes:
-        file = BoundedFile(limit)
-        Surveyor(file, names, keep, self).dump(value)
-        return file.getvalue()
+    def surveyor(
+        self, names: Mapping[int, GlobalName], keep: Keep | None, bytes_max: int | None = None, root: Any = None
+    ) -> Pickler:
+        """Return a pickler that writes a fingerprint of any value, and notes the script's functions and classes in it.
+
+        A runner can unpickle the fingerprint, which gives a copy of the value as it was at the fork.
+
+        Args:
+            root: the value to survey even if it is a global, which would otherwise be written as a reference.
+        """
+        return Pickler(ARGUMENT, names, keep, bytes_max=bytes_max, override=functools.partial(self._survey, root))
+
+    def _survey(self, root: Any, pickler: Pickler, value: Any) -> Any:
+        kind = type(value)
+        if value is find or value is ignore or value is refer:
+            return NotImplemented
+        if value is not root and (name := pickler.name_of(value)) is not None:
+            return pickler.refer(name)
+        if kind is types.FunctionType or issubclass(kind, type):
+            return self._survey_definition(pickler, value)
+        if kind is types.ModuleType:
+            return self.keep(value, opaque=False)
+        if not self.is_opaque(value):
+            with suppress(Exception):
+                reduced = pickler.reduce_instance(value)
+                if type(reduced) is tuple:
+                    return reduced
+        return self.keep(value, opaque=kind is not types.BuiltinFunctionType)
+
+    def _survey_definition(self, pickler: Pickler, value: Any) -> Any:
+        reduced = self.keep(value, opaque=False)
+        if is_importable(value):
+            return reduced
+        if type(value) is types.FunctionType:
+            module = module_name(value.__globals__)
+            if module.startswith("="):
+                pickler.reads.update((GlobalName(module, read), None) for read in analyze(value.__code__).reads)
+            pickler.functions.append(value)
+            return *reduced, ChangeDetector().add_function(value), None, None, ignore
+        if not goes_by_value(str(value.__module__)):
+            return reduced
+        pickler.classes.append(value)
+        parts = [part for attribute in vars(value).values() for part in _functions_in(attribute)]
+        return *reduced, [*value.__bases__, type(value), *parts], None, None, ignore
 
     # -- after the fork ------------------------------------------------------------------------------------------------
     def reduction(self, value: Any) -> tuple[Any, ...] | None:
@@ -183,52 +221,6 @@ def _address(value: Any) -> int:
 
 def ignore(value: Any, state: Any) -> None:
     """Discard the state, which a surveyor writes only in order to detect its changes."""
-
-
-class Surveyor(TaskPickler):
-    """Writes a fingerprint of any value, and notes the script's functions and classes in it.
-
-    A runner can unpickle the fingerprint, which gives a copy of the value as it was at the fork.
-    """
-
-    def __init__(
-        self, file: Any, names: Mapping[int, GlobalName], keep: Keep | None, inheritance: Inheritance, root: Any = None
-    ) -> None:
-        super().__init__(file, names, keep)
-        self._from_fork, self._surveyed = inheritance, root
-
-    def reducer_override(self, value: Any) -> Any:
-        kind, inheritance = type(value), self._from_fork
-        if value is find or value is ignore or value is refer:
-            return NotImplemented
-        if value is not self._surveyed and (name := self._name_of(value)) is not None:
-            return self._refer(name)
-        if kind is types.FunctionType or issubclass(kind, type):
-            return self._definition(value)
-        if kind is types.ModuleType:
-            return inheritance.keep(value, opaque=False)
-        if not inheritance.is_opaque(value):
-            with suppress(Exception):
-                reduced = self._reduce(value)
-                if type(reduced) is tuple:
-                    return reduced
-        return inheritance.keep(value, opaque=kind is not types.BuiltinFunctionType)
-
-    def _definition(self, value: Any) -> Any:
-        reduced = self._from_fork.keep(value, opaque=False)
-        if is_importable(value):
-            return reduced
-        if type(value) is types.FunctionType:
-            module = module_name(value.__globals__)
-            if module.startswith("="):
-                self.reads.update((GlobalName(module, read), None) for read in analyze(value.__code__).reads)
-            self.functions.append(value)
-            return *reduced, ChangeDetector().add_function(value), None, None, ignore
-        if not goes_by_value(str(value.__module__)):
-            return reduced
-        self.classes.append(value)
-        parts = [part for attribute in vars(value).values() for part in _functions_in(attribute)]
-        return *reduced, [*value.__bases__, type(value), *parts], None, None, ignore
 
 
 def _functions_in(attribute: Any) -> list[Any]:

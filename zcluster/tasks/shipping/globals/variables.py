@@ -14,7 +14,6 @@ Threads: every method but `dump_by_value` and `may_name_own_code` runs under the
 from __future__ import annotations
 
 import builtins
-import io
 import itertools
 import os
 import pickle
@@ -51,7 +50,7 @@ from zcluster.tasks.shipping.pickling.modules import (
     module_name,
     registered_modules,
 )
-from zcluster.tasks.shipping.pickling.pickler import Contents, GlobalPickler, Pickler, Root, TaskPickler
+from zcluster.tasks.shipping.pickling.pickler import ARGUMENT, FINGERPRINT, GLOBAL, Contents, Pickler, Root
 from zcluster.tasks.shipping.pickling.placeholders import (
     FORK,
     REMEDY,
@@ -197,6 +196,13 @@ class Variables:
         name = self.names.get(id(value))
         return name if name is not None and globals_of(name.module).get(name.variable) is value else None
 
+    def name_or_export(self, value: Any) -> GlobalName | None:
+        """Return the name of this object as a global, or else as an attribute of an imported module."""
+        name = self.names.get(id(value))  # `name_of`, inlined because this runs for each object in a global
+        if name is not None and globals_of(name.module).get(name.variable) is value:
+            return name
+        return self.exports.name_of(value)
+
     def collect(
         self, start: Iterable[GlobalName], wanted: bool, reflective: bool = False
     ) -> dict[GlobalName, Variable]:
@@ -294,11 +300,9 @@ class Variables:
 
     def survey(self, value: Any, limit: int = sys.maxsize) -> Pickler:
         """Return a pickler that has noted the script's functions and classes in an inherited value. Raises: TooBig."""
-        from zcluster.tasks.shipping.globals.inherited import Surveyor  # needs ctypes, which is slow to import
-
         assert self.inheritance is not None
-        surveyor = Surveyor(BoundedFile(limit), self.names, lambda _: False, self.inheritance, value)
-        surveyor.dump(value)
+        surveyor = self.inheritance.surveyor(self.names, lambda _: False, limit, value)
+        surveyor.dumps(value)
         return surveyor
 
     def _survey_global(self, name: GlobalName, variable: Variable, limit: int) -> None:
@@ -466,50 +470,56 @@ class Variables:
         if not is_data and id(value) not in self.exports.own:
             return b""
         source = script.current()
-        file = BoundedFile(sys.maxsize if name.variable in source.changed or not source.body else MODERATE_BYTES_MAX)
+        bytes_max = None if name.variable in source.changed or not source.body else MODERATE_BYTES_MAX
         try:
-            pickler = self._dump(file, UNNAMED, variable, lenient=False)
+            data, pickler = self._dump(UNNAMED, variable, bytes_max=bytes_max)
             variable.detector.add_snapshot(self._snapshot(value))
         except Exception as error:
             if is_being_changed(error):
                 raise
             return b""
         variable.reads = tuple(pickler.reads)
-        return file.getvalue()
+        return data
 
-    def _dump_with_aliases(self, name: GlobalName, variable: Variable) -> tuple[bytes, GlobalPickler]:
+    def _dump_with_aliases(self, name: GlobalName, variable: Variable) -> tuple[bytes, Pickler]:
         """Pickle a global, with placeholders for parts that cannot be pickled. Raises if the value itself cannot."""
         for _ in range(2):  # again if the first pickle shows that it shares objects
             try:
-                pickler = self._dump(file := io.BytesIO(), name, variable, lenient=False)
+                data, pickler = self._dump(name, variable)
             except Exception as error:
                 if is_being_changed(error):
                     raise
-                pickler = self._dump(file := io.BytesIO(), name, variable, lenient=True)
+                data, pickler = self._dump(name, variable, lenient=True)
             outdated = self._aliases.update(name, pickler.contents)
             for other in (outdated - {name}) & self._known.keys():
                 self._known[other].outdated = self._unsettled = True
                 self._refreshed.pop(other, None)
             if name not in outdated:
                 break
-        return file.getvalue(), pickler
+        return data, pickler
 
-    def _dump(self, file: io.BytesIO, name: GlobalName, variable: Variable, lenient: bool) -> GlobalPickler:
+    def _dump(
+        self, name: GlobalName, variable: Variable, *, lenient: bool = False, bytes_max: int | None = None
+    ) -> tuple[bytes, Pickler]:
         value = variable.value
         root = Contents(value) if type(value) in CONTAINERS else value
-        pickler = GlobalPickler(file, self.names, root=Root(name, variable.serial, root), lenient=lenient)
-        pickler.exports, pickler.inheritance = self.exports, self.inheritance
-        pickler.tokens = self._aliases.tokens if name.variable else None
-        pickler.dump(root)
-        return pickler
+        pickler = Pickler(
+            GLOBAL,
+            self.names,
+            root=Root(name, variable.serial, root),
+            lenient=lenient,
+            bytes_max=bytes_max,
+            inheritance=self.inheritance,
+            find_name=self.name_or_export,
+            tokens=self._aliases.tokens if name.variable else None,
+        )
+        return pickler.dumps(root), pickler
 
     def fingerprint(self, value: Any, keep: Keep | None) -> bytes:
         """Implement `changes.Fingerprint` for values that the standard pickler cannot write."""
         if self.inheritance is not None:
-            return self.inheritance.fingerprint(self.names, value, keep)
-        file = io.BytesIO()
-        _Fingerprinter(file, self.names, keep, lenient=True).dump(value)
-        return file.getvalue()
+            return self.inheritance.surveyor(self.names, keep).dumps(value)
+        return Pickler(FINGERPRINT, self.names, keep, lenient=True).dumps(value)
 
     def _snapshot(self, value: Any) -> Snapshot:
         if self.inheritance is None:
@@ -542,24 +552,16 @@ class Variables:
     # -- pickling arguments --------------------------------------------------------------------------------------------
     def dump_by_value(self, value: Any, keep: Keep | None, lenient: bool) -> bytes:
         """Implement `payload.DumpByValue`, writing the program's functions and classes as references."""
-        file = io.BytesIO()
-        pickler = TaskPickler(file, self.names, keep, lenient=lenient)
-        pickler.inheritance = self.inheritance
-        pickler.dump(value)
+        pickler = Pickler(ARGUMENT, self.names, keep, lenient=lenient, inheritance=self.inheritance)
+        data = pickler.dumps(value)
         if (references := being_recorded()) is not None:
             references.reads.update(pickler.reads)
             references.reflective |= is_reflective(pickler)
-        return file.getvalue()
+        return data
 
     def may_name_own_code(self, data: bytes) -> bool:
         """Return whether a pickle may name functions or classes that the runners cannot import."""
         return payload.BY_NAME in data or any(module in data for module in self.others)
-
-
-class _Fingerprinter(TaskPickler):
-    """Writes arrays as it would for globals, which leaves out the content of a mapped file."""
-
-    _use = "global"
 
 
 def _view(view: Any, base: Any, reference: Reference) -> Evaluated:

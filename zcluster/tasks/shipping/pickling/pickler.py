@@ -8,10 +8,9 @@ same name, so all functions there share their globals.
     def price(n): return n * rate       rebuild.make_function(("=__main__", "price"), serial, code, cells, ("rate",))
                                         where `rate` is whatever the receiver's `__main__` has under that name
 
-    TaskPickler      the function and the arguments of a task
-    GlobalPickler    the value of a global
-    ResultPickler    a result, on its way back to the program
-    LocalPickler     a result that stays in this process
+There is one `Pickler`. Its `Style` holds the rules that depend on what is written and for whom:
+
+    data = Pickler(ARGUMENT, names).dumps(value)
 """
 
 from __future__ import annotations
@@ -23,6 +22,7 @@ import os
 import pickle
 import sys
 import types
+import weakref
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
@@ -51,16 +51,18 @@ from zcluster.tasks.shipping.pickling.placeholders import (
     reason_of,
     unavailable_class,
 )
-from zcluster.tasks.shipping.pickling.plain import BoundedFile, TooBig, is_being_changed
+from zcluster.tasks.shipping.pickling.plain import BoundedFile, Keep, TooBig, is_being_changed
 from zcluster.tasks.shipping.pickling.rebuild import (
     BASELINE_BYTES_MAX,
     Reference,
     cell_content,
+    find_class,
     find_module,
     make_class,
     make_exception,
     make_function,
     make_global,
+    make_standalone_function,
     new_cell,
     original,
     own_class,
@@ -68,7 +70,9 @@ from zcluster.tasks.shipping.pickling.rebuild import (
     patch_class,
     refer,
     set_class,
+    set_class_if_new,
     set_function,
+    set_standalone_function,
 )
 from zcluster.tasks.shipping.pickling.value_types import (
     CONTAINERS,
@@ -163,6 +167,7 @@ def _reducers(of_globals: bool, shared: int) -> ChainMap[type, Callable[[Any], A
 
 
 _MADE_BY_IMPORT: Final = frozenset(("__builtins__", "__loader__", "__spec__", "__cached__"))
+_MODULE_IDENTITY: Final = ("__name__", "__package__")
 
 
 class Root(NamedTuple):
@@ -171,12 +176,6 @@ class Root(NamedTuple):
     name: GlobalName
     serial: int  # see `rebuild.make_function`
     value: Any
-
-
-class ExportedObjects(Protocol):
-    """Finds the objects that the receiver can import. `globals.exports` implements it."""
-
-    def name_of(self, value: Any) -> GlobalName | None: ...
 
 
 class InheritedObjects(Protocol):
@@ -191,67 +190,135 @@ class InheritedObjects(Protocol):
     def changes_of(self, cls: type) -> tuple[dict[str, Any], list[str]]: ...
 
 
+class Style(NamedTuple):
+    """The rules of a pickler.
+
+    Attributes:
+        use: selects the reducers for arrays and for registered types. Unless it is "result", the receiver shares the
+            program's objects of `multiprocessing`.
+        keeps_identity: refer to mutable data that is the value of a global, and skip pickling hooks, as a fork would.
+            Otherwise such data is copied.
+        receiver_has: tells the classes that the receiver already has, which are written as their numbers.
+        carries_globals: a function that `exec` has made in a task, as for a named tuple, takes along what it reads.
+        stands_alone: loading changes nothing in the receiver. Each function takes along private copies of the globals
+            that it reads, and a class that the receiver already has stays as it is.
+        caches_classes: each class is a pickle of its own, which is made once and is loaded only if the class is new.
+    """
+
+    use: reducers.Use = "result"
+    keeps_identity: bool = False
+    receiver_has: Callable[[type], bool] | None = None
+    carries_globals: bool = False
+    stands_alone: bool = False
+    caches_classes: bool = False
+
+
+def _is_made_at_run_time(cls: type) -> bool:
+    return bool(cls.__flags__ & HEAP_TYPE) and not is_importable(cls)
+
+
+ARGUMENT: Final = Style("argument")
+"""The function and the arguments of a task."""
+GLOBAL: Final = Style("global", keeps_identity=True)
+"""The value of a global, or of a module's attribute. Only `rebuild.load` can read it."""
+FINGERPRINT: Final = Style("global")
+"""A global's value, only to be compared. It leaves out the content of a mapped file."""
+RESULT: Final = Style(receiver_has=classes.received.__contains__, carries_globals=True)
+"""A runner's result. Classes that came from the program go back as the program's own."""
+LOCAL_RESULT: Final = Style(receiver_has=_is_made_at_run_time)
+"""The result of a task that ran in the process that submitted it."""
+VALUE: Final = Style()
+"""A value or an exception for a receiver of which nothing is known."""
+ACTOR_CALL: Final = Style(stands_alone=True, caches_classes=True)
+"""The arguments and the result of a call of an actor."""
+
+_class_pickles: Final[weakref.WeakKeyDictionary[type, bytes]] = weakref.WeakKeyDictionary()
+
+
 class Pickler(pickle.Pickler):
-    """Writes by value what the receiver cannot import.
+    """Writes one value, and by value all in it that the receiver cannot import.
 
     Args:
         names: the values to write as references to globals, by `id`.
         root: the global whose value is being written, if any.
         lenient: replace what cannot be pickled by a placeholder that raises when it is used.
+        bytes_max: raise TooBig as soon as the pickle is longer.
+        inheritance: finds the objects that the receiver has from a fork.
+        find_name: returns the global by which to refer to an object, in place of a look-up in `names`.
+        tokens: the tokens of the objects that several globals contain, by `id`; see `globals.aliases`.
+        override: is asked first for each object's reduction, and returns None to leave the object to this pickler.
 
     Attributes:
         reads: the globals that the receiver will need.
         functions, classes: those that were written by value.
-        numbered: the classes that a result refers to by number.
         referred: the value of each global that was written as a reference.
-        exports: finds the objects to write as references into imported modules.
-        inheritance: finds the objects that the receiver has from a fork.
+        contents: the objects with an identity that were written, by `id`. Empty without `tokens`.
     """
 
-    _shares_data = False
-    """If False, mutable data is copied, as arguments are, even if it is also the value of a global."""
-    _carries_globals = False
-    """If True, a function that `exec` has made in a task, as for a named tuple, takes along the globals it reads."""
-    _use: reducers.Use = "result"
-    exports: ExportedObjects | None = None
-    inheritance: InheritedObjects | None = None
     dispatch_table: Any
 
     def __init__(
         self,
-        file: Any,
-        names: Mapping[int, GlobalName],
-        buffer_callback: Callable[[pickle.PickleBuffer], Any] | None = None,
+        style: Style,
+        names: Mapping[int, GlobalName] = types.MappingProxyType({}),
+        keep: Keep | None = None,
         *,
         root: Root | None = None,
         lenient: bool = False,
+        bytes_max: int | None = None,
+        inheritance: InheritedObjects | None = None,
+        find_name: Callable[[Any], GlobalName | None] | None = None,
+        tokens: Mapping[int, int] | None = None,
+        override: Callable[[Pickler, Any], Any] | None = None,
     ) -> None:
-        support = _multiprocessing_support()
-        self._registered = reducers.tables().by_value[self._use]
-        own = _reducers(self._shares_data, 0 if support is None else support.count_reducers())
+        support = self._multiprocessing = _multiprocessing_support()
+        self._registered = reducers.tables().by_value[style.use]
+        own = _reducers(style.keeps_identity, 0 if support is None else support.count_reducers())
         self.dispatch_table = own.new_child(self._registered)
-        super().__init__(file, 5, buffer_callback=buffer_callback)
+        self._file = io.BytesIO() if bytes_max is None else BoundedFile(bytes_max)
+        super().__init__(self._file, 5, buffer_callback=keep)
         self.reads: dict[GlobalName, None] = {}
         self.functions: list[types.FunctionType] = []
         self.classes: list[type] = []
-        self.numbered: list[type] = []
         self.referred: dict[GlobalName, Any] = {}
+        self.contents: dict[int, Any] = {}
+        self._style = style
         self._names = names
         self._root = root
         self._lenient = lenient
-        self._inside: set[int] = set()
+        self._inheritance = inheritance
+        self._find_name = find_name
+        self._tokens = tokens
+        self._override = override
+        self._numbered: list[type] = []  # the classes that were written as numbers because of `receiver_has`
+        self._inside: set[int] = set()  # the classes that were written by value
         self._hooked: dict[type, bool] = {}
+        self._namespaces: dict[str, dict[str, Any]] = {}  # written empty; standalone functions of a module share one
+        self._tagged: Any = None
+
+    def dumps(self, value: Any) -> bytes:
+        """Return the value's pickle. Raises: any error of pickling; TooBig."""
+        style, support = self._style, self._multiprocessing
+        with nullcontext() if support is None or style.use == "result" else support.sending():
+            if style.keeps_identity:
+                self._dump_with_identities(value)
+            else:
+                self.dump(value)
+        data = self._file.getvalue()
+        return data if style.receiver_has is None else classes.listing(self._numbered, self.classes) + data
 
     def reducer_override(self, value: Any) -> Any:
+        if self._override is not None and (reduced := self._override(self, value)) is not None:
+            return reduced
         kind = type(value)
         root = self._root
         if root is not None and value is root.value:
             self._root = None
             return self._global(root.name, root.serial, value)
-        name = self._name_of(value)
+        name = self.name_of(value)
         if name is not None:
-            return self._refer(name)
-        if self.inheritance is not None and (inherited := self.inheritance.reduction(value)) is not None:
+            return self.refer(name)
+        if self._inheritance is not None and (inherited := self._inheritance.reduction(value)) is not None:
             return inherited
         if replaced and (name := original_name(value)) is not None and not is_importable(value):
             return original, tuple(name)
@@ -267,7 +334,7 @@ class Pickler(pickle.Pickler):
             return types.MethodType, (value.__func__, value.__self__)
         if self._lenient:
             try:
-                self._reduce(value)
+                self.reduce_instance(value)
             except Exception as error:
                 if is_being_changed(error) or isinstance(error, TooBig):
                     raise
@@ -275,15 +342,19 @@ class Pickler(pickle.Pickler):
                 return Unavailable, (reason,)
         if is_future(value):
             return reduce_future(value)
-        return self._reduce_in_global(value) if self._shares_data else NotImplemented
+        return self._reduce_in_global(value) if self._style.keeps_identity else NotImplemented
 
-    def _name_of(self, value: Any) -> GlobalName | None:
+    def name_of(self, value: Any) -> GlobalName | None:
+        """Return the global by which to refer to the value, or None if the value itself must be written."""
+        if self._find_name is not None:
+            return self._find_name(value)
         name = self._names.get(id(value))
         if name is None or globals_of(name.module).get(name.variable) is not value:
-            return None if self.exports is None else self.exports.name_of(value)
-        return name if self._shares_data or is_frozen(value) else None
+            return None
+        return name if self._style.keeps_identity or is_frozen(value) else None
 
-    def _refer(self, name: GlobalName) -> Any:
+    def refer(self, name: GlobalName) -> Any:
+        """Return the reduction to a global of the receiver."""
         if name.module.startswith("="):
             self.reads[name] = None
             self.referred[name] = globals_of(name.module).get(name.variable)
@@ -307,10 +378,11 @@ class Pickler(pickle.Pickler):
                 return NotImplemented
         return special_types.reduce_to_dictionary(value)
 
-    def _reduce(self, value: Any) -> Any:
+    def reduce_instance(self, value: Any) -> Any:
+        """Return the reduction of an object that is no function or class. Raises: any error of pickling."""
         if is_future(value):
             return reduce_future(value)
-        if self._shares_data and (reduced := self._reduce_in_global(value)) is not NotImplemented:
+        if self._style.keeps_identity and (reduced := self._reduce_in_global(value)) is not NotImplemented:
             return reduced
         reducer = self.dispatch_table.get(type(value))
         return reducer(value) if reducer is not None else value.__reduce_ex__(5)
@@ -321,7 +393,7 @@ class Pickler(pickle.Pickler):
                 return NotImplemented
             if not name.variable or original_name(value) is None:
                 return self._function(value, name, serial)
-        if self.inheritance is not None and (inherited := self.inheritance.reduction(value)) is not None:
+        if self._inheritance is not None and (inherited := self._inheritance.reduction(value)) is not None:
             return inherited
         if name.variable and replaced and (known := original_name(value)) is not None:
             return original, tuple(known)
@@ -329,7 +401,7 @@ class Pickler(pickle.Pickler):
             return self._class(value, name) if name.variable else self._class_by_value(value, name)
         if type(value) is types.ModuleType and goes_by_value(value.__name__):
             return self._module(value)
-        reduced = self._reduce(value)
+        reduced = self.reduce_instance(value)
         if isinstance(reduced, str):  # a singleton, which names the very global that is being defined
             if not goes_by_value(type(value).__module__):
                 return reduced
@@ -345,6 +417,37 @@ class Pickler(pickle.Pickler):
                 (GlobalName(name, variable), None) for variable in vars(module) if variable not in _MADE_BY_IMPORT
             )
         return find_module, (name,)
+
+    # -- objects that several globals contain -------------------------------------------------------------------------
+    def _dump_with_identities(self, value: Any) -> None:
+        # As a method of the class, `persistent_id` would cost every style a call for each number and string.
+        self.persistent_id = self._identify  # type: ignore[method-assign]
+        self.contents[id(value)] = value
+        try:
+            self.dump(value)
+        finally:
+            self.persistent_id = _no_id  # type: ignore[method-assign]  # a cycle would keep the data alive
+        del self.contents[id(value)]
+
+    def _identify(self, value: Any, /) -> Any:
+        """Return the persistent id of a container that is a global, or of an object that has a token."""
+        kind = type(value)
+        if kind in PLAIN or kind is tuple or (self._root is not None and value is self._root.value):
+            return None
+        if value is self._tagged:
+            self._tagged = None
+            return None
+        name = self.name_of(value)
+        if name is not None:
+            return self.refer(name)[1] if kind in CONTAINERS else None
+        if self._tokens is None or not has_identity(value):
+            return None
+        self.contents[id(value)] = value
+        token = self._tokens.get(id(value))
+        if token is None:
+            return None
+        self._tagged = value  # it is written next, as a part of this persistent id
+        return token, value
 
     # -- functions ----------------------------------------------------------------------------------------------------
     def _function(self, function: types.FunctionType, name: GlobalName, serial: int) -> Any:
@@ -380,7 +483,12 @@ class Pickler(pickle.Pickler):
         }
         if getattr(function, "__type_params__", None):
             state["__type_params__"] = getattr(function, "__type_params__", ())
-        if self._carries_globals and is_made_by_task(module):
+        if self._style.stands_alone and module.startswith("="):
+            private = self._namespaces.setdefault(module, {key: namespace.get(key) for key in _MODULE_IDENTITY})
+            values = {read: namespace[read] for read in reads if read in namespace}
+            parts = code.bytes, private, function.__closure__
+            return make_standalone_function, parts, (state, values), None, None, set_standalone_function
+        if self._style.carries_globals and is_made_by_task(module):
             state["globals"] = {read: namespace[read] for read in reads if read in namespace}
         args = ((module, name.variable), serial, code.bytes, function.__closure__, reads)
         return make_function, args, state, None, None, set_function
@@ -400,13 +508,16 @@ class Pickler(pickle.Pickler):
 
     # -- classes ------------------------------------------------------------------------------------------------------
     def _class(self, cls: type, name: GlobalName) -> Any:
+        if self._style.receiver_has is not None and self._style.receiver_has(cls):
+            self._numbered.append(cls)
+            return by_number(cls)
         if type(cls) is UnavailableClass:
             return unavailable_class, (cls.__name__, reason_of(cls))
         if is_importable(cls):
             return NotImplemented
-        if self.inheritance is not None and self.inheritance.has_class(cls):
+        if self._inheritance is not None and self._inheritance.has_class(cls):
             self.classes.append(cls)
-            changes = self.inheritance.changes_of(cls)
+            changes = self._inheritance.changes_of(cls)
             return (*by_number(cls), changes, None, None, patch_class) if any(changes) else by_number(cls)
         reduced = special_types.derived_ctype(cls) or (None if name.variable else self._through_class(cls))
         if reduced is not None:
@@ -417,29 +528,20 @@ class Pickler(pickle.Pickler):
             return cloudpickle_internals.builtin_type_reduction(cls)
         return self._class_by_value(cls, name)
 
-    def _by_number(self, cls: type) -> Any:
-        self.numbered.append(cls)
-        return by_number(cls)
-
-    def with_listing(self, data: bytes) -> bytes:
-        """Return the pickle of a result that this pickler has written, with the list of its classes in front."""
-        return classes.listing(self.numbered, self.classes) + data
-
     def _class_by_value(self, cls: type, name: GlobalName) -> Any:
+        if self._style.caches_classes:
+            if cls not in _class_pickles:
+                _class_pickles[cls] = Pickler(self._style._replace(caches_classes=False), lenient=True).dumps(cls)
+            return find_class, (cloudpickle_internals.class_number(cls), cls.__name__, _class_pickles[cls])
         parts = classes.take_apart(cls)
         self.classes.append(cls)
         self._inside.add(id(cls))
         if cls not in classes.received:
             own_classes.add(cls)
         args = (*parts.args[:-1], self._annotation_reads(cls, parts.attributes.get("__annotations__", {})))
-        return (
-            make_class,
-            (tuple(name), parts.make, args),
-            ((parts.attributes, {}), parts.members),
-            None,
-            None,
-            set_class,
-        )
+        state: Any = (parts.attributes, {}), parts.members
+        set_state = set_class_if_new if self._style.stands_alone else set_class
+        return make_class, (tuple(name), parts.make, args), state, None, None, set_state
 
     def _annotation_reads(self, cls: type, annotations: dict[str, Any]) -> tuple[tuple[str, ...], ...] | None:
         if cls.__module__ not in MAIN_MODULES:
@@ -466,55 +568,8 @@ def _by_name_if_exported(value: Any) -> Any:
     return value if name is None else Reference(name)
 
 
-class TaskPickler(Pickler):
-    """Writes for tasks, which share the program's objects of `multiprocessing`."""
-
-    _use: reducers.Use = "argument"
-
-    def dump(self, value: Any) -> None:
-        support = _multiprocessing_support()
-        with nullcontext() if support is None else support.sending():
-            super().dump(value)
-
-
-class GlobalPickler(TaskPickler):
-    """Writes the value of a global, preserving the identity of objects that other globals contain too.
-
-    Attributes:
-        tokens: the tokens of those objects, by `id`; see `globals.aliases`. None if `contents` is not wanted.
-        contents: the objects with an identity that were written, by `id`.
-    """
-
-    _shares_data = True
-    _use = "global"
-
-    tokens: Mapping[int, int] | None = None
-    contents: dict[int, Any]
-    _tagged: Any = None
-
-    def dump(self, value: Any) -> None:
-        self.contents = {id(value): value}
-        super().dump(value)
-        del self.contents[id(value)]
-
-    def persistent_id(self, value: Any) -> Any:
-        kind = type(value)
-        if kind in PLAIN or kind is tuple or (self._root is not None and value is self._root.value):
-            return None
-        if value is self._tagged:
-            self._tagged = None
-            return None
-        name = self._name_of(value)
-        if name is not None:
-            return self._refer(name)[1] if kind in CONTAINERS else None
-        if self.tokens is None or not has_identity(value):
-            return None
-        self.contents[id(value)] = value
-        token = self.tokens.get(id(value))
-        if token is None:
-            return None
-        self._tagged = value  # it is written next, as a part of this persistent id
-        return token, value
+def _no_id(value: Any, /) -> None:
+    return None
 
 
 class Contents:
@@ -530,28 +585,3 @@ class Contents:
         if type(value) is list:
             return list, (), None, iter(value.copy())
         return type(value), (value.copy(),)
-
-
-class LocalPickler(Pickler):
-    """Writes for this process itself, which has all the classes."""
-
-    def _class(self, cls: type, name: GlobalName) -> Any:
-        is_own = cls.__flags__ & HEAP_TYPE and not is_importable(cls)
-        return self._by_number(cls) if is_own else super()._class(cls, name)
-
-
-def dump_for_here(value: Any, keep: Callable[[pickle.PickleBuffer], Any] | None, lenient: bool) -> bytes:
-    """Implement `payload.DumpByValue` for the result of a task that ran in the process that submitted it."""
-    file = io.BytesIO()
-    pickler = LocalPickler(file, {}, keep, lenient=lenient)
-    pickler.dump(value)
-    return pickler.with_listing(file.getvalue())
-
-
-class ResultPickler(Pickler):
-    """Writes a runner's results. Classes that came from the program go back as the program's own."""
-
-    _carries_globals = True
-
-    def _class(self, cls: type, name: GlobalName) -> Any:
-        return self._by_number(cls) if cls in classes.received else super()._class(cls, name)

@@ -24,6 +24,7 @@ import sys
 import types
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping import script
@@ -34,9 +35,9 @@ from zcluster.tasks.shipping.globals.variables import Variables
 from zcluster.tasks.shipping.pickling import rebuild
 from zcluster.tasks.shipping.pickling.bytecode import analyze, nested_code
 from zcluster.tasks.shipping.pickling.modules import original_name, originals, refilled
-from zcluster.tasks.shipping.pickling.pickler import Contents, GlobalPickler, Root
+from zcluster.tasks.shipping.pickling.pickler import GLOBAL, Contents, Pickler, Root
 from zcluster.tasks.shipping.pickling.placeholders import Unavailable, is_unavailable
-from zcluster.tasks.shipping.pickling.plain import BoundedFile, TooBig, plain_pickle
+from zcluster.tasks.shipping.pickling.plain import TooBig, plain_pickle
 from zcluster.tasks.shipping.pickling.rebuild import Reference
 from zcluster.tasks.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_frozen, is_plain_instance
 from zcluster.tasks.shipping.script import is_installed
@@ -103,22 +104,18 @@ def is_defined_by_script(value: Any) -> bool:
 
 
 # -- in the program ----------------------------------------------------------------------------------------------------
-class _SlotPickler(GlobalPickler):
-    """Refers to the objects of modules by name; to the script's data only where the script has assigned it."""
+def _name_in_slot(variables: Variables, assigned: bool, value: Any) -> GlobalName | None:
+    """Refer to the objects of modules by name, and to the script's data only in a slot that the script has assigned."""
+    return variables.exports.name_of(value) or (variables.name_of(value) if assigned or callable(value) else None)
 
-    assigned = False
 
-    def _name_of(self, value: Any) -> GlobalName | None:
-        name = None if self.exports is None else self.exports.name_of(value)
-        return name or (super()._name_of(value) if self.assigned or callable(value) else None)
-
-    def reducer_override(self, value: Any) -> Any:
-        package = str(type(value).__module__).partition(".")[0]
-        inherited = self.inheritance is not None and self.inheritance.surveying
-        stays = package in ("multiprocessing", "zcluster", "logging") and (inherited or not self.assigned)
-        if stays and not isinstance(value, (Contents, Reference, _logger_type())):
-            return Unavailable, (f"a {type(value).__name__} of {package}",)
-        return super().reducer_override(value)
+def _withhold_resource(_: Pickler, value: Any) -> Any:
+    """Reduce an object that belongs to this process, such as a queue, a client or a log handler, to a placeholder."""
+    package = str(type(value).__module__).partition(".")[0]
+    stays = package in ("multiprocessing", "zcluster", "logging")
+    if stays and not isinstance(value, (Contents, Reference, _logger_type())):
+        return Unavailable, (f"a {type(value).__name__} of {package}",)
+    return None
 
 
 def _logger_type() -> Any:
@@ -270,15 +267,23 @@ class ModuleDescription:
             return Slot(Action.REPLACE, plain_pickle(Reference(name)), assigned)
         by_value = lost or (type(value) is types.FunctionType and original_name(value) is None)
         root = Contents(value) if type(value) in CONTAINERS else value
-        file = BoundedFile(limit)
         given = Root(UNNAMED, 1, root) if by_value or not (callable(value) or is_frozen(value)) else None
-        pickler = _SlotPickler(file, self._variables.names, root=given, lenient=lenient)
-        pickler.assigned, pickler.exports = assigned, self._variables.exports
-        pickler.inheritance = self._variables.inheritance
-        pickler.dump(root)
+        inheritance = self._variables.inheritance
+        is_inherited = inheritance is not None and inheritance.surveying
+        pickler = Pickler(
+            GLOBAL,
+            self._variables.names,
+            root=given,
+            lenient=lenient,
+            bytes_max=limit,
+            inheritance=inheritance,
+            find_name=partial(_name_in_slot, self._variables, assigned),
+            override=_withhold_resource if is_inherited or not assigned else None,
+        )
+        data = pickler.dumps(root)
         for read in pickler.reads:
             self._read(read)
-        return Slot(Action.REPLACE if lost else Action.REBIND if by_value else action, file.getvalue(), assigned)
+        return Slot(Action.REPLACE if lost else Action.REBIND if by_value else action, data, assigned)
 
     def _read(self, name: GlobalName) -> None:
         if name.module.startswith("="):

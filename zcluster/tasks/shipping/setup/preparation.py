@@ -10,7 +10,6 @@ for the first time, and after a reload. Module attributes that the script names 
 from __future__ import annotations
 
 import importlib
-import io
 import os
 import pickle
 import sys
@@ -28,7 +27,7 @@ from zcluster.tasks.shipping.globals.changes import ChangeDetector
 from zcluster.tasks.shipping.globals.variables import Variables
 from zcluster.tasks.shipping.pickling import rebuild
 from zcluster.tasks.shipping.pickling.modules import goes_by_value, replaced
-from zcluster.tasks.shipping.pickling.pickler import GlobalPickler
+from zcluster.tasks.shipping.pickling.pickler import GLOBAL, Pickler
 from zcluster.tasks.shipping.pickling.placeholders import Unavailable, warn
 from zcluster.tasks.shipping.pickling.plain import Evaluated, plain_pickle
 from zcluster.tasks.shipping.setup import module_state, own_modules, replay, settings
@@ -170,13 +169,12 @@ class SetupDescriber:
 
     def _dump(self, value: Any) -> tuple[bytes, tuple[GlobalName, ...]]:
         """Return a value's pickle and the globals that it refers to. If pickling fails, loading the result does."""
-        pickler = GlobalPickler(file := io.BytesIO(), self._variables.names)
-        pickler.exports = self._variables.exports
+        pickler = Pickler(GLOBAL, self._variables.names, find_name=self._variables.name_or_export)
         try:
-            pickler.dump(value)
+            data = pickler.dumps(value)
         except Exception as error:
             return plain_pickle(Evaluated(bool, Unavailable(f"it cannot be pickled: {error}"))), ()
-        return file.getvalue(), tuple(pickler.reads)
+        return data, tuple(pickler.reads)
 
     def _find_assigned(self, plan: Plan | None, own: Iterable[str]) -> None:
         """Collect assigned attributes. None is ever dropped, so that undoing a patch reaches the runners, too."""
