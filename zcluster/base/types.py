@@ -108,8 +108,8 @@ class Identity(msgspec.Struct, frozen=True):
     """Who a data directory belongs to (`identity.json`); written once, at its creation.
 
     `voters`, `accept_quorum`: the initial configuration. From the creation on it is read from here and nowhere else: a
-    description of the cluster that has changed since must not change what this replica once started from. Nobody votes
-    in that of a replica that joins later and waits to be told.
+    description of the cluster that has changed since must not change what this replica once started from. No replica
+    votes in that of a replica that joins later and waits to be told.
     """
 
     format: int

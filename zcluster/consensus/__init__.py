@@ -1,4 +1,4 @@
-"""Consensus: one log that every replica agrees on. The manual for whoever drives a core.
+"""Consensus: one log that every replica agrees on. This is the manual for the code that drives a core.
 
 Purpose: decide the order of entries, who leads, who belongs, and when a read is linearizable. Not its purpose: what
 entries mean, where bytes are kept, how messages travel. A core is *pure*: it has no clock, disk, socket, thread or
@@ -42,9 +42,9 @@ randomness of its own. The same object runs in a replica process and in the dete
             reader.submit(ready.loads)                                   # 7. beside the loop
 
 **Send now, or after the disk.** Append requests and heartbeats leave at once; the leader's own write runs beside them
-(thesis §10.2.1). Votes, vote requests, and acknowledgements of entries wait: each speaks of something that must
-survive a crash. `Ready.seq` is the last write handed out, so a Ready without a write may still have to wait for one.
-Replies to heartbeats wait only while the term itself is not on disk: a stalled disk does not look like a dead replica.
+(thesis §10.2.1). Votes, vote requests, and acknowledgements of entries wait: each reports state that must survive a
+crash. `Ready.seq` is the last write handed out, so a Ready without a write may still have to wait for one. Replies to
+heartbeats wait only while the term itself is not on disk: a stalled disk does not look like a dead replica.
 
 **What a write contains**, in the order in which it takes effect: snapshot, hard state, truncation, entries. After
 `persisted(n)` all of it, up to write n, survives a crash. Writes are acknowledged in order; a failed one is never
@@ -63,19 +63,19 @@ takes their place (`checkpoint_needed`); a replica that has yet to apply them st
 A driver that has enough to apply says `ready(may_apply=False)`, so a backlog waits on disk too.
 
 **Time.** Deadlines are moments, not ticks. A process that was stopped for ten election timeouts sees one late
-`deadline`, after the messages that waited for it; so a follower of a living leader does not stand for election, and a
+`deadline`, after the messages that waited for it; so a follower of a live leader does not campaign, and a
 leader judges its lease and its majority by the current time.
 
 **Incarnations.** Each start of a replica is a new one, with a higher number. Messages of older ones are dropped, and so
 are those of incarnations that have provably exited (`peer_lost`). The leader knows nothing of a new one's log.
 
-**Elections.** Timeouts are drawn from [1, 1.5) election timeouts; a pre-vote asks first; whoever hears a leader
-refuses everybody else for one election timeout. Proof of the leader's death voids that, and the survivors stand in
-rank order, milliseconds apart; still with a pre-vote, whose round trip costs less than deposing another survivor that
-has become leader meanwhile. A restarted replica (`Recovered.hold_votes`) refuses for one election timeout after the
-end of its previous life (`stopped_at`, or now if that is not known): it cannot know to whom it was loyal. Then it
-asks for pre-votes at once: that disturbs no living leader, and where all were restarted it saves a timeout.
-`Recovered.bootstrap` lets the lowest voter stand at once.
+**Elections.** Timeouts are drawn from [1, 1.5) election timeouts; a pre-vote asks first; a replica that hears from a
+leader refuses all other candidates for one election timeout. Proof of the leader's death voids that, and the survivors
+campaign in rank order, milliseconds apart; still with a pre-vote, whose round trip costs less than deposing another
+survivor that has become leader meanwhile. A restarted replica (`Recovered.hold_votes`) refuses for one election timeout
+after the end of its previous life (`stopped_at`, or now if that is not known): it does not remember which leader it had
+promised its support. Then it asks for pre-votes at once: that disturbs no living leader, and where all were restarted
+it saves a timeout. `Recovered.bootstrap` lets the lowest voter campaign at once.
 
 **Reads.** A barrier is answered with an index once a round of heartbeats, sent after the barrier arrived, has been
 answered by a majority, and never before the leader has committed in its own term. A lease answers at once: it counts
@@ -92,12 +92,12 @@ new as `meta`; then `snapshot_status`. The receiver steps the message once the f
 whose write has `snapshot` tells it to restore from the file. `compacted(meta)` after each own checkpoint. The leader
 keeps the log behind a checkpoint that it sends until the receiver has caught up; the driver trims below `keeps_from`.
 
-**Repair.** With `Recovered.repair` a replica does not vote or stand, and its acknowledgements do not count, until the
-leader knows that it holds all it may ever have acknowledged; then `Ready.repaired`, with `write.repair == False`.
+**Repair.** With `Recovered.repair` a replica does not vote or campaign, and its acknowledgements do not count, until
+the leader knows that it holds all it may ever have acknowledged; then `Ready.repaired`, with `write.repair == False`.
 
 **Two engines.** All of the above holds for Multi-Paxos too, with a ballot for the term and the distinguished proposer
-for the leader. What differs: a change of the members is in force once it is *chosen*, and nothing is proposed behind it
-before; a write may carry entries in any order and again (the later one wins), `chosen` and `sound`, and never a
+for the leader. What differs: a change of the members is in force once it is *chosen*, and no later slot is proposed
+until then; a write may carry entries in any order and again (the later one wins), `chosen` and `sound`, and never a
 truncation; an entry may be handed out under different epochs by different replicas, with the same value; a checkpoint
 may be asked for by a replica that does not lead. `paxos` says why it is safe; `synod` is the protocol of one slot, on
 one page.

@@ -37,7 +37,7 @@ class CoreSettings(msgspec.Struct, frozen=True, kw_only=True):
     batch_bytes_max: int = 1 << 20  # entries of one append request
     inflight_max: int = 8  # unanswered append requests per follower
     uncommitted_bytes_max: int = 64 << 20  # not committed, or not on the leader's own disk; then `Busy`
-    thrifty_delay: Nanoseconds = 0  # entries are held back from followers that no commit waits for: so long for each
+    thrifty_delay: Nanoseconds = 0  # the delay, per follower, of entries for followers that no commit waits for
     retained_bytes_max: int = 4 << 20  # log kept behind the newest checkpoint for slow followers
     catch_up_bytes_max: int = 512 << 20  # the same, for a follower that is sent a checkpoint and catches up from it
     memory_bytes_max: int = 8 << 20  # beyond this, committed entries that are on disk leave memory
@@ -56,8 +56,8 @@ class Recovered(msgspec.Struct, frozen=True, kw_only=True):
     # one may be missing; see `election.Votes`
     chosen: Index = 0  # Paxos: what `entries` hold up to here is chosen
     bootstrap: bool = False  # first creation of the cluster: the lowest voter campaigns at once
-    hold_votes: bool = False  # restarted: the previous life may have promised a leader not to vote for others
-    stopped_at: Nanoseconds = NEVER  # when that life had certainly ended, on this clock: the promise is no younger
+    hold_votes: bool = False  # restarted: the previous incarnation may have promised a leader not to vote for others
+    stopped_at: Nanoseconds = NEVER  # the latest time at which that incarnation can have made the promise
 
 
 # -- messages between replicas: one frozen class each, tagged on the wire by a small integer --------------------------
@@ -70,7 +70,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PreVoteRequest(Message, frozen=True, array_like=True, gc=False, tag=1):
-    """ "Would you vote for me in `term`?" (`term` is the *next* term: nobody has adopted it.) Source: thesis §9.6."""
+    """Asks whether the receiver would vote for the sender in `term`, which no replica has adopted yet (thesis §9.6)."""
 
     last_index: Index
     last_term: Term
@@ -132,7 +132,7 @@ class Heartbeat(Message, frozen=True, array_like=True, gc=False, tag=7):
     quorum_time: Nanoseconds = 0
     quorum_commit: Index = 0
     repaired: bool = False  # the receiver holds everything it may ever have acknowledged: it leaves repair mode
-    incarnation: int = 0  # with `repaired`: whom of the receiver's lives it is meant for
+    incarnation: int = 0  # with `repaired`: the receiver's incarnation that it applies to
 
 
 class HeartbeatReply(Message, frozen=True, array_like=True, gc=False, tag=8):
@@ -226,7 +226,7 @@ class Accepted(Message, frozen=True, array_like=True, gc=False, tag=16):
 
 
 class Rejected(Message, frozen=True, array_like=True, gc=False, tag=17):
-    """To the proposer of an older ballot: this acceptor has promised `term`."""
+    """Tells the proposer of an older ballot that this acceptor has promised `term`."""
 
 
 AnyMessage = (
@@ -296,7 +296,7 @@ class Ready(msgspec.Struct, frozen=True):
 
 
 class Status(msgspec.Struct, frozen=True):
-    """A snapshot of the core for people and programs."""
+    """The core's state, for status reports."""
 
     role: str  # follower | pre_candidate | candidate | leader | learner
     term: Term
@@ -334,7 +334,7 @@ class Consensus(Protocol):
 
     @property
     def quorum_time(self) -> Nanoseconds:
-        """When the last round was sent that is known here to have been confirmed by a majority; 0: none yet."""
+        """Return the send time of the last round that is known to be confirmed by a majority; 0 if there is none."""
 
     def step(self, sender: ReplicaId, incarnation: int, message: AnyMessage, now: Nanoseconds) -> None:
         """One message of a peer. Drops messages of older incarnations of the sender and of older terms; an unknown
@@ -380,7 +380,7 @@ class Consensus(Protocol):
         """Do whatever is due at `now`; calling it early does nothing."""
 
     def next_deadline(self) -> Nanoseconds:
-        """When `deadline` wants to be called next; NEVER if not at all."""
+        """Return when `deadline` must be called next, or NEVER."""
 
     def ready(self, *, may_apply: bool = True) -> Ready | None:
         """Return the outputs that are due, or None. Call until None after each batch of inputs. Without `may_apply`

@@ -5,8 +5,8 @@
     Paxos     ballot             trial and phase 1         phase 2, slot by slot
 
 `term` stands for a ballot, too; both only grow. `Core` decides which messages count (incarnations, death certificates),
-keeps loyalty to a leader, sends heartbeats and read rounds, hands out committed entries, steps down without a majority
-and transfers leadership. The engines add elections, the way of entries into the log, and the commit rule.
+applies leader stickiness, sends heartbeats and read rounds, hands out committed entries, steps down without a majority
+and transfers leadership. The engines add elections, the replication of entries, and the commit rule.
 
 Threads: none; the caller owns the object.
 """
@@ -64,9 +64,9 @@ Handlers = dict[type, Callable[[Any, ReplicaId, Any], None]]
 
 
 class Outbox:
-    """What the core has to say since the last Ready: messages for now, messages for after the disk, answered reads.
+    """The core's output since the last Ready: messages to send now, messages to send after the sync, answered reads.
 
-    Order within each list is the order of sending. The lists are handed to the Ready and replaced, never copied.
+    Each list is in the order of sending. The lists are handed to the Ready and replaced, never copied.
     """
 
     __slots__ = ("after_persist", "left_repair", "messages", "reads", "reads_failed")
@@ -122,7 +122,7 @@ class Core(ABC):
     """
 
     handlers: ClassVar[Handlers]
-    """What to do with each kind of message; any other is dropped."""
+    """The handler of each message type. Other messages are dropped."""
 
     def __init__(
         self,
@@ -174,7 +174,7 @@ class Core(ABC):
         self._reported_configuration = base
 
     def _begin(self, recovered: Recovered, *, alone: bool) -> None:
-        """Set the first election deadline. `alone`: nobody else can ever have led."""
+        """Set the first election deadline. `alone`: no other replica can ever have led."""
         self.log.unload_recovered()
         self._settle_election_deadline()
         lowest = min(self.membership.current.voters, default=0)
@@ -322,7 +322,7 @@ class Core(ABC):
             self.leader = NO_REPLICA
         loyal_to = self.stickiness
         led = loyal_to.leader == replica and loyal_to.term == self.term and loyal_to.certificate() is not None
-        # The same if a candidate dies that had this replica's vote: there is nobody to wait for.
+        # The same applies if the candidate that this replica voted for dies: its election cannot finish.
         chosen = self.voted_for == replica and self.peers.is_gone(replica)
         if self.leader == NO_REPLICA and (led or chosen) and self.role != CANDIDATE and self._may_stand():
             self.election_timer.hurried = True
@@ -384,7 +384,7 @@ class Core(ABC):
         return self.handed_index < self._may_hand_out()
 
     def _may_hand_out(self) -> Index:
-        """Up to where entries may be given to the state machine."""
+        """Return the highest index that may be passed to the state machine."""
         return self.commit_index
 
     def status(self) -> Status:
@@ -417,7 +417,7 @@ class Core(ABC):
             self.now = now
 
     def _admit(self, sender: ReplicaId, incarnation: int) -> bool:
-        """Whether the sender is a living peer. At the leader, a newer incarnation starts again from nothing."""
+        """Return whether the sender is a live peer. A leader resets the progress of a peer with a newer incarnation."""
         peers = self.peers
         known = peers.newest.get(sender, -1)
         if incarnation != known or known < 0:
@@ -446,7 +446,7 @@ class Core(ABC):
         return self.log.last_term <= self.suspect_after
 
     def _is_loyal(self) -> bool:
-        """Whether a leader lives, as far as is known: then nobody else gets a vote (thesis §6.4.1, §9.6)."""
+        """Return whether a leader is believed to be alive, so that no other replica gets a vote (thesis §6.4.1, §9.6)."""
         return self.is_leader or self.stickiness.binds(self.now)
 
     # -- following -----------------------------------------------------------------------------------------------------
@@ -512,7 +512,7 @@ class Core(ABC):
     def _handle_heartbeat(self, sender: ReplicaId, message: Heartbeat) -> None:
         if not self._follow(sender, message.term):
             return
-        # Capped once more: a heartbeat for a previous life of this replica says nothing about this log.
+        # Capped again: a heartbeat for a previous incarnation of this replica says nothing about this log.
         self._commit_through(min(message.commit_index, self.matched_index))
         self.confirmed.told(message.quorum_time, message.quorum_commit, self.now)
         if message.repaired and self.repair and message.incarnation == self.incarnation:

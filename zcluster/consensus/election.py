@@ -1,19 +1,19 @@
-"""Values of elections: which peers live, to whom a replica is loyal, when it stands itself, and the votes.
+"""Values of elections: live peers, leader stickiness, the election timer, and the votes.
 
 **Peers.** Each start of a replica is a new *incarnation*, with a higher number. Messages of older ones are dropped. A
 death certificate names an incarnation: it silences that one and those before it, not its successor.
 
-**Leader stickiness.** A replica that hears from a leader promises it one election timeout without a vote for anybody
-else; the leader's lease rests on a majority of such promises, counted from its *send* time, so that it ends first. A
-promise belongs to one incarnation of one replica. It ends early only with proof that this process has exited (a death
-certificate). A restarted replica does not remember to whom it had promised: `hold` stands for that.
+**Leader stickiness.** A replica that hears from a leader promises it one election timeout without a vote for another
+candidate; the leader's lease rests on a majority of such promises, counted from its *send* time, so that it ends first.
+A promise belongs to one incarnation of one replica. It ends early only with proof that this process has exited (a death
+certificate). A restarted replica does not remember its promise, so `hold` refuses all candidates.
 
 **The election timer.** Normal timeouts are drawn from [1, 1.5) election timeouts. With a certificate the survivors
-stand in rank order a few milliseconds apart. They still ask for pre-votes first: that costs one round trip without any
-disk, and keeps a certificate holder from deposing a leader it has not heard of.
+campaign in rank order a few milliseconds apart. They still ask for pre-votes first: that costs one round trip without
+any disk, and keeps a certificate holder from deposing a leader it has not heard of.
 
 **Votes.** A voter whose log may have lost its end in a power cut (weak durability) is *suspect*: it may have forgotten
-entries that it once acknowledged, so its vote does not speak for them. See `Votes`.
+entries that it once acknowledged, so its vote does not prove that the candidate has them. See `Votes`.
 
 Does not live here: who may be voted for, who is a member (`membership`), terms, messages.
 """
@@ -36,8 +36,12 @@ HURRIED_VOTE: Final[Nanoseconds] = 40 * MS
 
 
 class Peers:
-    """What replica `own` knows of the others' lives. newest: replica -> newest incarnation heard. lost: replica ->
-    newest incarnation that has provably exited."""
+    """The incarnations of the peers of replica `own`.
+
+    Attributes:
+        newest: replica -> the newest incarnation that was heard.
+        lost: replica -> the newest incarnation that has provably exited.
+    """
 
     __slots__ = ("_own", "lost", "newest")
 
@@ -67,7 +71,7 @@ class Peers:
 
 
 class Uniform(Protocol):
-    """The one thing needed of a `random.Random`."""
+    """The part of `random.Random` that the timer uses."""
 
     def random(self) -> float: ...
 
@@ -98,17 +102,19 @@ class Votes:
             self._suspect |= granted and suspect
 
     def answered(self, voters: Collection[ReplicaId]) -> int:
-        """How many of the voters have said anything."""
+        """Return how many voters have answered."""
         return sum(voter in self._given for voter in voters)
 
     def result(self, voters: Collection[ReplicaId], needed: int = 0) -> str:
-        """quorum.WON, LOST or PENDING. Votes of replicas that are not voters do not count. `needed`: how many grants
-        win where nobody is suspect; 0: a majority."""
+        """Return quorum.WON, LOST or PENDING. Only the votes of voters count.
+
+        `needed`: the number of grants that wins if no voter is suspect; 0 means a majority.
+        """
         return quorum.vote_result(self._given, voters, everyone=self._suspect, quorum=needed)
 
 
 class LeaderStickiness:
-    """The promise made to a leader: to whom, in which term, until when."""
+    """The promise not to vote against a leader: which leader, in which term, and until when."""
 
     __slots__ = ("_peers", "incarnation", "leader", "term", "until")
 
@@ -124,7 +130,7 @@ class LeaderStickiness:
         self.leader, self.incarnation, self.term, self.until = leader, incarnation, term, until
 
     def hold(self, until: Nanoseconds) -> None:
-        """A previous life may have promised it to somebody until then."""
+        """Refuse all candidates until this time, because a previous incarnation may have made a promise."""
         self.heard(NO_REPLICA, 0, 0, until)
 
     def binds(self, now: Nanoseconds) -> bool:
@@ -138,8 +144,12 @@ class LeaderStickiness:
 
 
 class ElectionTimer:
-    """Draws waiting times. `attempts`: campaigns since a leader was last known. `hurried`: the last leader is provably
-    dead, or everybody may have been restarted."""
+    """Draws election timeouts.
+
+    Attributes:
+        attempts: the number of campaigns since a leader was last known.
+        hurried: the last leader is provably dead, or all replicas may have been restarted.
+    """
 
     __slots__ = ("_rng", "_yielded_to", "attempts", "election_timeout", "hurried")
 
@@ -151,7 +161,7 @@ class ElectionTimer:
         self._yielded_to: set[ReplicaId] = set()
 
     def settle(self) -> None:
-        """A leader is known."""
+        """Reset the timer, because a leader is known."""
         self.attempts = 0
         self.hurried = False
         self._yielded_to.clear()

@@ -109,7 +109,8 @@ def _check_slots(core: Paxos, checked: Index) -> None:
         index = entry.index
     assert index == slots.last_index
     assert all(i == e.index > slots.last_index and e.epoch <= core.term for i, e in slots.scattered.items())
-    known = (ballot_proposer(core.term), NO_REPLICA)  # nobody: it is the ballot of the checkpoint that it began with
+    # NO_REPLICA: the ballot of the checkpoint that the replica started from
+    known = (ballot_proposer(core.term), NO_REPLICA)
     assert core.voted_for in known
     assert core.commit_index <= core.matched_index <= slots.last_index or core.leadership is not None
     assert core.membership.current.index <= core.commit_index, "a change is in force before it is chosen"
@@ -145,7 +146,7 @@ def _check_leadership(core: Core) -> None:
 
 
 def check_step(before: CoreSummary, after: CoreSummary) -> None:
-    """From one state of a life to a later one, with any inputs between."""
+    """Check the change between two states of one incarnation, with any inputs between them."""
     assert (after.replica_id, after.incarnation) == (before.replica_id, before.incarnation)
     assert after.term >= before.term
     assert after.commit_index >= before.commit_index

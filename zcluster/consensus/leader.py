@@ -1,4 +1,4 @@
-"""What a leader keeps track of: followers' progress, whom to send what, rounds, and handing over.
+"""A leader's state: its followers' progress, the entries to send them, heartbeat rounds and leadership transfer.
 
     Progress             one follower: what it has, what may be sent to it
     ThriftyReplication   which followers get new entries at once, and which later in larger batches
@@ -54,17 +54,19 @@ SNAPSHOT: Final = "snapshot"
 HELD_DELAYS_MAX: Final = 4
 """While commits follow each other, entries are held back for so many times `thrifty_delay`."""
 HELD_BYTES_MAX: Final = 256 << 10
-"""More than this is not held back from anybody."""
+"""At most this many bytes are held back from a follower."""
 
 CATCH_UP_BATCHES_MAX: Final = 4
-"""A follower that is served from the disk has so many batches under way, counted in bytes. It holds several copies of
-each while it writes them, and single entries may be larger than a batch."""
+"""The number of batches in flight, counted in bytes, to a follower that is served from the disk. The follower holds
+several copies of each batch while it writes, and a single entry may be larger than a batch.
+"""
 
 CAUGHT_UP_BYTES_MAX: Final = 4 << 20
 CAUGHT_UP_ENTRIES_MAX: Final = 1000
-"""A learner that lacks no more than this is ready to vote: it gets the rest within a round trip and one sync. As much
-may be under way to it at any time under load, so less might never be reached. Entries have a limit of their own: each
-costs time, however small, and commits that need the new voter wait until it has them all."""
+"""A learner that lacks at most this many entries is ready to vote: it gets the rest in one round trip and one sync.
+Under load this many are always in flight, so a lower limit might never be reached. Entries are limited as well as bytes
+because each costs time, and commits that need the new voter wait until it has them all.
+"""
 
 
 class Progress:
@@ -200,12 +202,12 @@ class Progress:
 
     @property
     def counted_index(self) -> Index:
-        """What this peer adds to a majority."""
+        """Return the index with which this peer counts toward a majority."""
         return 0 if self.repair else self.match_index
 
     @property
     def repaired(self) -> bool:
-        """In repair mode, but it holds by now all that it may have acknowledged before."""
+        """Return whether the peer is in repair mode but again holds every entry that it may have acknowledged."""
         return self.repair and self.repair_target is not None and self.match_index >= self.repair_target
 
 
@@ -268,7 +270,7 @@ class ThriftyReplication:
             self._latest = max(self.release_at, now + HELD_DELAYS_MAX * self._delay_each)
 
     def committed(self, now: Nanoseconds) -> None:
-        """The preferred followers do their part: the delay begins anew."""
+        """Restart the delay, because the preferred followers have enabled a commit."""
         if now < self.release_at < NEVER:
             self.release_at = min(self._latest, now + self._delay)
 
@@ -341,7 +343,7 @@ class Leadership:
         return self._membership.current.voters == (self._id,)
 
     def match_index(self) -> dict[ReplicaId, Index]:
-        """What each member has on its disk, as far as is known; the leader's own included."""
+        """Return each member's last durable index, as far as it is known, including the leader's."""
         match_index = {replica: progress.match_index for replica, progress in self.progress.items()}
         match_index[self._id] = self._unstable.durable_index
         return match_index
@@ -355,8 +357,11 @@ class Leadership:
         return self._log.last_index
 
     def check_room(self, size_bytes: int, commit_index: Index) -> None:
-        """Raises: Busy while too much of the log waits for disks: a majority's or the own one. Followers can commit
-        without the own one, but entries that are not on it are kept in memory here."""
+        """Raises: Busy while too much of the log is not yet durable on a majority or on the leader.
+
+        Followers can commit without the leader's disk, but the leader keeps entries in memory until it has written
+        them.
+        """
         durable = min(commit_index, self._unstable.durable_index)
         waiting = self._log.bytes_after(max(durable, self._log.base_index))
         if waiting and waiting + size_bytes > self._settings.uncommitted_bytes_max:
@@ -373,7 +378,7 @@ class Leadership:
         )
 
     def _counted(self, progress: Progress) -> Index:
-        """What a peer counts for in a majority."""
+        """Return the index with which a peer counts toward a majority."""
         return progress.counted_index
 
     def heard_majority_at(self, now: Nanoseconds) -> Nanoseconds:
@@ -384,7 +389,7 @@ class Leadership:
         )
 
     def lease_holds(self, now: Nanoseconds) -> bool:
-        """Whether nobody else can lead at `now`. The caller has checked that the term has committed something."""
+        """Return whether no other replica can lead at `now`. The caller has checked that the term has a commit."""
         if self.is_alone():
             return True
         return self.rounds.lease_holds(now, self._settings.election_timeout - self._settings.lease_margin)
@@ -436,7 +441,7 @@ class Leadership:
         self.replication_due = True
 
     def meet(self, sender: ReplicaId, incarnation: int, now: Nanoseconds) -> None:
-        """The sender has a newer incarnation than before: forget what the last one acknowledged."""
+        """Reset the progress of a peer that has a new incarnation."""
         progress = self.progress.get(sender)
         if progress is not None and incarnation > progress.incarnation:
             if progress.incarnation < 0:
@@ -625,8 +630,8 @@ class Leadership:
                 progress.probe_sent = False
                 self.replication_due = True
         elif progress.inflight and silent >= 2 * self._settings.heartbeat_interval:
-            # It lives but has not answered for long. An empty request behind the last one sent is rejected if something
-            # before it was lost.
+            # The follower is alive but has long not acknowledged entries. It will reject an empty request that follows
+            # the last one sent, if an earlier request was lost.
             progress.sent_at = now
             reminder = self._reminder(progress.next_index, commit_index)
             if reminder is not None:
@@ -694,8 +699,8 @@ class Leadership:
 # -- membership checks -------------------------------------------------------------------------------------------------
 
 
-# Safety does not depend on these checks. But the voters after a change decide on everything behind it, so a change that
-# would leave too few of them is refused for now.
+# Safety does not depend on these checks. But the new voters decide every later entry, so a change that would leave too
+# few available voters is refused for now.
 
 
 def check_enough_answer(voters: Collection[ReplicaId], silent: Sequence[ReplicaId], needed: int) -> None:
@@ -718,8 +723,10 @@ def check_enough_answer(voters: Collection[ReplicaId], silent: Sequence[ReplicaI
 def check_enough_vote(
     voters: Collection[ReplicaId], silent: Sequence[ReplicaId], damaged: Sequence[ReplicaId], needed: int
 ) -> None:
-    """Raises: Busy if the change makes a voter in repair mode indispensable. It has no vote until a leader has repaired
-    it: if this leader died before, nobody could ever be elected."""
+    """Raises: Busy if the change makes a voter in repair mode indispensable.
+
+    Such a voter has no vote until a leader has repaired it. If this leader died first, no leader could ever be elected.
+    """
     if damaged and len(voters) - len(silent) - len(damaged) < needed:
         raise Busy(
             f"{', '.join(f'replica {voter}' for voter in damaged)} must be repaired first; retry",

@@ -14,7 +14,7 @@ Running byte totals are kept beside the entries, so that cutting a batch by size
 binary search, never a walk. An entry that is only on disk costs 16 bytes here, and `fetch` has it read back.
 Invariants: entries are contiguous from base_index + 1; their terms never fall.
 
-`UnstableLog`: what has to go to disk, what is on its way there, and what has arrived.
+`UnstableLog`: which entries are unwritten, being written, and durable.
 
     log:  1 2 3 4 5 | 6 7 8 | 9 10
           durable     being   not handed out
@@ -49,7 +49,7 @@ def size_bytes(entry: Entry) -> int:
 
 
 def recovered_size_bytes(entry: Entry) -> int:
-    """The same for an entry whose data recovery may have left on disk."""
+    """Return the same size for a recovered entry, whose data may still be on disk."""
     return size_bytes(entry) + (entry.data_bytes if isinstance(entry, StoredEntry) else 0)
 
 
@@ -80,10 +80,10 @@ class Log:
 
     @classmethod
     def recover(cls, snapshot: SnapshotMeta | None, entries: Sequence[Entry]) -> Log:
-        """From the disk's entries. Those that end before the checkpoint are dropped.
+        """Build the log from the disk's entries, dropping those that end before the checkpoint.
 
-        A log that holds another entry at the checkpoint's index is refused: what lies behind that entry cannot be
-        told from what belongs there, and the store has an older state that is true.
+        A log with a different entry at the checkpoint's index is refused. Its later entries cannot be trusted, and the
+        store has an older checkpoint that is valid.
         """
         for before, after in pairwise(entries):
             assert after.index == before.index + 1 and after.epoch >= before.epoch, "recovered entries have a gap"
@@ -157,7 +157,7 @@ class Log:
         return tuple(self._entries[first - self.stored_index - 1 :])
 
     def bytes_after(self, index: Index) -> int:
-        """Bytes of the entries behind `index`; `index` >= base_index."""
+        """Return the size of the entries after `index`, which is at least base_index."""
         return (self._ends[-1] if self._ends else self._base_end) - self._end(index)
 
     def append(self, entry: Entry) -> None:
@@ -168,7 +168,7 @@ class Log:
         self.last_index = entry.index
 
     def extend(self, entries: Sequence[Entry]) -> None:
-        """Add contiguous entries behind the last one."""
+        """Append contiguous entries."""
         if len(entries) <= 1:
             for entry in entries:
                 self.append(entry)
@@ -182,7 +182,7 @@ class Log:
         self.last_index = entries[-1].index
 
     def truncate(self, last_kept: Index) -> None:
-        """Forget every entry behind `last_kept`."""
+        """Drop every entry after `last_kept`."""
         assert self.base_index <= last_kept <= self.last_index
         if last_kept < self.stored_index:
             self.stored_index = last_kept
@@ -321,7 +321,7 @@ class UnstableLog:
         self._outstanding: deque[_Outstanding] = deque()
 
     def truncated(self, last_kept: Index) -> None:
-        """Entries behind `last_kept` are no longer part of the log."""
+        """Note that the entries after `last_kept` have left the log."""
         if last_kept + 1 < self.unwritten_from:
             self._truncate_after = last_kept
             self.unwritten_from = last_kept + 1

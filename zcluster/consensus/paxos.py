@@ -22,7 +22,7 @@ Values live beside it: `quorum` (ballots, quorum sizes), `slots` (what is accept
 * Phase 1 asks a quorum that shares an acceptor with every accept quorum (of the configuration that the slot belongs
   to, which says how large they are). So whatever is chosen under lower ballots is reported, and of several reports in a
   slot the one of the highest ballot is proposed again: by induction no ballot above the one it was chosen under ever
-  proposes anything else. A slot that nobody reports can hold nothing chosen.
+  proposes anything else. A slot that no acceptor reports cannot hold a chosen value.
 * So "accepted under ballot b, and b's proposer says that it is chosen" names the chosen value (`_commit_through` walks
   over `matched_index` only, which counts slots of the ballot in force). Replicas may hold a chosen value under
   different ballots; that does not matter.
@@ -42,25 +42,25 @@ Values live beside it: `quorum` (ballots, quorum sizes), `slots` (what is accept
   on any disk is found. It stops being suspect when it holds everything up to the opening of a ballot that began later.
 
 **Reads.** A read index is good once everything that phase 1 has recovered is chosen, which the no-op that opens the
-ballot shows (`opening`): what was acknowledged by earlier proposers was chosen, hence recovered, hence before it. That
-nobody has been elected since is what a round of heartbeats shows: an accept quorum has promised nothing higher when it
-answers, and shares an acceptor with every phase 1. With a lease these acceptors refuse other proposers' phase 1 for
-one election timeout, unless the proposer's death is proven or it hands over itself.
+ballot shows (`opening`): what was acknowledged by earlier proposers was chosen, hence recovered, hence before it. A
+round of heartbeats shows that no other proposer has been elected since: an accept quorum has promised nothing higher
+when it answers, and shares an acceptor with every phase 1. With a lease these acceptors refuse other proposers' phase 1
+for one election timeout, unless the proposer's death is proven or it hands over itself.
 
 **Membership by stop-sign.** A change is proposed when everything before it is chosen, takes effect when it is chosen
-itself, and nothing is proposed behind it before. So each slot is decided by one configuration, and each change made for
+itself, and no later slot is proposed until then. So each slot is decided by one configuration, and each change made for
 the configuration in force. A new proposer that recovers a change settles the slots up to it, under the
 configuration it knows, and does phase 1 again behind it, under the new one.
 
-A change is *sealed* once something is chosen behind it: an accept quorum of the new configuration has accepted that,
+A change is *sealed* once a later slot is chosen: an accept quorum of the new configuration has accepted that,
 and written with it that the change is chosen. From then on the old configuration is not needed; only now does any
 replica report the change, and the next one may follow.
 
 A lease may rest on the promise of a replica that has been removed since. With flexible quorums the other promises need
 not share an acceptor with a phase 1 under the new configuration. The lease holds nevertheless. A replica that knows the
-new configuration learned of it from this proposer, later than the lease counts from: it does not stand for one election
-timeout after that, and passes on what is chosen only when it follows nobody. A replica that does not know it does phase
-1 under the old configuration, which shares an acceptor with the lease.
+new configuration learned of it from this proposer, later than the lease counts from: it does not campaign for one
+election timeout after that, and passes on chosen values only while it has no leader. A replica that does not know it
+does phase 1 under the old configuration, which shares an acceptor with the lease.
 
 Sources: Lamport, "Paxos Made Simple" (2001) and "The Part-Time Parliament" (1998); Howard, Malkhi, Spiegelman,
 "Flexible Paxos" (2016); Lamport, Malkhi, Zhou, "Reconfiguring a State Machine" (2010), for the stop-sign.
@@ -174,8 +174,11 @@ class Paxos(Core):
         return index
 
     def _propose_change(self, proposer: Proposer) -> None:
-        """Propose the waiting change, once everything before it is chosen. If a slot before it were lost, a later
-        proposer might put another change there, and find this one behind it, made for an older configuration."""
+        """Propose the waiting change, once every earlier slot is chosen.
+
+        If an earlier slot were lost, a later proposer might put another change there, and then find this one, which was
+        made for an older configuration.
+        """
         if proposer.change_waits and self.commit_index == self.log.last_index:
             self._append(proposer, KIND_CONFIG, proposer.change_waits)
             proposer.change_waits = b""
@@ -192,7 +195,7 @@ class Paxos(Core):
             self._maybe_lead(phase1)
 
     def _check_open(self) -> Proposer:
-        """The own phase 2. Raises: NotLeader; Busy unless it is open for new values."""
+        """Return this replica's phase 2. Raises: NotLeader; Busy unless it is open for new values."""
         self._check_leader().check_stays()
         proposer = self.leadership
         assert proposer is not None
@@ -207,7 +210,9 @@ class Paxos(Core):
     # -- roles ---------------------------------------------------------------------------------------------------------
 
     def _may_stand(self) -> bool:
-        """A voter; or a proposer whose own removal is not sealed, for perhaps nobody else knows of it."""
+        """A voter may campaign, and so may a proposer whose removal is not sealed: it may be the only one to know of
+        it.
+        """
         voters = self.membership.current.voters
         if not self._is_sealed() and ballot_proposer(self.term) == self.id:
             voters += self.membership.at(self.commit_index - 1).voters
@@ -233,7 +238,7 @@ class Paxos(Core):
         self._settle_election_deadline()
 
     def _ask_for_support(self) -> None:
-        """Ask whether a quorum would promise; or begin phase 1 where that disturbs nobody."""
+        """Ask whether a quorum would promise, or begin phase 1 at once if that cannot disturb a proposer."""
         if self._goes_first():
             self._prepare()
             return
@@ -337,22 +342,27 @@ class Paxos(Core):
     # -- the acceptor: what binds it -----------------------------------------------------------------------------------
 
     def _is_bound(self, candidate: ReplicaId) -> bool:
-        """Whether a proposer lives, as far as is known: then nobody but itself gets a promise. It may want a higher
-        ballot: it has given up the lower one, and with it its lease."""
+        """Return whether a proposer is believed to be alive, so that no other replica gets a promise.
+
+        The proposer itself may ask for a higher ballot: it has then given up the lower one, and with it its lease.
+        """
         return self.is_leader or (self.stickiness.binds(self.now) and self.stickiness.leader != candidate)
 
     def _lets_go(self, transfer: Term) -> bool:
-        """Whether a handover releases this replica: the proposer of ballot `transfer`, which has ended its lease, is
-        the last one that it may have promised loyalty to."""
+        """Return whether a transfer releases this replica from its promise.
+
+        It does if the proposer of ballot `transfer`, which has ended its lease, is the last one that it may have
+        promised to support.
+        """
         known = not self.is_leader and self.stickiness.leader != NO_REPLICA
         return (self.stickiness.term if known else self.term) <= transfer
 
     def _removed_before(self, candidate: ReplicaId, first: Index) -> Index:
-        """Whether the candidate, which knows what is chosen before slot `first`, was removed and does not know it: the
-        slot behind that change, or 0 as far as is known here.
+        """Return the slot after the change that removed the candidate, if the candidate does not know of it; else 0.
 
-        Something is chosen behind the change, so nobody needs the candidate's values. If it led by the promises of
-        others that were removed, its higher ballot would depose the present proposer for nothing.
+        The candidate knows the chosen values before slot `first`. A slot after the change is chosen, so its values are
+        no longer needed. If it won the promises of other removed replicas, its higher ballot would depose the current
+        proposer for nothing.
         """
         current = self.membership.current
         removed = first <= current.index < self.commit_index and candidate not in current.voters
@@ -615,7 +625,7 @@ class Paxos(Core):
                 self._retire(proposer)  # its removal is sealed
 
     def _is_sealed(self) -> bool:
-        """Whether something is chosen behind the last change of the configuration."""
+        """Return whether a slot after the last configuration change is chosen."""
         return self.commit_index > self.membership.current.index
 
     def _may_hand_out(self) -> Index:
@@ -631,8 +641,11 @@ class Paxos(Core):
         self._maybe_lead(phase1)
 
     def _check_quorum(self, leadership: Leadership) -> bool:
-        """Also give up a phase 1 behind a change that makes no progress. If the members have changed again since, it
-        may wait for one that has left, while all who know better follow this proposer."""
+        """Also give up a phase 1 after a configuration change if it makes no progress.
+
+        If the members have changed again, it may be waiting for a removed acceptor, while the acceptors that know of
+        the change follow this proposer.
+        """
         phase1 = self.phase1
         if phase1 is not None and self.now - phase1.moved_at >= self.settings.election_timeout:
             self._become_follower(self.term)

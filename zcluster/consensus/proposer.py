@@ -1,16 +1,17 @@
 """The two phases of one ballot, as its proposer sees them.
 
 **Phase 1** (`Phase1`): who has promised, and what was accepted before. One phase 1 serves every slot from `first` on.
-When a quorum has promised, each slot takes the value of the highest ballot that anybody of it reports; where none is
-reported nothing can have been chosen, and any value may be proposed: a no-op, so that later slots can be applied.
+When a quorum has promised, each slot takes the value of the highest ballot that one of its acceptors reports; where
+none is reported nothing can have been chosen, and any value may be proposed: a no-op, so that later slots can be
+applied.
 
     slot      5      6      7      8
     n1        2.1    .      2.1    .        ballots of what each has accepted
     n2        1.2    .      .      .
     n1 proposes again, under its ballot 3.1, the values it has at 5 and 7, and a no-op at 6; then it is open for 8
 
-A slot belongs to the configuration set by the slots before it. So the row ends with the first change of the
-configuration (the *stop-sign*): phase 1 is done anew behind it, with the members that there are then.
+A slot belongs to the configuration set by the slots before it. So the recovered slots end with the first change of the
+configuration (the *stop-sign*): phase 1 is repeated for the later slots, with the new members.
 
 **Phase 2** (`Proposer`), on top of any engine's leadership:
 
@@ -22,7 +23,7 @@ configuration (the *stop-sign*): phase 1 is done anew behind it, with the member
 
 Every acceptor says up to where it has accepted without a gap (`through`, as a Raft follower says what it matches), and
 which slots beyond a gap. A slot is chosen when a quorum has accepted it, in any order; the commit index is the end of
-the row of chosen slots.
+the unbroken run of chosen slots.
 
 Does not live here: ballots (`quorum`), the acceptor's part (`paxos`).
 """
@@ -136,7 +137,7 @@ class Proposer(Leadership):
         """Phase 1 is complete: everything before `index` is recovered, from there on the values are new."""
         self.opening = self.term_start = index
         for progress in self.progress.values():
-            progress.repair_target = None  # what a damaged acceptor must get back is known only now
+            progress.repair_target = None  # only now is it known which slots a damaged acceptor must get back
 
     def chosen_index(self) -> Index:
         """The last slot before which, itself included, all are chosen.
@@ -172,7 +173,7 @@ class Proposer(Leadership):
         super().meet(sender, incarnation, now)
 
     def handle_accepted(self, sender: ReplicaId, message: Accepted, now: Nanoseconds) -> bool:
-        """Returns whether more may be chosen than before."""
+        """Return whether more slots may now be chosen."""
         progress, last_index = self.progress[sender], self._log.last_index
         ended = progress.note_repair(message.repair, self._repair_target())
         if message.last > last_index:

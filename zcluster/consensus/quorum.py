@@ -11,9 +11,9 @@ Paxos may have a smaller or a larger accept quorum than a majority (*flexible qu
     promises for phase 1       4    3    2        n - accept quorum + 1
     disks lost, no write lost  1    2    3        accept quorum - 1
 
-A new proposer needs both quorums: promises, and somebody who accepts. The setting belongs to the configuration of the
-members, so all who decide on a slot mean the same by it. With fewer voters than it says (on the way from one number of
-members to another), all of them are the quorum.
+A new proposer needs both quorums: one that promises, and one that accepts. The setting belongs to the configuration of
+the members, so all acceptors of a slot use the same value. With fewer voters than it says (on the way from one number
+of members to another), all of them are the quorum.
 
 Source: Howard, Malkhi, Spiegelman, "Flexible Paxos" (2016), which calls them phase-2 and phase-1 quorums.
 Does not live here: who the voters are (`membership`), whose acknowledgement counts (`raft`, `leader`).
@@ -85,8 +85,7 @@ def vote_result(
 
 
 def accept_quorum_size(voters: int, setting: int) -> int:
-    """How many acceptances make a value chosen (phase 2). `setting`: 0 for a majority, else so many, where there are so
-    many."""
+    """Return how many acceptances choose a value (phase 2): `setting`, at most all voters, or a majority for 0."""
     return min(setting, voters) if setting else majority(voters)
 
 
@@ -102,7 +101,7 @@ def prepare_quorum_size(voters: int, setting: int) -> int:
 
 
 def service_quorum_size(voters: int, setting: int) -> int:
-    """How many it takes to elect somebody who can then get something chosen."""
+    """Return how many acceptors are needed both to elect a proposer and to choose a value."""
     return max(accept_quorum_size(voters, setting), prepare_quorum_size(voters, setting))
 
 
@@ -123,5 +122,5 @@ def ballot_proposer(term: Term) -> ReplicaId:
 
 
 def ballot_text(term: Term) -> str:
-    """For people: number.proposer."""
+    """Format a ballot as number.proposer."""
     return f"{ballot_number(term)}.{ballot_proposer(term)}"

@@ -113,7 +113,9 @@ class Raft(Core):
                 self._count_vote(self.id, True, self._is_suspect())
 
     def _may_stand(self) -> bool:
-        """A voter; or one whose removal is not committed, for perhaps only its log can win (thesis §4.2.2)."""
+        """A voter may campaign, and so may a replica whose removal is not committed: only its log may win (thesis
+        §4.2.2).
+        """
         current = self.membership.current
         if self.id in current.voters:
             return True
@@ -122,7 +124,7 @@ class Raft(Core):
     # -- roles --------------------------------------------------------------------------------------------------------
 
     def _become_follower(self, term: Term) -> None:
-        """Without a known leader. An election deadline that is set stays: others' terms must not postpone it."""
+        """Follow without a known leader. A running election timer continues, so that other terms cannot postpone it."""
         self._step_down()
         if term > self.term:
             self._set_hard_state(term, NO_REPLICA)

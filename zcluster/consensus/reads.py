@@ -1,7 +1,7 @@
 """Quorum rounds of one leadership: batched read barriers, the lease, and what bounded reads rest on.
 
-A *round* is one set of heartbeats with one number. A majority's replies prove that nobody else had been elected when
-the round was sent; so whatever was committed then covers every write acknowledged before.
+A *round* is one set of heartbeats with one number. A majority's replies prove that no other leader had been elected
+when the round was sent; so whatever was committed then covers every write acknowledged before.
 
     read A --+                      read B, C -- wait --+
              v                                          v
@@ -11,7 +11,7 @@ the round was sent; so whatever was committed then covers every write acknowledg
 Reads that arrive while a round is out wait for the next one, together. Without a commit in the current term no read
 joins a round: the leader does not know yet what its predecessors acknowledged (thesis §6.4).
 
-Does not live here: who replied (`progress`), the messages, the clock.
+Does not live here: which followers replied (`leader`), the messages, the clock.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Round(NamedTuple):
 
 
 class Rounds:
-    """Of one leadership. `confirmed`: the last round that a majority answered."""
+    """The rounds of one leadership. `confirmed`: the last round that a majority answered."""
 
     __slots__ = ("_open", "_reads_out", "confirmed", "latest", "lease_ended", "waiting")
 
@@ -80,7 +80,9 @@ class Rounds:
         return bool(self.waiting) and not (self._open and self._open[0].number <= self._reads_out)
 
     def lease_holds(self, now: Nanoseconds, span: Nanoseconds) -> bool:
-        """Whether nobody can have been elected by `now`; counts from the send time of the last confirmed round."""
+        """Return whether no other leader can have been elected by `now`, counting from the last confirmed round's
+        sending.
+        """
         return not self.lease_ended and self.confirmed is not None and now < self.confirmed.sent_at + span
 
     def unanswered(self) -> list[int]:
@@ -101,12 +103,12 @@ class Confirmed:
         self.commit_index: Index = 0
 
     def own(self, round_: Round | None) -> None:
-        """A round of this replica's own leadership."""
+        """Record a confirmed round of this replica's own leadership."""
         if round_ is not None and round_.commit_index:
             self.sent_at, self.commit_index = round_.sent_at, round_.commit_index
 
     def told(self, sent_at: Nanoseconds, commit_index: Index, now: Nanoseconds) -> None:
-        """A leader's heartbeat says so. An overtaken message, or a time in the future, is ignored."""
+        """Record a confirmed round that a heartbeat reports. An overtaken message, or a time in the future, is ignored."""
         if commit_index and self.sent_at < sent_at <= now:
             self.sent_at, self.commit_index = sent_at, commit_index
 

@@ -2,13 +2,13 @@
 
     proposer                     acceptors                    learner
        | -- prepare(b) ------------> |                           |
-       | <------- promise(b, accepted so far) -- |               |     phase 1: nobody of a majority will accept
+       | <------- promise(b, accepted so far) -- |               |     phase 1: no acceptor of a majority accepts
        |                             |                           |     anything below b any more, and what they have
        | -- accept(b, value) ------> |                           |     accepted is known
        |                             | -- accepted(b, value) --> |     phase 2: a majority: chosen
 
 The only rule that is not obvious is `value_to_propose`. If a value is chosen under some ballot, a majority has accepted
-it there; every later majority of promises contains one of these acceptors, and between the two nobody has accepted
+it there; every later majority of promises contains one of these acceptors, and between the two no acceptor has accepted
 anything else under a higher ballot. So the highest report is the chosen value, and it is proposed again.
 
 Nothing runs on this module. The exhaustive test does: all interleavings of two proposers and three acceptors.
@@ -64,7 +64,7 @@ def value_to_propose(promises: Iterable[Promise], wanted: Value) -> Value:
 
 
 def chosen(accepted: Collection[tuple[int, Accepted]], acceptors: int) -> set[Value]:
-    """What a learner may conclude from who has accepted what: a majority under one ballot."""
+    """Return the value that a majority has accepted under one ballot, if any."""
     counts: dict[Accepted, set[int]] = {}
     for acceptor, what in accepted:
         counts.setdefault(what, set()).add(acceptor)

@@ -22,7 +22,7 @@ from zcluster.events import EventLog
 from zcluster.node.replica import Replica
 from zcluster.storage.writer import Completion
 from zcluster.text.escaping import escape_lines
-from zcluster.transport.faults import EVERYBODY, Rule
+from zcluster.transport.faults import ALL_PEERS, Rule
 
 SLOW_SYNC: Final[Nanoseconds] = 100 * MS
 SLOW_SYNC_PAUSE: Final[Nanoseconds] = 1000 * MS
@@ -307,7 +307,7 @@ def describe_faults(
         {
             "kind": rule.kind,
             "direction": rule.direction,
-            "peer": (name_of(rule.peer) or f"replica {rule.peer}") if rule.peer != EVERYBODY else None,
+            "peer": (name_of(rule.peer) or f"replica {rule.peer}") if rule.peer != ALL_PEERS else None,
             "delay_ms": rule.delay / MS,
             "loss": rule.loss,
             "duplicate": rule.duplicate,

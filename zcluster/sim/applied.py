@@ -1,15 +1,14 @@
-"""The log as it was applied: state-machine safety, whatever the consensus below it.
+"""Checks of the applied log: state-machine safety, whichever consensus engine is below it.
 
-The first replica that applies an entry says what it held and what was answered; everybody else must say the same, in
-the same order, and be in the same state at the same index (`AppliedLog`, `WatchedMachine`). Nothing here knows of
-terms, ballots, votes or disks: see `checkers`.
+The first replica that applies an entry reports its content and its answers. Every other replica must report the same,
+in the same order, and have the same state at the same index (`AppliedLog`, `WatchedMachine`). Terms, ballots, votes and
+disks are checked in `checkers`.
 
-**What the log means is told a second time** by a model: a plain one of keys, values and exactly-once, fed with the
-committed log (`FrameModel`, `KeyValueModel`). It trusts nothing of `machines`: it executes every frame once, in the
-order of the log, and compares each answer. The one thing taken from the replicas is whether a frame was *refused* (an
-unknown session, a window), since which sessions are evicted when is their business; a refused frame must then have no
-effect anywhere. Every version of every key is kept with its index, so that one can ask afterwards whether a read may
-have seen it.
+A model executes the committed log a second time (`FrameModel`, `KeyValueModel`). It shares no code with `machines`: it
+executes every frame once, in log order, and compares each answer. It takes only one fact from the replicas: whether a
+frame was *refused* (an unknown session, a full window), because they decide when to evict sessions. A refused frame
+must have no effect anywhere. The model keeps every version of every key with its index, so that reads can be checked
+later.
 """
 
 from __future__ import annotations
@@ -63,12 +62,16 @@ LEADER_OPS: Final = (
 )
 
 Seen = bytes | list[Any] | None
-"""What a read gave: a value, or [revision, value] (wire.OP_GET_META)."""
+"""The result of a read: a value, or [revision, value] for wire.OP_GET_META."""
 
 
 class Applied(NamedTuple):
-    """What the first replica to apply an entry did. previous: the index of the frames before these; version: the
-    cluster version in force."""
+    """An entry as its first replica applied it.
+
+    Attributes:
+        previous: the index of the previous entry with frames.
+        version: the cluster version in force.
+    """
 
     previous: Index
     log_time_ms: int
@@ -88,12 +91,17 @@ class Hashed(Protocol):
 
 
 class AppliedLog:
-    """
+    """The entries that any replica has applied.
+
     Args:
-        new_model: makes the model that executes the log, in the state in which the log begins.
+        new_model: creates the model that executes the log, in the log's initial state.
+
     Attributes:
-        begin: the index behind which the log begins. entries: what was applied, by index. highest: the last of them.
-        model: has executed all of them. on_first: told when an entry is applied for the first time anywhere.
+        begin: the index after which the log begins.
+        entries: the applied entries, by index.
+        highest: the index of the last one.
+        model: the model after executing all of them.
+        on_first: called when an entry is applied for the first time on any replica.
     """
 
     def __init__(self, new_model: Callable[[], FrameModel]) -> None:
@@ -105,13 +113,13 @@ class AppliedLog:
         self._new_model = new_model
         self._hashes: dict[Index, str] = {}
         self._log_time_ms: dict[ReplicaId, int] = {}
-        self._former: dict[Index, Applied] = {}  # before a power cut that may have taken them away
+        self._former: dict[Index, Applied] = {}  # applied before a power cut that may have lost them
 
     def begin_at(self, index: Index) -> None:
         self.begin = self.highest = index
 
     def restarted(self, replica: ReplicaId, log_time_ms: int) -> None:
-        """It applies again from a checkpoint of that log time on."""
+        """Note that a replica applies the log again, from a checkpoint with this log time."""
         self._log_time_ms[replica] = log_time_ms
 
     def applied(
@@ -148,18 +156,20 @@ class AppliedLog:
             self.same_state(replica, index, state)
 
     def upgraded(self, version: int) -> None:
-        """Some replica has come to where a cluster version begins. The first one to do so has applied everything before
-        it, and nobody anything behind it."""
+        """Note that a replica has reached the start of a cluster version.
+
+        The first replica to do so has applied every earlier entry, and no replica has applied a later one.
+        """
         self.model.understand(version, self.highest + 1)
 
     def same_state(self, replica: ReplicaId, index: Index, state: Hashed) -> None:
-        """Equal states at equal index."""
+        """Check that all replicas have the same state at this index."""
         mine = state.state_hash()
         if self._hashes.setdefault(index, mine) != mine:
             raise Violation("state-machine safety", f"{replica} is in another state at {index}")
 
     def model_at(self, index: Index) -> FrameModel:
-        """A model of its own that has executed the log up to `index`."""
+        """Return a separate model that has executed the log up to `index`."""
         model = self._new_model()
         for at in sorted(self.entries):
             if at <= index:
@@ -169,9 +179,9 @@ class AppliedLog:
     # -- weak durability ----------------------------------------------------------------------------------------------
 
     def power_cut(self, stable: Index, gone: Iterable[Index]) -> None:
-        """Everything behind `stable` may be gone. `gone`: committed until now."""
+        """Note that the entries after `stable` may be lost. `gone`: those that were committed until now."""
         for index in gone:
-            self._former.pop(index, None)  # of an era before, unless it is put back below
+            self._former.pop(index, None)  # belongs to an earlier era, unless it is reinstated below
         former, self.entries = self.entries, {}
         self._hashes = {index: known for index, known in self._hashes.items() if index <= stable}
         self.model = self._new_model()
@@ -182,7 +192,7 @@ class AppliedLog:
         self._former.update(former)
 
     def reinstate(self, index: Index) -> None:
-        """This entry has survived."""
+        """Note that this entry has survived a power cut."""
         applied = self._former.get(index)
         if applied is not None and index > self.highest:
             self._replay(index, applied)
@@ -194,7 +204,7 @@ class AppliedLog:
 
 
 class WatchedMachine:
-    """A machine whose every step is reported; fulfils `machines.api.Machine`."""
+    """A `machines.api.Machine` that reports each of its steps."""
 
     def __init__(self, inner: Machine, replica: ReplicaId, log: AppliedLog, last: Index | None) -> None:
         """`last`: 0 for a machine that starts from nothing, None for one that is restored."""
@@ -235,7 +245,7 @@ class WatchedMachine:
         self._log.upgraded(version)
 
     def query(self, ops: list[Any]) -> bytes | None:
-        """Now and then a read is put off, as a large state does with long listings."""
+        """Defer a read now and then, as a large state defers long listings."""
         self._queries += 1
         return self.inner.query(ops) if self._queries % PUT_OFF_EVERY else None
 
@@ -247,7 +257,7 @@ class WatchedMachine:
 
 
 def _nothing(index: Index) -> None:
-    """For news that nobody wants."""
+    """Ignore an event."""
 
 
 # -- the models -------------------------------------------------------------------------------------------------------
@@ -257,8 +267,10 @@ _MAP: Final = range(0x80, 0x90)  # first byte of a small MessagePack map: a refu
 
 
 class FrameModel(ABC):
-    """Exactly-once: each frame takes effect at its first place in the log, whole, and its answer stays the same.
-    What its operations mean is said by `run`."""
+    """The model of exactly-once writes: each frame takes effect whole, at its first place in the log, with one answer.
+
+    Subclasses define the operations in `run`.
+    """
 
     def __init__(self) -> None:
         self.version = 1
@@ -269,20 +281,20 @@ class FrameModel(ABC):
 
     @property
     def sessions(self) -> set[int]:
-        """All that this log has given, or must not know."""
+        """Return the sessions that this log has registered, and those that it must refuse."""
         return self._ended | self._sessions.keys()
 
     def begin_anew(self, sessions: set[int]) -> None:
-        """Another cluster begins with this state: nothing is to be served under `sessions` any more."""
+        """Start another cluster from this state. It must refuse all of `sessions`."""
         self._ended = set(sessions)
         self._sessions = {}
 
     def understand(self, version: int, index: Index) -> None:
-        """The cluster version in force from the entry `index` on."""
+        """Set the cluster version that is in force from the entry `index` on."""
         self.version = max(self.version, version)
 
     def apply(self, index: Index, frames: list[bytes], results: list[bytes]) -> None:
-        """One committed entry and what the replica that applied it first had answered. Raises: Violation."""
+        """Execute a committed entry, and compare the answers of the first replica that applied it. Raises: Violation."""
         for data, result in zip(frames, results, strict=True):
             frame = wire.decode_frame(data)
             if result[0] in _MAP:
@@ -316,7 +328,7 @@ class FrameModel(ABC):
 
 
 class Execution(NamedTuple):
-    """Where the log holds an operation: the index, its place in its frame, the frame and the answers to it."""
+    """An operation's place in the log: the index, its position in its frame, the frame and the frame's answers."""
 
     at: Index
     place: int
@@ -331,7 +343,7 @@ KEY_OVERHEAD_BYTES: Final = 160
 
 
 def written(op: Sequence[Any]) -> bytes | None:
-    """What names an operation, unique in a run: the value that it writes, or a whole transaction; None: nothing."""
+    """Return the operation's identity in a run: the value that it writes, or a whole transaction; None if it has none."""
     code = op[0]
     if code in (
         wire.OP_PUT,
@@ -348,7 +360,12 @@ def written(op: Sequence[Any]) -> bytes | None:
 
 
 class Ttl(NamedTuple):
-    """Of a lease or a key. serial: tells one start of a key's ttl from the next. begun: the entry that gave it."""
+    """The ttl of a lease or a key.
+
+    Attributes:
+        serial: distinguishes one start of a key's ttl from the next.
+        begun: the index of the entry that started it.
+    """
 
     ms: int
     serial: int
@@ -364,19 +381,22 @@ class Moment(NamedTuple):
 
 
 class KeyValueModel(FrameModel):
-    """Model of `machines.state_machine.ClusterMachine`.
+    """The model of the key-value store.
 
     Args:
         value_bytes_max: larger values are refused.
-        settings: with the other limits.
+        settings: has the other limits.
+
     Attributes:
-        executed: what `written` says of an operation -> where that was executed. unnamed: (index, result) of each write
-        that has no such name. elsewhere: what was executed in other lives of the cluster, not in this one.
-        ttls: of leases, by number, and of keys. tied: key -> its lease, or OWN. expired: index -> what ended there
-        because its time was over.
+        executed: an operation's identity (see `written`) -> where it was executed.
+        unnamed: (index, result) of each write without an identity.
+        elsewhere: the operations that were executed only in other lives of the cluster.
+        ttls: the ttls of leases, by number, and of keys.
+        tied: key -> its lease, or OWN.
+        expired: index -> the leases and keys that expired there.
         changes: (key, new value) of each revision after `first_revision`.
-        since: cluster version -> where it began. oldest: no older revision is told: the values of before version 3 do
-        not know theirs.
+        since: cluster version -> the index where it began.
+        oldest: the lowest revision that is reported; values from before version 3 have none of their own.
     """
 
     OWN: Final = 0
@@ -422,7 +442,7 @@ class KeyValueModel(FrameModel):
         return self.version >= SINCE[wire.OP_RENEW]
 
     def copy(self) -> KeyValueModel:
-        """One that goes on by itself."""
+        """Return an independent copy."""
         twin = copy.copy(self)
         containers = (dict, set, list)
         twin.__dict__ |= {name: v.copy() for name, v in self.__dict__.items() if isinstance(v, containers)}
@@ -437,7 +457,7 @@ class KeyValueModel(FrameModel):
         self.since = dict.fromkeys(self.since, 0)
 
     def begin_at(self, revision: int) -> None:
-        """After `begin_anew`: the new life's first revision."""
+        """Set the first revision of the new cluster, after `begin_anew`."""
         self.first_revision = revision
         self._moments[-1] = self._moments[-1]._replace(revision=revision)
 
@@ -471,7 +491,7 @@ class KeyValueModel(FrameModel):
         self._note_moment(index)
 
     def _run(self, index: Index, op: list[Any], answer: Any) -> Any:
-        """The result; the words of an error are the machine's own."""
+        """Return the operation's result. The text of an error is not modelled."""
         if op[0] not in _EXECUTE and op[0] not in stream_model.OPS:
             return answer  # others are not modelled
         before = self.streams.state
@@ -650,7 +670,7 @@ class KeyValueModel(FrameModel):
         return True
 
     def _transact(self, index: Index, op: list[Any]) -> list[Any]:
-        """All or nothing."""
+        """Execute a transaction atomically."""
         comparisons, *branches = wire.decode(op[1])
         ttl_starts, size_bytes, streams = self._ttl_starts, self.size_bytes, self.streams.state
         if len(comparisons) + sum(map(len, branches)) > self._settings.transaction_ops_max:
@@ -730,7 +750,7 @@ class KeyValueModel(FrameModel):
         return None
 
     def _shows(self, key: str, position: int) -> list[Any]:
-        """What OP_GET_META gives."""
+        """Return the result of OP_GET_META."""
         value = self._version_value[key][position]
         return [0 if value is None else max(self._version_made[key][position], self.oldest), value]
 
@@ -800,7 +820,9 @@ class KeyValueModel(FrameModel):
         return None
 
     def answered_between(self, op: Sequence[Any], result: Any, low: Index, high: Index) -> Index | None:
-        """The first index in (low, high] where this operation, which has no name, gave what a client was told."""
+        """Return the first index in (low, high] at which this operation, which has no identity, had the client's
+        result.
+        """
         for index, found in self.unnamed.get(tuple(op), ()):
             if low < index <= high and is_told_as(found, result):
                 return index
@@ -836,11 +858,11 @@ REFUSALS: Final[dict[int, type[Exception]]] = {
     wire.E_LIMIT: LimitReached,
     wire.E_CONFLICT: Conflict,
 }
-"""What the errors of single operations are to clients. They are in the log like other results."""
+"""The exceptions that clients raise for errors of single operations, which the log holds like other results."""
 
 
 def is_told_as(result: Any, value: Any) -> bool:
-    """`result`: of the log, an error as [code, text]; `value`: what the client was given."""
+    """Return whether the client's `value` matches the log's `result`, in which an error is [code, text]."""
     if isinstance(value, Exception):
         return type(result) is list and REFUSALS.get(result[0]) is type(value)
     return bool(result == value)

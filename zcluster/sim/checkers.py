@@ -1,18 +1,18 @@
-"""What must hold of all replicas together, judged from outside.
+"""Invariants of all replicas together, checked from outside.
 
 `Checkers` is told what every replica writes, sends, persists, commits and applies, and what it recovers; it raises
-`Violation` at the first thing that cannot be. It shares no code with consensus or storage; `consensus.invariants` (one
-replica by itself) runs here after every step too. What the log does once applied is judged in `applied`, what clients
-see in `promises`.
+`Violation` at the first broken invariant. It shares no code with consensus or storage; `consensus.invariants` (one
+replica by itself) runs here after every step too. `applied` checks the applied log, and `promises` checks the clients'
+answers.
 
     property                 how it is seen
     election safety          one leader a term, elected by votes that a majority has on disk
     vote once                hard states handed to the disk, and votes that leave; a vote leaves only when on disk
     leader append-only       `invariants.check_step`
     log matching             (index, term) names one entry and one predecessor, for ever, on all replicas
-    lease                    nobody is elected while another's lease holds
+    lease                    no leader is elected while another's lease holds
     repair                   a damaged replica neither votes nor acknowledges
-    leader completeness      whoever is elected has every entry committed in an earlier term
+    leader completeness      a new leader has every entry committed in an earlier term
     commit                   counts copies that are on the disks of a majority, and entries of the own term
     state-machine safety     one entry, one answer, one state hash at an index; applied in order: see `applied`
     amnesia                  no replica whose disk was replaced takes part again under its id
@@ -22,11 +22,11 @@ Membership: which configurations the logs hold, and that each may follow the one
 
     quorums intersect        every majority of a configuration meets every majority of the one before it in the log
     one change at a time     the configuration before is committed when the next is appended
-    no change of a stranger  whoever appends one has committed in its own term (the bug of 2015)
+    no change of a stranger  the leader that appends one has committed in its own term (the bug of 2015)
     in force when appended,  the core goes by the last configuration of the log as it was handed to the disk
     reverted when cut off
 
-After a power cut in a weak durability mode the log behind `stable` may be another one than before (`power_cut`).
+After a power cut in a weak durability mode the entries after `stable` may change (`power_cut`).
 """
 
 from __future__ import annotations
@@ -60,11 +60,12 @@ from zcluster.storage.recover import RecoveredStore
 
 
 class Checkers:
-    """
+    """The checkers of one cluster.
+
     Args:
-        new_model: makes the model that the committed log is checked against.
-        replicas: voters of the first configuration.
-        accept_quorum: its own, for Paxos.
+        new_model: creates the model that the committed log is checked against.
+        replicas: the voters of the first configuration.
+        accept_quorum: the accept quorum of that configuration, for Paxos.
     """
 
     def __init__(
@@ -79,7 +80,7 @@ class Checkers:
         self.configurations = Configurations(self.initial)
         self.applied_log = AppliedLog(new_model)
         self.replicas = {replica: ReplicaModel(self.initial) for replica in replicas}
-        self.leases = True  # False: the clocks of this world differ, so nobody relies on them
+        self.leases = True  # False: the clocks of this world drift, so no client relies on leases
         self.leaders: dict[Term, ReplicaId] = {}
         self.elections = 0
         self._votes: dict[tuple[ReplicaId, Term], ReplicaId] = {}  # on disk
@@ -88,12 +89,12 @@ class Checkers:
         self.committed: dict[Index, Term] = {}
         self._commit_terms: set[Term] = set()
         self.committed_at: list[tuple[Nanoseconds, Index]] = []
-        self.highest: Index = 0  # committed, as far as anybody knows
+        self.highest: Index = 0  # the highest index that any replica has committed
         self._highest_in: dict[Term, Index] = {}  # committed in that term
         self._former: dict[Index, Term] = {}  # committed before a power cut that may have taken it away
 
     def begin_at(self, meta: SnapshotMeta) -> None:
-        """The log begins here, where `new_model` stands: all disks hold that state, committed before there was time."""
+        """Start the log here, in the state of `new_model`. All disks hold that state, and it counts as committed."""
         self.applied_log.begin_at(meta.index)
         self.committed[meta.index] = meta.epoch
         self.committed_at.append((0, meta.index))
@@ -103,8 +104,8 @@ class Checkers:
             model.last_index = model.highest = model.snapshot_index = meta.index
 
     def joined(self, replica: ReplicaId) -> None:
-        """One more, that belongs to no configuration yet."""
-        self.replicas[replica] = ReplicaModel(NOBODY)
+        """Add a replica that belongs to no configuration yet."""
+        self.replicas[replica] = ReplicaModel(NO_MEMBERS)
 
     # -- the disk -----------------------------------------------------------------------------------------------------
 
@@ -186,7 +187,7 @@ class Checkers:
                 raise Violation("vote once", f"{replica} has voted for {known} and {hard.voted_for} in {hard.term}")
 
     def recovered(self, replica: ReplicaId, found: RecoveredStore) -> None:
-        """What a start has read from the disk, before the replica takes part."""
+        """Check the state that a starting replica has read from its disk."""
         model = self.replicas[replica]
         if model.wiped:
             raise Violation("amnesia", f"{replica} takes part again, although its disk was replaced")
@@ -224,7 +225,7 @@ class Checkers:
         self.applied_log.restarted(replica, found.checkpoint.log_time_ms if found.checkpoint else 0)
 
     def _first_members(self, replica: ReplicaId) -> Configuration:
-        return self.initial if replica in self.initial.voters else NOBODY
+        return self.initial if replica in self.initial.voters else NO_MEMBERS
 
     def _begin_life(self, model: ReplicaModel, found: RecoveredStore, last: Index) -> None:
         model.hard_state = found.hard_state
@@ -243,7 +244,7 @@ class Checkers:
     # -- messages -----------------------------------------------------------------------------------------------------
 
     def sent(self, replica: ReplicaId, to: ReplicaId, message: AnyMessage) -> None:
-        """A message that speaks of what must survive leaves."""
+        """Check a message that reports durable state, as it is sent."""
         model = self.replicas[replica]
         if type(message) is VoteReply:
             if message.granted:
@@ -272,7 +273,7 @@ class Checkers:
     # -- steps --------------------------------------------------------------------------------------------------------
 
     def stepped(self, replica: ReplicaId, core: Core) -> None:
-        """After every turn."""
+        """Check a replica after each of its turns."""
         model = self.replicas[replica]
         before, after = model.before, model.step(replica, core)
         if after.term == model.acknowledged[0] and after.last_index < model.acknowledged[1]:
@@ -303,7 +304,7 @@ class Checkers:
         votes = [voter for voter in self.replicas if self._votes.get((voter, term)) == replica]
         if not has_majority(votes, core.membership.current.voters):
             raise Violation("election safety", f"{replica} leads in {term} by the votes of {votes}")
-        # Votes may be late: then somebody leads in a term that is over, and knows nothing of what came after it.
+        # Votes may arrive late. A replica then leads in a term that is over, without the entries of later terms.
         highest = max((index for earlier, index in self._highest_in.items() if earlier < term), default=0)
         if highest > core.log.last_index:
             raise Violation(
@@ -313,7 +314,7 @@ class Checkers:
             raise Violation("leader completeness", f"{replica} leads in {term} with another entry at {highest}")
 
     def _check_leases(self, elected: ReplicaId, term: Term) -> None:
-        """While a lease holds nobody else can be elected; else the leader that has it would answer stale reads."""
+        """Check that no leader is elected while another's lease holds: the lease's holder would answer stale reads."""
         if not self.leases:
             return
         for replica, model in self.replicas.items():
@@ -334,7 +335,7 @@ class Checkers:
                 "commit", f"{replica}, leading in {after.term}, commits {after.commit_index} of an older term by count"
             )
         configurations = [model.voters, core.membership.current.voters]  # the turn may have changed them behind it
-        if after.role != LEADER:  # whoever led then may have gone by a change that did not get this far
+        if after.role != LEADER:  # that leader may have used a configuration that never reached this log
             configurations += [found.voters for found in self.configurations.possible()]
         for index in range(max(model.committed + 1, log.base_index), after.commit_index + 1):
             term = log.term(index)
@@ -376,7 +377,7 @@ class Checkers:
     # -- weak durability ----------------------------------------------------------------------------------------------
 
     def power_cut(self, stable: Index) -> None:
-        """Everything behind `stable` may be gone: from here on the log is what the replicas come back with."""
+        """Note that the entries after `stable` may be lost. From here on, the log is what the replicas recover."""
         gone = [index for index in sorted(self.committed) if index > stable]
         for index in gone:
             self._former[index] = self.committed.pop(index)
@@ -389,7 +390,7 @@ class Checkers:
             model.suspect_tail = True
 
     def _reinstate(self, meta: SnapshotMeta) -> None:
-        """A checkpoint survived: so did everything in it."""
+        """Reinstate the entries of a checkpoint that survived a power cut."""
         for index in range(self.highest + 1, meta.index + 1):
             term = self._former.pop(index, None)
             if term is None:
@@ -414,7 +415,7 @@ class Written(NamedTuple):
 
 
 class ReplicaModel:
-    """One replica's disk, as far as it has acknowledged; and one life of the replica."""
+    """The model of one replica: the writes that its disk has acknowledged, and its current incarnation."""
 
     __slots__ = (
         "acknowledged",
@@ -439,7 +440,7 @@ class ReplicaModel:
     def __init__(self, initial: Configuration) -> None:
         self.members = LogOfMembers(initial)
         self.voters = initial.voters  # in force after the last turn
-        self.wiped = False  # its disk is gone, and with it the right to speak
+        self.wiped = False  # its disk was replaced, so it must not take part again
         self.hard_state = HardState()
         self.last_index: Index = 0
         self.highest: Index = 0  # ever acknowledged in this life
@@ -482,7 +483,7 @@ def _where(error: BaseException) -> str:
 # -- membership -------------------------------------------------------------------------------------------------------
 
 
-NOBODY: Final = Configuration()
+NO_MEMBERS: Final = Configuration()
 
 _decode = msgspec.msgpack.Decoder(Configuration).decode
 
@@ -505,7 +506,7 @@ def has_majority(replicas: Iterable[ReplicaId], voters: tuple[ReplicaId, ...]) -
 
 
 def check_successor(replica: ReplicaId, before: Configuration, after: Configuration) -> None:
-    """Raises: Violation where two majorities could decide without each other, or all that follow would count others."""
+    """Raises: Violation if majorities of the two configurations need not intersect, or their accept quorums differ."""
     together = set(before.voters) | set(after.voters)
     if before.accept_quorum != after.accept_quorum:
         raise Violation("one accept quorum", f"{replica} goes from {before} to {after}")
@@ -514,8 +515,10 @@ def check_successor(replica: ReplicaId, before: Configuration, after: Configurat
 
 
 class Configurations:
-    """Those of all logs. possible: every one that is, or may yet be, in force: the last committed one, and what was
-    written behind it."""
+    """The configurations of all logs.
+
+    `possible` has those that are, or may yet be, in force: the last committed one and all written after it.
+    """
 
     def __init__(self, initial: Configuration) -> None:
         self.changes = 0  # committed so far
@@ -550,7 +553,7 @@ class Configurations:
             self.committed = found
 
     def check_answered(self, configuration: Configuration) -> None:
-        """Somebody was told that it is in force. Raises: Violation."""
+        """Check a configuration that a client was told is in force. Raises: Violation."""
 
     def possible(self) -> list[Configuration]:
         last = self.committed.index
@@ -560,7 +563,7 @@ class Configurations:
 class LogOfMembers:
     """The configurations in one replica's log, as it was handed to its disk."""
 
-    def __init__(self, base: Configuration = NOBODY) -> None:
+    def __init__(self, base: Configuration = NO_MEMBERS) -> None:
         self._stack = [base]
 
     @property

@@ -1,9 +1,9 @@
-"""Clients of the simulated cluster: production sessions, each shared by a few callers, and what they ask for.
+"""The simulated clients: production sessions, each shared by a few callers, and the operations that they send.
 
-A caller has one thing under way (an operation, a pipeline, a listing), then thinks, then asks for the next; so `client`
-in the history is a caller. Written values are unique in a run, so that each can be found in the log. A session's
-messages go through the network of the world like everybody's; now and then one is reported as unsent, as a socket does
-that knows it is not connected. Whether the answers are right is decided elsewhere (`promises`).
+A caller has one call in flight (an operation, a pipeline or a listing), pauses, and then sends the next. So `client` in
+the history is a caller. Written values are unique in a run, so that each can be found in the log. A session's messages
+go through the simulated network. Now and then one is reported as unsent, as by a disconnected socket. `promises` checks
+the answers.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from zcluster.sim.promises import COUNTER, PASSING, Call, Op, Promises
 from zcluster.sim.world import World
 
 CALLERS_MAX: Final = 100
-FIND_NODE: Final[Nanoseconds] = 50 * MS  # until a client knows where a node is that it heard of
+FIND_NODE: Final[Nanoseconds] = 50 * MS  # the delay until a client learns the address of a new node
 OP_BYTES: Final = 32  # about what one takes on the wire
 
 
 class Work(Protocol):
-    """What one client asks for."""
+    """Draws the operations of one client."""
 
     def choose(self) -> Ask: ...
 
@@ -41,7 +41,7 @@ class Work(Protocol):
 
 
 class Judge(Protocol):
-    """Who compares the answers with what was promised."""
+    """Checks the answers against the guarantees."""
 
     def called(self, caller: int, op: Op, consistency: int, bound_ms: int) -> Call: ...
 
@@ -152,7 +152,7 @@ class SimulatedClient:
             self.ask(ask, caller, like=like)
 
     def tell_session(self, request: Callable[[ClientSession, Nanoseconds], None]) -> None:
-        """What leases and watches ask of a connection."""
+        """Pass a request of a lease or a watch to the session."""
         request(self.session, self._world.now)
         self.pump()
 
@@ -164,7 +164,7 @@ class SimulatedClient:
         self.pump()
 
     def node_up(self, replica: ReplicaId) -> None:
-        """A node can be sent to; one that is new is found in the description of the cluster."""
+        """Make a node reachable. A client finds a new node in the cluster's description."""
         self.session.add_replica(replica, self._world.now)
         self.pump()
 
@@ -173,8 +173,10 @@ class SimulatedClient:
         self.pump()
 
     def outlive(self, network: Network, cluster: Cluster) -> None:
-        """Its cluster is no more, which it does not know: what it has under way reaches the one in its place, once it
-        hears of a leader there."""
+        """Connect the client to the cluster that replaced its own, without its knowledge.
+
+        Its calls in flight reach the new cluster once it hears of a leader there.
+        """
         self.stopped = True
         nodes = self.session.nodes
         nodes.leader, nodes.term = NO_REPLICA, 0
@@ -184,7 +186,7 @@ class SimulatedClient:
     # -- the driver of the session ------------------------------------------------------------------------------------
 
     def pump(self) -> None:
-        """To be called whenever the session was asked or told something."""
+        """Send the session's output. Call this after every input to the session."""
         session, now = self.session, self._world.now
         session.flush(now)
         while session.sends:
@@ -235,9 +237,16 @@ TTLS_MS: Final = (100, 300, 1000, 4000)
 
 
 class Load(msgspec.Struct, kw_only=True):
-    """What the clients of a world do. think: mean pause between two operations of a caller; timeout: of an operation,
-    shortest and longest; levels: consistency levels of reads that are used; the shares are of everything, of what is
-    not a pipeline, and of reads. later_share: of all, what came after cluster version 1."""
+    """The load that a world's clients produce.
+
+    The shares are of all calls, of the calls that are not pipelines, and of reads.
+
+    Attributes:
+        think: the mean pause between two operations of a caller.
+        timeout: the shortest and the longest timeout of an operation.
+        levels: the consistency levels of reads.
+        later_share: the share of operations that were added after cluster version 1.
+    """
 
     sessions: int = 2
     callers: int = 3
@@ -255,7 +264,7 @@ CALM: Final = Load(sessions=1, callers=1, think=500 * MS)
 
 
 def draw_load(draw: Random, *, drifts: bool) -> Load:
-    """`drifts`: clocks differ, so nobody may rely on leases and bounds."""
+    """Draw a load. `drifts`: the clocks drift, so lease reads and bounded reads are left out."""
     levels = (wire.LINEARIZABLE, wire.LEASE, wire.BOUNDED, wire.EVENTUAL)
     return Load(
         sessions=draw.choice((1, 2, 3)),
@@ -270,9 +279,14 @@ def draw_load(draw: Random, *, drifts: bool) -> Load:
 
 
 class Ask(NamedTuple):
-    """One thing that a caller wants. program: the operations go as one, alone. only_reads: not through the log.
-    level: consistency of reads; -1: any for a single read, linearizable for a pipeline. replica: the one that has
-    the revision of a listing."""
+    """One call of a caller.
+
+    Attributes:
+        program: the operations are sent together, in a frame of their own.
+        only_reads: the call does not go through the log.
+        level: the consistency of reads; -1 means any for a single read, and linearizable for a pipeline.
+        replica: the replica that has pinned the revision of a listing.
+    """
 
     ops: tuple[Op, ...]
     program: bool = False
@@ -282,7 +296,7 @@ class Ask(NamedTuple):
 
 
 class KeyValueWork:
-    """Draws the operations of one client. `number` makes its values its own."""
+    """Draws the operations of one client. `number` makes its values unique."""
 
     def __init__(self, load: Load, promises: Promises, number: int, draw: Random) -> None:
         self._load = load
@@ -318,7 +332,7 @@ class KeyValueWork:
         return Ask(tuple(ops), program=True)
 
     def _later(self) -> Ask:
-        """What came after cluster version 1."""
+        """Draw an operation that was added after cluster version 1."""
         draw = self._random
         if draw.random() < 0.15:
             return (
@@ -363,7 +377,7 @@ class KeyValueWork:
         return f"{PASSING}{self._random.randrange(self._load.keys)}"
 
     def _passing(self) -> Op:
-        """A write of a key that may go by itself."""
+        """Draw a write of a key that may expire."""
         draw = self._random
         key, value, dice = self._passing_key(), self._value(), draw.random()
         if dice < 0.35:
@@ -390,7 +404,7 @@ class KeyValueWork:
         return (wire.OP_TRANSACT, wire.encode((comparisons, *branches)))
 
     def _step(self) -> Op:
-        """Of a transaction; now and then it fails, and the others with it."""
+        """Draw a step of a transaction. Some steps fail, which undoes the others."""
         dice = self._random.random()
         if dice < 0.5:
             return self._passing()
@@ -423,7 +437,7 @@ class KeyValueWork:
         return (wire.OP_CAS, key, expected, value if draw.random() < 0.8 else None)
 
     def following(self, call: Call, result: Any) -> Ask | None:
-        """What the caller asks for next without a pause: the next page of a listing."""
+        """Return the call that follows without a pause: the next page of a listing."""
         op = call.ops[0]
         if op[0] == wire.OP_SCAN:
             return self._next_page(op[4], result)
@@ -433,6 +447,6 @@ class KeyValueWork:
         return None if after is None else Ask(((*op[:2], after, op[3]),), only_reads=True)
 
     def last(self) -> tuple[Ask, Ask]:
-        """A fresh write and a fresh read, which must get an answer once everything is well."""
+        """Draw a final write and a final read, which must be answered once the faults have healed."""
         write = (wire.OP_PUT, "last", b"c%d.last;" % self._number)
         return Ask((write,)), Ask(((wire.OP_GET, "last"),), only_reads=True)

@@ -1,11 +1,11 @@
 """The nodes of a world: production replicas on simulated disks and links.
 
-A `Node` has a disk and, while it is up, a `Life`: one incarnation of one process, started by the very steps of
-`node.start`. What it does then is in `process`.
+A `Node` has a disk and, while it is up, a `Life`: one incarnation of its process, started by the production code in
+`node.start`. The process's loop is in `process`.
 
-What may go wrong at any moment ends up here: a disk call that is the last one (`Crashed`), an error of the disk, which
-stops the process, a kill, a pause, a power cut of the whole machine (a new boot id: only then may unsynced data of weak
-modes go). The kernel of the machine tells survivors whose process has exited, late or never, and answers when asked.
+This module handles every way in which a process stops: a crash during a disk call (`Crashed`), a disk error, a kill, a
+pause, and a power cut. Only a power cut changes the boot id, and only then may the weak durability modes lose unsynced
+data. The simulated kernel tells survivors of a process's exit, late or never, and answers their questions about it.
 """
 
 from __future__ import annotations
@@ -29,12 +29,16 @@ from zcluster.sim.world import Violation, World
 from zcluster.storage.recover import Store, open_store
 from zcluster.storage.writer import InlineWriter
 
-OPERATOR: Final = b""  # asks beside the network
+OPERATOR: Final = b""  # the client id of requests that bypass the network
 
 
 class Cluster:
-    """All nodes, and the kernel of their machine. `on_up`, `on_down`: told of every start and end of a process. loop:
-    what runs in the processes."""
+    """All nodes, and the kernel of their machine.
+
+    Attributes:
+        on_up, on_down: called at every start and exit of a process.
+        loop: the code that runs in the processes.
+    """
 
     def __init__(self, world: World, network: Network, checkers: Checkers, options: Options) -> None:
         self.options = options
@@ -56,19 +60,19 @@ class Cluster:
     # -- questions ----------------------------------------------------------------------------------------------------
 
     def leader(self) -> ReplicaId:
-        """Who leads in the highest term among those that are up; 0 if nobody does."""
+        """Return the running leader with the highest term; 0 if there is none."""
         found = [(life.replica.core.term, life.node.id) for life in self.lives() if life.replica.core.is_leader]
         return max(found)[1] if found else 0
 
     def all_sync_until(self) -> Nanoseconds:
-        """Since when some process has been down or paused; what it had not synced then, it has not synced yet."""
+        """Return the time since which some process has been down or paused, and so has synced nothing."""
         return min(self._world.now, *(node.idle_since for node in self.present()))
 
     def lives(self) -> list[Life]:
         return [node.life for node in self.nodes.values() if node.life is not None]
 
     def describe(self) -> list[str]:
-        """What each node is at, in words."""
+        """Describe the state of each node."""
         lines = []
         for node in self.nodes.values():
             if node.life is None:
@@ -168,8 +172,10 @@ class Cluster:
         return life
 
     def open_store(self, node: Node, disk: SimulatedDisk, memory_bytes_max: int | None = None) -> Store:
-        """`disk`: the node's, or a copy. Those that the cluster was made of agree on its first members; one that joins
-        waits to be told."""
+        """Open the store on `disk`, which is the node's or a copy.
+
+        The cluster's first nodes start with its first configuration. A node that joins learns it from the leader.
+        """
         boot_id, spec = f"boot-{self.boot}", self.spec
         if not node.joined:
             create = not all(other.created for other in self.nodes.values() if not other.joined)
@@ -188,8 +194,7 @@ class Cluster:
         )
 
     def join(self) -> ReplicaId:
-        """One more machine with an empty disk, under an id that was never used. It is started, and belongs to nothing
-        until it is told."""
+        """Add and start a node with an empty disk and an unused id. It is no member until a change adds it."""
         replica = max(self.nodes) + 1
         disk = SimulatedDisk(self._world.random(f"disk n{replica}"), self.options.sector)
         self.nodes[replica] = Node(replica, f"n{replica}", disk, joined=True)
@@ -206,12 +211,12 @@ class Cluster:
             self.start(replica)
 
     def retire(self, replica: ReplicaId, why: str) -> None:
-        """Its process ends, and none is started again."""
+        """Stop a node for good."""
         self.crash(replica)
         self.nodes[replica].out = why
 
     def present(self) -> list[Node]:
-        """Those that run, or may run again."""
+        """Return the nodes that are running or may run again."""
         return [node for node in self.nodes.values() if not node.out]
 
     def crash(self, replica: ReplicaId, keep: str | None = None) -> None:
@@ -248,14 +253,14 @@ class Cluster:
         self.ask(OPERATOR, replica, wire.MEMBERSHIP, body, request)
 
     def hand_over(self, replica: ReplicaId, to: ReplicaId) -> None:
-        """Somebody asks the node to hand leadership over (0: to whom it likes)."""
+        """Ask a node to transfer its leadership (0: to a voter of its choice)."""
         self.ask(OPERATOR, replica, wire.TRANSFER, wire.encode([to]))
 
     def checkpoint(self, replica: ReplicaId) -> None:
         self.ask(OPERATOR, replica, wire.CHECKPOINT, b"")
 
     def ask(self, client: bytes, replica: ReplicaId, kind: int, body: bytes, request: int = 0) -> None:
-        """A request that comes beside the network, if the process is up."""
+        """Deliver a request without the network, if the process is up."""
         life = self.nodes[replica].life
         if life is not None:
             life.requests.append((client, kind, request, body))
@@ -281,7 +286,7 @@ class Cluster:
             self.loop.poke(life)
 
     def _guard(self, life: Life, action: Callable[..., None], *arguments: Any) -> None:
-        """Run a part of a process; it may end in it."""
+        """Run code of a process, and handle the process's crash in it."""
         try:
             action(*arguments)
         except Crashed:
@@ -294,7 +299,7 @@ class Cluster:
             self.restart_later(life.node)
 
     def restart_later(self, node: Node) -> None:
-        """The supervisor starts what died by itself."""
+        """Restart a crashed process after a delay, as the supervisor does."""
         self._world.after(self._random.randrange(100 * MS, 2000 * MS), self.start, node.id)
 
 
@@ -303,4 +308,4 @@ def client_endpoint(client: bytes) -> int:
 
 
 def _nothing(*_: Any) -> None:
-    """For news that nobody wants."""
+    """Ignore an event."""

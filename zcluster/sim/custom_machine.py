@@ -87,7 +87,7 @@ class CustomPromises:
     """Checks the answers that clients got from a custom machine."""
 
     def __init__(self, world: World, checkers: Checkers) -> None:
-        self.history: list[Record] = []  # only the store's operations have a form for others to judge
+        self.history: list[Record] = []  # only the store's operations can be written as a history
         self.completed = 0
         self.floors = Floors(world)
         self._world = world
@@ -201,5 +201,5 @@ class CustomWork:
 
 
 def _as_sent(result: Any) -> Any:
-    """As it arrives at the client: tuples are lists there."""
+    """Convert a value as the wire does: tuples become lists."""
     return wire.decode(wire.encode(result))

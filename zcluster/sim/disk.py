@@ -1,4 +1,4 @@
-"""A disk in memory that forgets, tears, mixes up and damages, by the rules of real ones.
+"""An in-memory disk that loses, tears, reorders and damages writes as real disks do.
 
 Two views of everything: `current` is what the process sees (the page cache), `durable` is what the platter holds.
 
@@ -31,7 +31,7 @@ PAGE: Final = 4096
 
 
 class Crashed(BaseException):
-    """The process is gone. Not an Exception: nothing of it may go on."""
+    """Ends the simulated process. It is not an `Exception`, so that the process's code cannot catch it."""
 
 
 class Inode:
@@ -83,7 +83,7 @@ class Inode:
 
 
 class _Change:
-    """A change of names on its way to the platter: creation (no source), removal (no target) or rename."""
+    """A directory change that is not durable yet: a creation (no source), a removal (no target) or a rename."""
 
     __slots__ = ("directory", "inode", "source", "target")
 
@@ -130,20 +130,20 @@ class SimulatedDisk:
         self._misreads[path] = offset // UNIT * UNIT
 
     def recover_from_faults(self) -> None:
-        """Nothing that was arranged for the future happens any more."""
+        """Cancel all faults that were arranged for the future."""
         self._faults.clear()
         self._misreads.clear()
         self.capacity = None
         self.crash_after = None
 
     def kill(self) -> None:
-        """The process is gone, its handles and locks with it; the page cache stays."""
+        """End the process that uses the disk: close its handles and locks, but keep the page cache."""
         self._handles.clear()
         self._locks.clear()
         self.crash_after = None
 
     def lose_cache(self, keep: str) -> None:
-        """What was not synced is gone: keep "nothing", "all", or a "random" part of sectors and a prefix of names."""
+        """Lose unsynced changes. `keep`: "nothing", "all", or a "random" part of the sectors and a prefix of the names."""
         draw = self.random
         names = {"nothing": 0, "all": len(self.pending), "random": draw.randint(0, len(self.pending))}[keep]
         for change in self.pending[:names]:
@@ -168,14 +168,14 @@ class SimulatedDisk:
         self.kill()
 
     def wipe(self) -> None:
-        """An empty disk in the place of this one."""
+        """Replace the disk with an empty one."""
         self.kill()
         self.current, self.durable = {}, {}
         self.pending.clear()
         self.directories = {"/": None}
 
     def flip(self, path: str, offset: int, bit: int) -> None:
-        """Damage that stays, in both views."""
+        """Flip a bit for good, in both views."""
         inode = self.current[path]
         for data in (inode.current, inode.durable):
             if offset < len(data):
@@ -340,7 +340,7 @@ class SimulatedDisk:
     def _change(
         self, operation: str, name: str, inode: Inode | None = None, data: bytes = b"", offset: int = 0
     ) -> None:
-        """Every call that changes something passes here: it may be the last, it may fail."""
+        """Apply the arranged crash or failure to a call that changes the disk."""
         if self.crash_after is not None:
             self.crash_after -= 1
             if self.crash_after <= 0:

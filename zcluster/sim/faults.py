@@ -1,15 +1,15 @@
-"""What goes wrong in a world, when, how it is done, and how it is undone.
+"""The faults of a world: their schedule, and how each is injected and healed.
 
 A *schedule* is data, drawn from the seed: (when, what, for how long, to whom). Each fault stands alone (a crash brings
 its restart with it), so that any part of a schedule is a schedule too; that is what makes failing runs shrinkable.
-`Faults` does them.
+`Faults` injects them.
 
-**The fault atlas.** Disks may only be harmed so far that those with intact ones can still elect and commit, which takes
-a majority, or with flexible quorums the larger of the two. Harm that stays (flipped bits, lost writes, a wiped disk) is
-done to a fixed rest of the replicas of a world, and never to bytes whose loss nobody can notice: the end of the log
-behind the last proof that it was synced. Where a power cut may take acknowledged writes (weak durability), the election
-behind it needs every voter: so no disk is damaged until that is over, and no power is cut while a damaged disk is not
-made good. Where members change, see `operator`.
+**The fault atlas.** The replicas with intact disks must still be able to elect and commit, which takes
+a majority, or with flexible quorums the larger of the two. Lasting damage (flipped bits, lost writes, a wiped disk)
+hits only a fixed minority of a world's replicas. It spares the end of the log after the last proof of a sync, whose
+loss no replica could detect. Where a power cut may take acknowledged writes (weak durability), the next election needs
+every voter. So no disk is damaged until that election is over, and no power is cut until a damaged disk is repaired.
+Where members change, see `operator`.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ KINDS: Final[dict[str, tuple[str, ...]]] = {
 }
 ALWAYS: Final = ("checkpoint",)
 DAMAGE: Final = ("flip_log", "flip_checkpoint", "misread", "lost_write", "wipe")
-"""Done only to the atlas' minority."""
+"""Faults that hit only the minority of the fault atlas."""
 
 
 FILE_DAMAGE: Final = ("flip_file", "lose_file", "lose_all_files")
@@ -86,7 +86,13 @@ FILE_DAMAGE: Final = ("flip_file", "lose_file", "lose_all_files")
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """at: since the start; span: how long it lasts; dice: decides the rest."""
+    """One fault of a schedule.
+
+    Attributes:
+        at: its time, since the start of the run.
+        span: how long it lasts.
+        dice: the seed of its other choices.
+    """
 
     at: Nanoseconds
     kind: str
@@ -117,8 +123,10 @@ def draw_schedule(
     weak: bool,
     changes: bool = False,
 ) -> list[Fault]:
-    """Faults of the given groups over `span`. Worlds differ: some are calm, some see one kind only, some all.
-    `changes`: the members change, so that every disk is needed sooner or later, and none is damaged for good."""
+    """Draw faults of the given groups over `span`. Some worlds are calm, some see one kind of fault, and some all.
+
+    `changes`: the members change. Every disk is then needed sooner or later, so none is damaged for good.
+    """
     kinds = [kind for group in groups for kind in KINDS.get(group, ()) if (group == MEMBERSHIP) <= changes]
     if changes:
         kinds = [kind for kind in kinds if kind not in DAMAGE]
@@ -131,7 +139,7 @@ def draw_schedule(
     if changes:
         kinds += [*KINDS[MEMBERSHIP]] * max(1, len(kinds) // 8)
     if weak and CRASH in groups and draw.random() < 0.5:
-        kinds.append("power_cut")  # what these modes are about
+        kinds.append("power_cut")  # power cuts are the risk of the weak durability modes
     kinds += ALWAYS
     faults: list[Fault] = []
     pause = draw.choice((0.5, 1, 3, 8)) * election_timeout
@@ -144,7 +152,7 @@ def draw_schedule(
 
 
 def draw_restores(draw: Random, span: Nanoseconds) -> list[Fault]:
-    """When backups are taken, and another cluster takes the place of the present one."""
+    """Draw the times of backups, and of restores that replace the cluster."""
     faults: list[Fault] = []
     for _ in range(draw.choice((1, 1, 2, 3))):
         at = int(draw.uniform(0.1, 0.95) * span)
@@ -166,15 +174,15 @@ def draw_file_damage(draw: Random, span: Nanoseconds) -> list[Fault]:
 
 
 class Promise(Protocol):
-    """Who must know when acknowledged writes may be gone."""
+    """A checker that must be told when acknowledged writes may be lost."""
 
     def power_cut(self, stable: Index) -> None: ...
 
 
 class Faults:
-    """Does the faults of one world, and undoes all of them for the liveness phase.
+    """Injects the faults of one world, and heals all of them for the liveness phase.
 
-    loss_window: how long before a power cut a write may have been committed and still go; None: nothing may go.
+    `loss_window`: a write committed within this time before a power cut may be lost. None: no write may be lost.
     """
 
     def __init__(
@@ -210,7 +218,7 @@ class Faults:
         self._keys = 0
 
     def heal(self) -> None:
-        """Nothing is wrong any more, except what is damaged for good."""
+        """Heal every fault, except lasting damage."""
         self._healed = True
         self._operator.hurry()
         self._network.heal_all()
@@ -221,7 +229,7 @@ class Faults:
             self._cluster.start(node.id)
 
     def end(self) -> None:
-        """The cluster is no more; nor is anything that was to happen to it."""
+        """Cancel all faults, because the cluster has been replaced."""
         self._healed = True
 
     def do(self, fault: Fault) -> None:
@@ -238,7 +246,7 @@ class Faults:
             action(fault, draw)
 
     def _later(self, span: Nanoseconds, action: Callable[..., object], *arguments: object) -> None:
-        """What ends a fault; healing has ended it already."""
+        """Schedule the end of a fault, unless `heal` ends it first."""
         self._world.after(span, self._unless_healed, action, arguments)
 
     def _unless_healed(self, action: Callable[..., object], arguments: tuple[object, ...]) -> None:
@@ -258,9 +266,12 @@ class Faults:
         return self._cluster.nodes[draw.choice(self.fragile)]
 
     def _damage_is_fair(self) -> bool:
-        """Behind a power cut that took writes, the next election needs every voter (see `consensus.election`), and one
-        that repairs itself has no vote: then damage waits until everybody holds an entry of a later term (in Paxos, all
-        that the opening of that ballot has found)."""
+        """Return whether a disk may be damaged now.
+
+        After a power cut that lost writes, the next election needs every voter (see `consensus.election`), and a
+        replica in repair mode has no vote. So damage waits until every replica holds an entry of a later term (in
+        Paxos, all that the opening of that ballot has recovered).
+        """
         if self._loss_window is None or not self._power_was_cut:
             return True
         cores = [core_of(life) for life in self._cluster.lives()]
@@ -270,7 +281,7 @@ class Faults:
         )
 
     def _cut_is_fair(self) -> bool:
-        """The same the other way round: no power cut while a damaged disk is not made good."""
+        """Return whether the power may be cut now: not while a damaged disk is unrepaired."""
         nodes = self._cluster.nodes.values()
         if not any(self._checkers.replicas[node.id].damaged for node in nodes):
             return True
@@ -333,7 +344,7 @@ class Faults:
         self._crash(self._leading(draw), None, fault)
 
     def _power_loss(self, fault: Fault, draw: Random) -> None:
-        """Of one node's disk: what it had not synced is gone, in part or in whole."""
+        """Cut the power of one node's disk, which loses some or all of its unsynced data."""
         self._crash(self._any(draw), draw.choice(("nothing", "random", "random")), fault)
 
     def _crash(self, node: Node, keep: str | None, fault: Fault) -> None:
@@ -341,7 +352,7 @@ class Faults:
         self._later(fault.span, self._cluster.start, node.id)
 
     def _crash_in_write(self, fault: Fault, draw: Random) -> None:
-        """In the middle of a call that changes the disk, soon."""
+        """Crash a process soon, in the middle of a call that changes the disk."""
         node = self._any(draw)
         node.disk.crash_after = draw.choice((1, 2, 3, 5, 8, 20))
         node.crash_keeps = draw.choice((None, "nothing", "random")) if self._loss_window is None else None
@@ -366,7 +377,7 @@ class Faults:
         node.disk.crash_after = None
 
     def _power_cut(self, fault: Fault, draw: Random) -> None:
-        """Of the machine: everything stops, what is not synced may be gone; a new boot."""
+        """Cut the machine's power: all processes stop, unsynced data may be lost, and the boot id changes."""
         if self._loss_window is not None:
             if not self._cut_is_fair():
                 return
@@ -482,7 +493,7 @@ class Faults:
             self._crash(node, None, fault)
 
     def _misread(self, fault: Fault, draw: Random) -> None:
-        """At the next start one read brings bytes of another place."""
+        """Make one read at the next start return the bytes of another place."""
         node = self._fragile(draw)
         place = None if node is None else synced_region(node, self._cluster.spec.cluster_id, draw, 2 * UNIT)
         if node is not None and place is not None:
@@ -492,7 +503,7 @@ class Faults:
             self._later(fault.span, self._cluster.start, node.id)
 
     def _lost_write(self, fault: Fault, draw: Random) -> None:
-        """A write that the disk had reported durable never arrived; below the proof again."""
+        """Lose a write that the disk had reported durable, below the last proof of a sync."""
         node = self._fragile(draw)
         place = None if node is None else synced_region(node, self._cluster.spec.cluster_id, draw, 2 * UNIT)
         if node is not None and place is not None:
@@ -503,7 +514,7 @@ class Faults:
             self._later(fault.span, self._cluster.start, node.id)
 
     def _wipe(self, fault: Fault, draw: Random) -> None:
-        """A new disk in the place of the old: the replica must not come back under its id."""
+        """Replace a node's disk. The replica must not come back under its old id."""
         node = self._fragile(draw)
         if node is not None and draw.random() < 0.3:
             self._checkers.replicas[node.id].damaged = True
@@ -534,7 +545,7 @@ class Faults:
         draw.choice((self._operator.grow, self._operator.shrink, self._operator.visit))(draw)
 
     def _kill_in_change(self, fault: Fault, draw: Random) -> None:
-        """Whoever leads dies while a change is under way."""
+        """Kill the leader during a membership change."""
         self._some_change(draw)
         self._later(draw.randrange(60 * MS), self._kill_leader, fault, draw)
 
@@ -555,7 +566,7 @@ class Faults:
         node.wall_offset_ms = years * 31_557_600_000 + draw.randrange(-600_000, 600_000)
 
     def _deaf_leader(self, fault: Fault, draw: Random) -> None:
-        """Cut off from its peers but not from all clients, with timers so late that it does not notice."""
+        """Cut the leader off from its peers but not from all clients, and delay its timers so that it does not notice."""
         node = self._leading(draw)
         self._keys += 1
         with_it = [client for client in self._clients if draw.random() < 0.5]

@@ -1,7 +1,7 @@
-"""One cluster of a world, from its making to its end: its nodes and links, and whoever watches, changes and harms it.
+"""One cluster of a world, from its creation to its end: its nodes, links, checkers, operator and faults.
 
-A world begins with one. Another takes its place when a backup is restored, or what one node has left (`restores`); then
-the world's clock, clients and promises go on, and everything here is new.
+A world begins with one cluster. A restore or a recovery replaces it with another (`restores`). The world's clock,
+clients and promises then continue, and everything in this module is created again.
 """
 
 from __future__ import annotations
@@ -37,9 +37,14 @@ VOTERS_MIN: Final = (1, 2, 3, 3)
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What is the same in all clusters of a world. latency: of its links; None: that of a machine at rest. drifts: the
-    clocks of its nodes differ. memory_bytes_max, catch_up_bytes_max: see `CoreSettings`. unwritten_bytes_max: see
-    `node.files.effects`."""
+    """The settings that all clusters of a world share.
+
+    Attributes:
+        latency: the latency of the links; None means that of an idle machine.
+        drifts: the nodes' clocks drift apart.
+        memory_bytes_max, catch_up_bytes_max: see `CoreSettings`.
+        unwritten_bytes_max: see `node.files.effects`.
+    """
 
     election_timeout: Nanoseconds
     durability: str
@@ -63,10 +68,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Generation:
-    """
+    """One cluster with its checkers.
+
     Args:
-        draw: decides sizes and speeds.
-        new_model: makes the model of its log.
+        draw: draws sizes and speeds.
+        new_model: creates the model of its log.
     """
 
     def __init__(
@@ -109,7 +115,7 @@ class Generation:
         self.checkers.begin_at(meta)
 
     def expose(self, promises: Promise, clients: tuple[int, ...]) -> None:
-        """To faults, which also cut off `clients`, by their endpoints."""
+        """Start the faults. Partitions also affect the endpoints in `clients`."""
         plan = self._plan
         self.faults = Faults(
             self._world,
@@ -124,7 +130,7 @@ class Generation:
         )
 
     def end(self) -> None:
-        """Its nodes are stopped for good; nothing that was to happen to it happens any more."""
+        """Stop the nodes for good, and cancel the cluster's scheduled actions."""
         self.faults.end()
         self.operator.end()
         for replica in self.cluster.nodes:
@@ -163,7 +169,7 @@ def draw_options(plan: Plan, spec: ClusterSpec, core_class: EngineClass, draw: R
 def draw_settings(
     nodes: int, engine: str, accept_quorum: int, durability: str, election_timeout: Nanoseconds, draw: Random
 ) -> Settings:
-    """As somebody may choose them, but with small segments and checkpoints so that they roll often."""
+    """Draw settings that a user might choose, but with small segments and checkpoints, so that they roll often."""
     return Settings(
         nodes=nodes,
         engine=engine,
@@ -180,7 +186,7 @@ def draw_settings(
 
 
 def draw_limits(settings: Settings, draw: Random) -> Settings:
-    """Of leases, transactions, watches and the store's size: in most worlds so low that they are met."""
+    """Draw the limits of leases, transactions, watches and the store's size; in most worlds low enough to be reached."""
     return msgspec.structs.replace(
         settings,
         leases_max=draw.choice((5, 12, 100_000)),

@@ -2,12 +2,12 @@
 
     lease --> Queue.join, wait --> holds the lock --> writes with its token, the last time perhaps too late --> leaves
 
-Who waits for whom is production code, a generator of steps; they are carried out here on the session of a simulated
+The lock's logic is production code, a generator of steps. This module runs the steps on the session of a simulated
 client, as `coordination.steps.run` does on that of a program.
 
-    one holder       nobody believes that he has the lock while another one does
+    one holder       no two callers believe at once that they hold the lock
     tokens rise      with every holder
-    fencing          nothing that an earlier holder writes is applied behind something that a later one has written
+    fencing          nothing that an earlier holder writes is applied after a write of a later holder
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from zcluster.sim.tenants import CALLER, Holder, SimulatedLease, SimulatedWatch
 from zcluster.sim.world import Violation, World
 
 GUARDED: Final = f"{PASSING}/guarded"
-"""What is written under the lock: the token, and who has it."""
+"""The key that holders write under the lock. Its value has the token and the holder."""
 CONTENDERS_MAX: Final = 4
 TTLS_S: Final = (0.3, 1, 3)
 CLOCK_ERRORS_MS: Final = (1, 1, 2_000, 60_000)
-"""The time of day names a waiter's key. A wrong one must not let two in."""
+"""Errors of the wall clock, which names a waiter's key. A wrong clock must not admit two holders."""
 
 
 class Request(NamedTuple):
-    """A call of a client's `kv`, to be made. value_of: of the answer."""
+    """A pending call of a client's `kv`. `value_of` converts its answer."""
 
     ask: Ask
     value_of: Callable[[Any], Any]
@@ -110,7 +110,13 @@ def _pairs(page: Any) -> dict[str, bytes]:
 
 
 class Contender(Holder):
-    """Wants the lock again and again. claim: its turn; turns: how many it had; refused: what it wrote too late."""
+    """A caller that takes the lock again and again.
+
+    Attributes:
+        claim: its place in the lock's queue.
+        turns: how often it has held the lock.
+        refused: its writes that came too late.
+    """
 
     def __init__(self, world: World, client: SimulatedClient, promises: Promises, others: Sequence[Contender]) -> None:
         super().__init__(world, client, promises, b"%s-%d" % (client.identity, len(others)), TTLS_S)
@@ -122,7 +128,7 @@ class Contender(Holder):
 
     @property
     def holds(self) -> bool:
-        """As far as it knows."""
+        """Return whether this caller believes that it holds the lock."""
         lease, claim = self.lease, self.claim
         return lease is not None and claim is not None and lease is claim.lease and lease.alive
 
@@ -245,7 +251,7 @@ class Contender(Holder):
         self._world.after(self._random.choice((100, 1_000, 4_000)) * MS, self._leave_lease)
 
     def _write(self, claim: Claim) -> None:
-        """Perhaps long after the turn is over: whoever is slow does not know."""
+        """Write under the lock, perhaps long after losing it: a slow holder does not notice."""
         if not self._leaves:
             put = (wire.OP_PUT, GUARDED, b"%d %s" % (claim.token, self._value()))
             self._ask((wire.OP_TRANSACT, wire.encode(([(claim.key, claim.token)], [put], []))), self._written)
@@ -255,7 +261,7 @@ class Contender(Holder):
 
 
 def check_tokens(model: KeyValueModel) -> None:
-    """Raises: Violation, if an earlier holder has written behind a later one."""
+    """Raises: Violation if an earlier holder has written after a later one."""
     last = 0
     for key, value in model.changes:
         if key == GUARDED and value is not None:

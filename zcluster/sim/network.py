@@ -1,4 +1,4 @@
-"""Links between everybody: loss, duplication, delay (hence reordering), and who is cut off from whom.
+"""The links between replicas and clients: loss, duplication, delay (hence reordering) and partitions.
 
 Replicas are addressed by their ids, clients by CLIENTS + number. A message that is cut off when it is sent, or when it
 would arrive, is lost. Links of checkpoints (`stream`) are connections: in order, never twice, lost only by a cut.
@@ -63,7 +63,7 @@ class Network:
                 del self._cut[pair]
 
     def mend(self, node: int) -> None:
-        """Neither slow nor flaky any more."""
+        """End all slow and flaky links."""
         self.slow_nodes.pop(node, None)
         self.flaky_nodes.pop(node, None)
 
@@ -101,7 +101,7 @@ class Network:
         self._world.at(at, self._arrive, self._boot, source, target, deliver, arguments)
 
     def forget(self) -> None:
-        """The machine lost its power: what is under way was in its memory."""
+        """Drop all messages in flight, as a power cut does."""
         self._boot += 1
 
     def _arrive(

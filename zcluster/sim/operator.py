@@ -1,14 +1,14 @@
-"""Who changes the members of a simulated cluster, by the requests that `zcluster scale` and a wiped node make.
+"""Changes the members of a simulated cluster, with the requests that `zcluster scale` and a wiped node make.
 
-A *wish* is a few changes one after the other: grow (add a learner, promote it), shrink, a visit (a learner that leaves
-again), and replace (a disk is gone; a new replica takes the place, the old one is removed, in any order). They wait in
-line; each change is asked of whoever leads until somebody says that it is committed. A wish that takes too long is
-undone. What was removed has its process stopped later, or never.
+A *wish* is a sequence of changes: grow (add a learner and promote it), shrink, visit (add a learner and remove it), or
+replace (after the loss of a disk, add a new replica and remove the old one, in any order). Wishes are queued. Each
+change is sent to the current leader until a reply says that it is committed. A wish that takes too long is undone. The
+process of a removed replica is stopped later, or never.
 
-**The operator's atlas.** Disks are only replaced, and voters only removed, where every configuration that is or may
-yet be in force keeps a quorum of voters whose disks are intact. That is enough for safety, however many disks go one
-after the other: a replica whose disk is gone never votes again, so each election needs a majority out of those that are
-left, and that meets the copies of everything committed.
+**The operator's atlas.** A disk is replaced, or a voter removed, only if every configuration that is or may yet be in
+force keeps a quorum of voters with intact disks. That is enough for safety, however many disks are lost in turn. A
+replica that lost its disk never votes again, so each election needs a majority of the remaining ones, which includes a
+copy of every committed entry.
 """
 
 from __future__ import annotations
@@ -31,8 +31,14 @@ PAUSE: Final[Nanoseconds] = 20 * MS
 
 
 class Wish:
-    """steps: what is still to be done; newcomer: the replica that was started for it; patience: attempts until it is
-    undone; must: it cannot be given up, since a disk is gone."""
+    """A sequence of membership changes.
+
+    Attributes:
+        steps: the remaining changes.
+        newcomer: the replica that was started for it.
+        patience: the attempts until it is undone.
+        must: it cannot be given up, because a disk is lost.
+    """
 
     __slots__ = ("must", "newcomer", "patience", "steps")
 
@@ -46,8 +52,13 @@ class Wish:
 
 
 class Operator:
-    """voters_min: no shrinking below. answered: changes that were acknowledged. stops: share of removed replicas whose
-    process is stopped; the others go on by themselves."""
+    """Requests membership changes.
+
+    Attributes:
+        voters_min: the cluster never shrinks below this.
+        answered: the changes that were acknowledged.
+        stops: the share of removed replicas whose process is stopped; the others keep running.
+    """
 
     def __init__(
         self, world: World, cluster: Cluster, checkers: Checkers, *, voters_min: int, election_timeout: Nanoseconds
@@ -73,15 +84,15 @@ class Operator:
 
     @property
     def members(self) -> Configuration:
-        """As far as anybody knows."""
+        """Return the latest configuration that any replica has committed."""
         return self._checkers.configurations.committed
 
     def hurry(self) -> None:
-        """Everything is well again: whatever was begun comes to its end."""
+        """Finish all wishes, now that the faults have healed."""
         self._hurried = True
 
     def end(self) -> None:
-        """The cluster is no more."""
+        """Stop, because the cluster has been replaced."""
         self._wishes.clear()
         self._asked.clear()
 
@@ -117,7 +128,7 @@ class Operator:
         self._gone.add(broken)
         self._checkers.replicas[broken].damaged = True
         if draw.random() < 0.5:
-            self._cluster.start(broken)  # somebody forgot to tell; it must see by itself that it knows nothing
+            self._cluster.start(broken)  # an operator's mistake: the replica itself must notice that its disk is empty
         self._checkers.replicas[broken].wiped = True
         node.out = node.out or "its disk was replaced"
         newcomer = self._cluster.join()
@@ -143,7 +154,7 @@ class Operator:
     # -- one change after the other -----------------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        """Ask for the next change of the first wish, of whoever leads."""
+        """Send the next change of the first wish to the leader."""
         if not self._wishes:
             self._running = False
             return
@@ -166,12 +177,12 @@ class Operator:
         self._world.after(pause, self._ask_again, wish, len(wish.steps), self._serial)
 
     def _ask_again(self, wish: Wish, left: int, serial: int) -> None:
-        """No answer came, or the time was not right."""
+        """Retry a change that was refused or not answered."""
         if self._wishes and self._wishes[0] is wish and len(wish.steps) == left and self._serial == serial:
             self._advance()
 
     def _undo(self, wish: Wish) -> bool:
-        """Whether anything is left to be done for it."""
+        """Turn a wish into the steps that undo it. Return whether there are any."""
         if not wish.newcomer:
             self._end(wish)
             return False
@@ -180,7 +191,7 @@ class Operator:
         return True
 
     def _may_ask(self, change: ConfigChange) -> bool:
-        """Nothing else is under way that could come between, and a quorum survives whatever comes of it."""
+        """Return whether no other change is in flight, and a quorum survives whatever this one's outcome is."""
         self._forget_the_dead()
         others = any(asked != change for _, _, asked in self._asked.values())
         return not others and (change.replica in self._gone or self._survives(0, change))
@@ -199,7 +210,7 @@ class Operator:
         return True
 
     def _forget_the_dead(self) -> None:
-        """What they were asked is in the log by now, or never will be."""
+        """Drop the requests to dead processes: each is in the log by now, or never will be."""
         self._asked = {
             request: (life, term, change)
             for request, (life, term, change) in self._asked.items()

@@ -1,7 +1,7 @@
-"""What must hold of all replicas together where the engine is Multi-Paxos. What serves both is in `checkers`.
+"""The invariants of Multi-Paxos across replicas. Those of both engines are in `checkers`.
 
     property                 how it is seen
-    ballots are unique       nobody leads by a ballot that carries another's id
+    ballots are unique       no proposer uses a ballot with another replica's id
     promises are kept        a promise leaves, and a ballot opens, only when a phase-1 quorum has it on disk; nothing is
                              accepted under a lower ballot than the disk has promised; a start finds all of it again
     one value a ballot       (slot, ballot) names one value, for ever, on all replicas
@@ -18,8 +18,8 @@ chosen before it.
     in force
     quorums intersect        every majority of a configuration meets every majority of the one before it; and flexible
                              quorums are the same from the first configuration to the last
-    sealed when answered     an accept quorum of the new configuration knows the change on its disks by then: whoever
-                             left with it may go
+    sealed when answered     an accept quorum of the new configuration knows the change on its disks by then, so removed
+                             replicas may stop
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from zcluster.consensus.core import Core
 from zcluster.consensus.proposer import Proposer
 from zcluster.consensus.quorum import accept_quorum_size, ballot_proposer, ballot_text, prepare_quorum_size
 from zcluster.consensus.slots import Slots
-from zcluster.sim.checkers import NOBODY, Checkers, Configurations, ReplicaModel, check_successor, configuration_of
+from zcluster.sim.checkers import NO_MEMBERS, Checkers, Configurations, ReplicaModel, check_successor, configuration_of
 from zcluster.sim.world import Violation
 from zcluster.storage.recover import RecoveredStore
 
@@ -60,7 +60,7 @@ class PaxosCheckers(Checkers):
     # -- the disk -----------------------------------------------------------------------------------------------------
 
     def _change_written(self, replica: ReplicaId, entry: Entry) -> None:
-        """In force when chosen, not before."""
+        """Do nothing: a change is in force only when it is chosen."""
 
     def _match(self, replica: ReplicaId, entry: Entry, previous_term: Term | None) -> None:
         if (entry.index, entry.epoch) not in self._written:
@@ -155,7 +155,7 @@ class PaxosCheckers(Checkers):
         self._check_promised(replica, core, slots.last_index)
 
     def _check_promised(self, replica: ReplicaId, core: Core, slot: Index) -> None:
-        """Those who decide on this slot."""
+        """Check the promises of the acceptors that decide this slot."""
         term, deciding = core.term, self.configurations.in_force(slot)
         promised = [voter for voter in deciding.voters if self._votes.get((voter, term)) == replica]
         if len(promised) < prepare_quorum_size(len(deciding.voters), deciding.accept_quorum):
@@ -170,7 +170,8 @@ class PaxosCheckers(Checkers):
         if not isinstance(proposer, Proposer) or not proposer.opening or term in self._open:
             return
         self._open.add(term)
-        self._check_leases(replica, term)  # one that settles the slots of an older configuration serves nobody yet
+        # a proposer that settles the slots of an older configuration serves no client yet
+        self._check_leases(replica, term)
         self._check_promised(replica, core, proposer.opening)
         for index in range(slots.base_index + 1, self.highest + 1):
             chosen = self.committed.get(index, term)
@@ -226,7 +227,7 @@ class PaxosCheckers(Checkers):
         self.configurations.check_proposed(self.highest)
         expected = self.configurations.in_force(core.commit_index + 1)
         if not expected.index and replica not in self.initial.voters and not core.log.base_index:
-            expected = NOBODY  # the first members are in no slot: it has not been told of anybody
+            expected = NO_MEMBERS  # the first configuration is in no slot, so this replica knows no members
         current = core.membership.current
         if msgspec.structs.replace(current, index=0) != msgspec.structs.replace(expected, index=0):
             raise Violation("membership", f"{replica} goes by {current}, chosen is {expected}")
@@ -257,7 +258,7 @@ class ChosenConfigurations(Configurations):
         self._chosen = [initial]
         self._known: dict[ReplicaId, Index] = {}  # how far a disk knows of chosen slots
         self._changes: dict[Term, Index] = {}  # the last one that each ballot proposed
-        self._first: set[tuple[int, bytes]] = set()  # proposed by anybody: a later ballot only repeats it
+        self._first: set[tuple[int, bytes]] = set()  # proposed under any ballot: a later ballot only repeats it
         self._new: list[tuple[ReplicaId, Entry]] = []
 
     def proposed(self, replica: ReplicaId, entry: Entry) -> None:
@@ -297,11 +298,11 @@ class ChosenConfigurations(Configurations):
             self._chosen.append(self.committed)
 
     def in_force(self, slot: Index) -> Configuration:
-        """Who decides on this slot, once everything before it is chosen."""
+        """Return the configuration that decides this slot, once every earlier slot is chosen."""
         return next(found for found in reversed(self._chosen) if found.index < slot or not found.index)
 
     def known(self, replica: ReplicaId, chosen: Index) -> None:
-        """Its disk says so."""
+        """Note how far a replica's disk knows of chosen slots."""
         self._known[replica] = max(self._known.get(replica, 0), chosen)
 
     def is_sealed(self, configuration: Configuration) -> bool:
@@ -309,7 +310,7 @@ class ChosenConfigurations(Configurations):
         return knowing >= accept_quorum_size(len(configuration.voters), configuration.accept_quorum)
 
     def check_answered(self, configuration: Configuration) -> None:
-        """Somebody was told that it is in force. Raises: Violation."""
+        """Check a configuration that a client was told is in force. Raises: Violation."""
         if not self.is_sealed(configuration):
             raise Violation("sealed when answered", f"{configuration} is acknowledged, no quorum of it has the change")
 

@@ -1,4 +1,4 @@
-"""The processes of a world: one machine each in miniature, and the loop in which its replica works.
+"""The processes of a world: their state, and the loop that drives each replica.
 
     Node                  a data directory, and the process that serves from it: plain state
     Life                  one process, from its start to its end, and what has arrived for its next turn
@@ -6,9 +6,9 @@
     CheckpointTransfer    what `node.connections` does with sockets and threads, by `node.snapshot_transfer`'s rules
     SimulatedFileLoop     the same for the files that services own, with a `SimulatedDiskThread` for each thread
 
-Everything that has arrived, in the same order, one `turn`, then its effects, messages first. A node that is busy takes
-what arrives meanwhile in its next turn. The disk works beside it, and so do checkpoints: those that are written here,
-and those that are sent. Which processes there are, and how they end, is decided in `cluster`.
+A turn feeds all inputs to the replica in the production order, calls `turn`, and carries out the effects, messages
+first. A node that is busy takes what arrives meanwhile in its next turn. Disk writes, checkpoints and their transfers
+run concurrently with turns. `cluster` starts and ends the processes.
 """
 
 from __future__ import annotations
@@ -57,11 +57,14 @@ Request = tuple[bytes, int, int, bytes]
 
 
 class Options(msgspec.Struct, kw_only=True):
-    """How the nodes of a world are made and how fast they are.
+    """The construction and speed of a world's nodes.
 
-    service: from one turn of a node to the next; disk: bounds of one write with its sync; drift: local nanoseconds a
-    world's second that a node's clock gains, by replica; notices_lost: share of lost news about exits. upgraded_at:
-    processes that start before run older code, which knows the cluster versions up to old_version.
+    Attributes:
+        service: the time from one turn of a node to the next.
+        disk: the shortest and longest time of one write with its sync.
+        drift: by replica, the nanoseconds that its clock gains in a second.
+        notices_lost: the share of notices of exits that are lost.
+        upgraded_at: processes that start earlier run older code, which knows the cluster versions up to `old_version`.
     """
 
     spec: ClusterSpec
@@ -93,7 +96,7 @@ class Capture:
 
 
 class Life:
-    """One process. What has arrived and waits for the next turn is in the lists."""
+    """One process. Its lists hold the inputs of the next turn."""
 
     files: NodeFiles
     file_loop: SimulatedFileLoop
@@ -128,8 +131,13 @@ class Life:
 
 
 class Node:
-    """A data directory, and whoever serves from it. out: why it never starts again; joined: it was not there when the
-    cluster was made; idle_since: when its process stopped or was paused, so that nothing more was synced."""
+    """A data directory and its process.
+
+    Attributes:
+        out: the reason why it never starts again.
+        joined: it was added after the cluster's creation.
+        idle_since: when its process stopped or was paused, and so ceased to sync.
+    """
 
     def __init__(self, replica: ReplicaId, name: str, disk: SimulatedDisk, *, joined: bool = False) -> None:
         self.id = replica
@@ -221,9 +229,14 @@ class _Handler:
 
 
 class Loop:
-    """Of all nodes. guard: runs a part of a process, which may end in it. on_reply: told of every answer to a client.
-    exited: (replica, incarnation) whose process is no more, as the kernel knows; old_code: those that run
-    older code, with the newest cluster version that it knows."""
+    """The loop of all nodes.
+
+    Attributes:
+        guard: runs code of a process, and handles a crash in it.
+        on_reply: called with every answer to a client.
+        exited: (replica, incarnation) of each process whose exit the kernel knows.
+        old_code: the processes that run older code, each with the newest cluster version that it knows.
+    """
 
     def __init__(
         self,
@@ -248,7 +261,7 @@ class Loop:
         self.transfers = CheckpointTransfer(world, network, nodes, options, self, draw)
 
     def local_time(self, node: Node) -> Nanoseconds:
-        """By the node's own clock."""
+        """Return the time on the node's own clock."""
         now = self._world.now
         return now + now * node.drift // 1_000_000_000 if node.drift else now
 
@@ -271,7 +284,7 @@ class Loop:
     # -- turns --------------------------------------------------------------------------------------------------------
 
     def poke(self, life: Life) -> None:
-        """Something has arrived: take a turn, now or when the last one is over."""
+        """Schedule a turn for a new input: now, or when the previous turn is over."""
         if life.turn_pending or life.node.paused:
             return
         if self._world.now >= life.free_at:
@@ -281,7 +294,7 @@ class Loop:
             self._world.at(life.free_at, self._late_turn, life)
 
     def poke_later(self, life: Life) -> None:
-        """The same, in the middle of a turn."""
+        """Like `poke`, for a call during a turn."""
         life.turn_pending = True
         self._world.at(self._world.now + self._options.service, self._late_turn, life)
 
@@ -306,7 +319,7 @@ class Loop:
         self._schedule_wake(life)
 
     def _feed(self, life: Life, replica: Replica, now: Nanoseconds) -> None:
-        """The order is that of `node.server`."""
+        """Feed the inputs to the replica, in the order of `node.server`."""
         completion = life.writer.completed()
         if completion.seq != life.persisted_seq:
             life.persisted_seq = completion.seq
@@ -497,7 +510,7 @@ def _check_files_are_durable(life: Life, files: Iterable[OwnedFile]) -> None:
 
 
 def _nothing(*_: Any) -> None:
-    """For news that nobody wants."""
+    """Ignore an event."""
 
 
 # -- checkpoints on their way -----------------------------------------------------------------------------------------
@@ -507,7 +520,7 @@ ASLEEP: Final[Nanoseconds] = 10 * MS  # a paused process is looked at again afte
 
 
 class CheckpointTransfer:
-    """Of all nodes of a world."""
+    """The checkpoint transfers of all nodes of a world."""
 
     def __init__(
         self,

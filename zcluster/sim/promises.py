@@ -1,8 +1,8 @@
-"""What clients were promised, judged by what they saw.
+"""Checks the clients' answers against the store's guarantees.
 
-Every operation becomes a record of the history (the form that `zcluster check` reads). Beside that each answer is
+Every operation becomes a record of the history (the form that `zcluster check` reads). Each answer is
 compared with the log at once: the log's order is the witness of linearizability, so an operation that returned must
-have taken effect at an index behind everything that had returned before it was called.
+have taken effect at an index after everything that had returned before it was called.
 
     acknowledged write     is in the log, once, with the very result it was answered
     refused write          ("certainly not applied") is nowhere in the log
@@ -41,21 +41,23 @@ NAMES: Final = {
     wire.OP_APPEND: "append",
 }
 COUNTER: Final = "n"
-"""Keys that begin so are only counted with."""
+"""The prefix of keys that are only used as counters."""
 PASSING: Final = "t"
-"""Keys that begin so may go by themselves, and are joined by transactions."""
+"""The prefix of keys that may expire, and that transactions join."""
 RECIPES: Final = "zcluster/"
-"""So begin the keys of `coordination`."""
+"""The prefix of the keys of `coordination`."""
 UNRECORDED: Final = (COUNTER, PASSING, RECIPES)
-"""Keys that are not in the history: who reads it knows nothing of time. The log judges them like others."""
+"""Prefixes that are left out of the history, which cannot express expiry. The log still checks these keys."""
 LEVELS: Final = ("linearizable", "lease", "bounded", "eventual")
 Op = tuple[Any, ...]
 Record = dict[str, Any]
 
 
 class Call:
-    """What one caller has under way: one operation, or several that go as one. status: ok, fail (certainly no effect),
-    unknown (so far, or for ever)."""
+    """A caller's call in flight: one operation, or several that are sent together.
+
+    `status`: ok, fail (certainly no effect), or unknown (so far, or for ever).
+    """
 
     __slots__ = (
         "bound_ms",
@@ -107,9 +109,12 @@ class Call:
 
 
 class Floors:
-    """Which index all operations that have returned lie at or below, now and at any time before.
+    """The highest index of the operations that have returned, now and at any earlier time.
 
-    `era` grows with each power cut that may have taken acknowledged writes. first: where the log begins."""
+    Attributes:
+        era: grows with each power cut that may have lost acknowledged writes.
+        first: the index at which the log begins.
+    """
 
     def __init__(self, world: World, first: Index = 0) -> None:
         self.era = 0
@@ -142,7 +147,7 @@ class Floors:
 
 
 class ClusterLife(NamedTuple):
-    """One cluster, from its making to its end. lineage: how much of each earlier life is in its log, by number."""
+    """One cluster, from its creation to its end. `lineage`: how much of each earlier life's log it has, by number."""
 
     applied: AppliedLog
     floors: Floors
@@ -156,7 +161,7 @@ class ClusterLife(NamedTuple):
 
 
 class Promises:
-    """History and judgement of the key-value store."""
+    """Records and checks the history of the key-value store."""
 
     def __init__(self, world: World, checkers: Checkers) -> None:
         self.history: list[Record] = []
@@ -176,28 +181,28 @@ class Promises:
         return self.life.floors
 
     def value(self, key: str) -> bytes | None:
-        """What `key` holds by the newest entry that anybody has applied."""
+        """Return the value of `key` after the newest entry that any replica has applied."""
         return self.model.values.get(key)
 
     def revision(self, key: str) -> int:
-        """Which revision made that value; 0: there is none."""
+        """Return the revision of that value; 0 if there is none."""
         return int(self.model.read_meta(key)[0])
 
     def leases(self) -> list[int]:
-        """Those that there are, by the same entry."""
+        """Return the leases that exist after that entry."""
         return [lease for lease in self.model.ttls if isinstance(lease, int)]
 
     def power_cut(self, stable: Index) -> None:
         self.floors.power_cut(stable)
 
     def begin_life(self, checkers: Checkers, lineage: dict[int, Index]) -> None:
-        """Another cluster takes the place of the present one."""
+        """Start the life of a cluster that replaces the current one."""
         log = checkers.applied_log
         self.life = ClusterLife(log, Floors(self._world, log.begin), lineage)
         self.lives.append(self.life)
 
     def lineage_at(self, index: Index) -> dict[int, Index]:
-        """Of a life that begins with the present one's log up to `index`."""
+        """Return the lineage of a life that begins with the current log up to `index`."""
         return {**self.life.lineage, len(self.lives) - 1: index}
 
     def lineage(self) -> list[Record] | None:
@@ -223,11 +228,11 @@ class Promises:
     # -- operations ---------------------------------------------------------------------------------------------------
 
     def called(self, caller: int, op: Op, consistency: int = wire.LINEARIZABLE, bound_ms: int = 0) -> Call:
-        """One operation."""
+        """Record the start of one operation."""
         return self._begin(caller, (op,), False, consistency, bound_ms)
 
     def called_all(self, caller: int, ops: tuple[Op, ...], consistency: int = wire.LINEARIZABLE) -> Call:
-        """A pipeline: its result is the list of results."""
+        """Record the start of a pipeline, whose result is a list of results."""
         return self._begin(caller, ops, True, consistency, 0)
 
     def _begin(self, caller: int, ops: tuple[Op, ...], program: bool, consistency: int, bound_ms: int) -> Call:
@@ -276,7 +281,7 @@ class Promises:
             record["output"] = None
 
     def _record_page(self, call: Call, page: Any) -> None:
-        """A strict listing says of each of its pairs what a get would have said."""
+        """Record each pair of a linearizable listing as a get."""
         if not call.strict:
             return
         for key, value in zip(page[0][::2], page[0][1::2], strict=True):
@@ -305,7 +310,7 @@ class Promises:
     # -- judgement ----------------------------------------------------------------------------------------------------
 
     def _judge(self, call: Call, values: list[Any]) -> None:
-        """By the life it was called in, or, if another began meanwhile, by one of those since. Raises: Violation."""
+        """Check a call against the life in which it began, or a later one that began meanwhile. Raises: Violation."""
         place = self._place_reads if all(op[0] in READS for op in call.ops) else self._place_writes
         wrong: Violation | None = None
         for number in range(call.life, len(self.lives)):
@@ -323,7 +328,7 @@ class Promises:
         raise wrong
 
     def _place_writes(self, life: ClusterLife, number: int, call: Call, values: list[Any]) -> Index:
-        """Where writes took effect. Raises: Violation."""
+        """Find the index at which the writes took effect. Raises: Violation."""
         model, floor = life.model, call.floor if number == call.life else life.floors.first
         token = next((token for op in call.ops if (token := written(op)) is not None), None)
         if token is None:
@@ -372,8 +377,10 @@ class Promises:
         return index
 
     def _place_ignorance(self, life: ClusterLife, call: Call, low: Index) -> Index:
-        """Whoever answered did not know the operation yet; a node that has just joined knows of nothing. Raises:
-        Violation, if it had to."""
+        """Check an answer that the operation is not known yet, as from a node that has just joined.
+
+        Raises: Violation if the node had to know it.
+        """
         begun = life.model.since.get(SINCE.get(call.ops[0][0], 1))
         if call.consistency != wire.EVENTUAL and begun is not None and begun <= low:
             raise Violation("cluster version", f"{call.ops} is not known, which it was from {begun} on")
@@ -382,7 +389,7 @@ class Promises:
     # -- at the end ---------------------------------------------------------------------------------------------------
 
     def finish(self) -> None:
-        """What can be judged only when nothing is under way any more."""
+        """Run the checks that need all calls to have ended."""
         for token, call in self._refused:
             for life in self.lives:
                 execution = life.model.executed.get(token)

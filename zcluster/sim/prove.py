@@ -28,7 +28,7 @@ from zcluster.sim.faults import GROUPS
 from zcluster.sim.run import Case, Outcome, run_case
 
 VIOLATIONS_MAX: Final = 20
-"""Then no more seeds are begun: there is enough to look at."""
+"""After this many violations, no more seeds are started."""
 
 
 class FailedSeed(msgspec.Struct, frozen=True):
@@ -106,7 +106,7 @@ def run_many(
 
 
 def _spread(processes: int, wanted: Callable[[], Case | None], take: Callable[[Outcome], None]) -> None:
-    """A fresh interpreter each (`spawn`): nothing of this process may leak into a run."""
+    """Run the cases in fresh interpreters (`spawn`), so that no state of this process leaks into a run."""
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(processes, mp_context=context, initializer=_settle) as pool:
         pending: set[Future[Outcome]] = set()

@@ -1,24 +1,23 @@
-"""Backups of a simulated cluster, and another cluster that takes its place.
+"""Backups of a simulated cluster, and the restores and recoveries that replace it.
 
     back up    while it serves, by the steps of `admin.backup`: a barrier, asked of a node that believes it leads -> a
                checkpoint, asked of any node that is up -> its file, copied to a disk of its own
     restore    a backup, taken at any time -> any number of nodes, either engine
     recover    the majority is lost for good: the data of one node that is left -> a cluster of that node alone
 
-All go by the production code (`node.backup`): a backup is written and opened, a node's data are read, the stores are
-seeded, and the new cluster starts from them after a power cut that spares only what is synced.
+All three use the production code (`node.backup`): a backup is written and opened, a node's data are read, the stores
+are seeded, and the new cluster starts from them after a power cut that spares only what is synced.
 
-**A backup is a consistent cut.** What it holds is the state that the log had come to at one index, no less and nothing
-else; that index was committed; and no operation that had returned before the backup was begun lies behind it. A step
-that is not answered, or is refused, is tried again for some time. The copying may be the last thing that its process
-does: what is then under the backup's name is either nothing or all of it.
+**A backup is a consistent cut.** It holds exactly the state at one committed index, which covers every operation that
+had returned before the backup began. A step that is not answered, or is refused, is tried again for some time. The
+process may crash while it copies: the backup's file is then either absent or complete.
 
-**What a new life owes to the old one.** After `restore`: the state of the backup, exactly. What was acknowledged behind
-it is gone. After `recover`: whatever the node's disk has acknowledged and can be applied in order, committed or not; of
-the rest anything may be gone, acknowledged or not. After either: nothing that nobody wrote; nothing is served under a
-session of another life, and no such session is given again; so an operation that was executed in another life, and is
-not in the state that this one began with, is never executed in this one, however often it is asked for. Clients of the
-old cluster know nothing of all this: they go on asking, and reach the new nodes.
+**The state of the new cluster.** After `restore` it is exactly that of the backup; later writes are lost. After
+`recover` it is whatever the node's disk has acknowledged and can be applied in order, committed or not; of the rest
+anything may be gone, acknowledged or not. After either, it has only values that clients wrote. The sessions of other
+lives are refused, and their ids are not reused. So an operation that was executed in another life, and is not in the
+state that this one began with, is never executed in this one, however often it is asked for. Clients of the old cluster
+know nothing of all this: they go on asking, and reach the new nodes.
 """
 
 from __future__ import annotations
@@ -53,13 +52,19 @@ from zcluster.streams.service import Streams
 if TYPE_CHECKING:
     from zcluster.storage.recover import RecoveredStore
 
-ARCHIVIST: Final = b"a"  # asks beside the network
+ARCHIVIST: Final = b"a"  # the client id of requests that bypass the network
 TRIES: Final = 20
 SHELF: Final = Path("/backups")
 
 
 class Kept(NamedTuple):
-    """A backup that is whole. model: what it holds; lineage: see `promises`; generation: that it was taken from."""
+    """A complete backup.
+
+    Attributes:
+        model: its state.
+        lineage: see `promises`.
+        generation: the cluster that it was taken from.
+    """
 
     path: Path
     model: KeyValueModel
@@ -68,7 +73,7 @@ class Kept(NamedTuple):
 
 
 class Attempt:
-    """A backup on its way. floor: everything that had returned before it was begun lies at or before this index."""
+    """A backup in progress. `floor`: the highest index of the operations that had returned before it began."""
 
     def __init__(self, generation: Generation, floor: Index, era: int, draw: Random) -> None:
         self.generation = generation
@@ -93,14 +98,14 @@ class Archive:
         self._attempt: Attempt | None = None
 
     def begin(self, generation: Generation, draw: Random) -> None:
-        """One at a time."""
+        """Begin a backup, unless one is in progress."""
         if self._attempt is None:
             floors = self._promises.floors
             self._attempt = Attempt(generation, floors.now, floors.era, draw)
             self._ask()
 
     def drop(self) -> None:
-        """The cluster is no more."""
+        """Give up the backup in progress, because the cluster has been replaced."""
         self._attempt = None
 
     def _ask(self) -> None:
@@ -166,7 +171,7 @@ class Archive:
             self._keep(target, attempt)
 
     def _keep(self, path: Path, attempt: Attempt) -> None:
-        """It is there, so it must be whole. Raises: Violation."""
+        """Keep a backup whose file exists, and so must be complete. Raises: Violation."""
         generation, log = attempt.generation, attempt.generation.checkers.applied_log
         origin = self.open(path, generation)
         index = origin.index
@@ -189,7 +194,7 @@ class Archive:
 
 
 def check_contents(name: str, machine: ClusterMachine, model: KeyValueModel) -> None:
-    """Keys, values, revision and what ends by itself are those of the model. Raises: Violation."""
+    """Check the keys, values, revision and ttls against the model. Raises: Violation."""
     found = dict(machine.kv.items())
     if found != model.values:
         differ = sorted(key for key in found.keys() | model.values if found.get(key) != model.values.get(key))
@@ -210,7 +215,7 @@ VOTERS: Final = (1, 2, 3, 3, 4, 5, 7)
 
 
 class Successor(NamedTuple):
-    """What the next cluster is made of. model: has the state of `origin`; lineage: see `promises`."""
+    """The initial state of the next cluster. `model` has the state of `origin`; for `lineage`, see `promises`."""
 
     spec: ClusterSpec
     origin: SeedState
@@ -219,7 +224,7 @@ class Successor(NamedTuple):
 
 
 class Restores:
-    """succeed: puts the next cluster in the place of the present one. done: how often that was."""
+    """Restores and recovers clusters. `succeed` replaces the current cluster, and `done` counts the replacements."""
 
     def __init__(
         self,
@@ -302,8 +307,10 @@ class Restores:
     def _check(
         self, generation: Generation, node: Node, found: RecoveredStore, rebuilt: Rebuilt, recorder: _Recorder
     ) -> tuple[KeyValueModel, Index]:
-        """Everything that can be applied in order was, once, and nothing else. Returns: the model, and up to where the
-        old log is in it. Raises: Violation."""
+        """Check that exactly the entries that can be applied in order were applied, once each.
+
+        Returns: the model, and the last index of the old log in it. Raises: Violation.
+        """
         log, held = generation.checkers.applied_log, {entry.index: entry for entry in found.entries}
         last = agreed = found.checkpoint.index if found.checkpoint else 0
         agrees, expected = True, []

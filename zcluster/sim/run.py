@@ -68,10 +68,10 @@ if TYPE_CHECKING:
     from zcluster.consensus import EngineClass
 
 LIVENESS_TIMEOUTS: Final = 40
-"""Election timeouts after the healing within which everything must be well; clients' longest pause comes on top."""
+"""Election timeouts after the healing within which the cluster must serve again, plus the clients' longest pause."""
 CLIENT_PATIENCE: Final[Nanoseconds] = 12_000 * MS
 OVER_WITHIN: Final[Nanoseconds] = 15_000 * MS
-"""The longest ttl, the longest silence of a watch, and some time to end what is over."""
+"""The longest ttl, the longest silence of a watch, and some time for the expiry itself."""
 LATENCIES: Final = ((MS // 20, MS // 2), (MS // 20, 5 * MS), (MS // 5, 30 * MS))
 """From a machine at rest to one that swaps."""
 RESTORED_SHARE: Final = 0.25
@@ -81,7 +81,7 @@ STREAMS_SHARE: Final = 0.6
 FILES_WITHIN: Final[Nanoseconds] = 30_000 * MS
 
 HistoryCheck = Callable[[list[Record]], str | None]
-"""Judges a whole history: what is wrong with it, or None. The seam for a checker that does not trust the log."""
+"""Checks a whole history without the log, and returns a description of its fault or None."""
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):
@@ -149,7 +149,7 @@ class Run:
         replicas = tuple(range(1, count + 1))
         quorum = self._draw_quorum(count)
         settings = draw_settings(count, case.engine, quorum, self.plan.durability, timeout, draw)
-        later = self.world.random("later")  # of its own: worlds without it are as they always were
+        later = self.world.random("later")  # a separate generator, so that the other draws of a seed stay the same
         self.uses_later = self._uses_later(later)
         if self.uses_later:
             settings = draw_limits(settings, later)
@@ -209,7 +209,7 @@ class Run:
         )
 
     def _uses_later(self, draw: Random) -> bool:
-        """Not where clocks drift: leases are counted by two of them."""
+        """Decide whether clients use later features. Not where clocks drift, because two clocks count each lease."""
         case, drawn = self.case, draw.random() < 0.5
         possible = case.workload is None and not case.calm and not self.plan.drifts
         return possible and bool(case.streams or (drawn if case.later is None else case.later))
@@ -249,8 +249,11 @@ class Run:
         return [fault for i, fault in enumerate(schedule) if case.only is None or i in case.only]
 
     def _members_change(self, draw: Random) -> bool:
-        """Not where disks are damaged for good or power cuts take acknowledged writes: how much of that a cluster bears
-        is settled for fixed members."""
+        """Decide whether the members change.
+
+        They do not where disks are damaged for good or power cuts lose acknowledged writes, because the limits of such
+        faults assume fixed members.
+        """
         groups = self.case.groups
         share = 0.35 if DISK in groups else 1.0
         return draw.random() < share and MEMBERSHIP in groups and not self.case.calm
@@ -261,7 +264,8 @@ class Run:
             return 0
         if self.case.accept_quorum is not None:
             return min(self.case.accept_quorum, count)
-        draw = self.world.random("quorum")  # of its own: all else is as it would be with majorities
+        # a separate generator, so that the other draws are those of a run with majorities
+        draw = self.world.random("quorum")
         return draw.choice((0, 0, draw.randint(1, count)))
 
     # -- clients ------------------------------------------------------------------------------------------------------
@@ -328,7 +332,7 @@ class Run:
         )
 
     def _succeed(self, successor: Successor) -> None:
-        """The present cluster ends, another begins, and its clients are new; the former ones do not know yet."""
+        """Replace the current cluster with another, which gets new clients. The old clients do not know of it yet."""
         assert isinstance(self.promises, Promises)
         self.generation.end()
         self.former.append(self.generation)
@@ -408,7 +412,7 @@ class Run:
         self.generation.faults.heal()
         for replica in self.cluster.nodes if self.uses_later else ():
             self.cluster.upgrade(replica)
-        # First everybody who waits gets an answer or gives up, then fresh operations must succeed.
+        # First every waiting caller gets an answer or gives up. Then new operations must succeed.
         end = world.now + LIVENESS_TIMEOUTS * self.plan.election_timeout
         if not world.run_until(end, self._everything_agrees):
             raise Violation("liveness", self._what_is_missing("replicas do not agree"))
@@ -425,7 +429,7 @@ class Run:
             raise Violation("liveness", self._what_is_missing("replicas do not agree at the end"))
         if not world.run_until(world.now + OVER_WITHIN, self._everything_ends):
             raise Violation(
-                "liveness", self._what_is_missing("what nobody holds does not end, or a watch stands still")
+                "liveness", self._what_is_missing("an abandoned lease or key does not expire, or a watch is stuck")
             )
 
     def _settle_streams(self) -> None:
@@ -449,7 +453,7 @@ class Run:
         return [life for life in self.cluster.lives() if life.node.id in (*members.voters, *members.learners)]
 
     def _everything_agrees(self) -> bool:
-        """One leader of the highest term, nobody in repair, all that can have applied everything."""
+        """Return whether there is one leader of the highest term, no replica in repair, and all have applied the log."""
         cluster = self.cluster
         leader = cluster.leader()
         if not leader:
@@ -472,7 +476,7 @@ class Run:
         )
 
     def _everything_ends(self) -> bool:
-        """Whatever nobody holds, and the changes that watches have to tell."""
+        """Return whether all abandoned leases and keys have expired, and all watches have reported their changes."""
         if not self.tenants or not isinstance(self.promises, Promises):
             return True
         model = self.promises.model

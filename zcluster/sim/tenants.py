@@ -1,4 +1,4 @@
-"""What clients hold and watch for as long as they run, and whether the cluster keeps its word about it.
+"""Simulated clients that hold leases and watches, and the checks of their guarantees.
 
 A tenant lives on the session of one client, beside its callers:
 
@@ -8,12 +8,12 @@ A tenant lives on the session of one client, beside its callers:
 The client's side is production code: `HeldLease`, `Reader`, and what the session does with them. The promises:
 
     no lease, and no key with a ttl, ends before its time has passed since the entry that gave it was applied
-    who believes in a lease is right: it is there, whatever clocks, pauses and leaders do
-    once all is well, whatever nobody holds ends
+    a lease that its client believes in exists, whatever clocks, pauses and leaders do
+    once the faults have healed, every abandoned lease and ttl expires
     a watch tells every change of its keys once and in order, or says `Compacted` and from where to go on
 
-The log says what is true of this (`applied`). Where a power cut may have taken acknowledged entries, and where another
-cluster takes the place of this one, tenants begin anew.
+The model of the log supplies the truth (`applied`). Where a power cut may have taken acknowledged entries, and where
+another cluster takes the place of this one, tenants begin anew.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ PAUSES_MS: Final = (0, 0, 10, 300, 3000)
 
 
 class SimulatedLease(HeldLease):
-    """By the clock of the world."""
+    """A lease that uses the world's clock."""
 
     def __init__(self, world: World, client: SimulatedClient, number: int, ttl: float) -> None:
         super().__init__(ttl)
@@ -94,8 +94,12 @@ class SimulatedWatch(Reader):
 
 
 class Holder(ABC):
-    """Somebody who holds a lease, then leaves it, and takes another one. name: makes his values his own. lost: how many
-    ended although they were kept alive."""
+    """Holds a lease, abandons it, and takes another.
+
+    Attributes:
+        name: makes its values unique.
+        lost: the number of leases that ended although they were kept alive.
+    """
 
     def __init__(
         self, world: World, client: SimulatedClient, promises: Promises, name: bytes, ttls_s: Sequence[float]
@@ -119,29 +123,29 @@ class Holder(ABC):
 
     @property
     def is_content(self) -> bool:
-        """Whether it has heard of everything."""
+        """Return whether it has received every change."""
         return True
 
     def begin(self) -> None:
         self._later(self._take_lease)
 
     def leave(self) -> None:
-        """Take no new lease; whoever has one keeps it, or forgets about it."""
+        """Take no new lease. A current lease is kept or abandoned."""
         self._leaves = True
         if self._random.random() < 0.5:
             self._forget()
 
     def end(self) -> None:
-        """The cluster is no more."""
+        """Stop, because the cluster has been replaced."""
         self._leaves = True
         self._forget()
 
     def _forget(self) -> None:
-        """What is not held any more ends by itself."""
+        """Abandon the lease, so that it expires."""
         self.lease = None
 
     def check(self) -> None:
-        """Raises: Violation, if a lease is believed in that is gone."""
+        """Raises: Violation if the holder believes in a lease that has ended."""
         if self._era != self._promises.floors.era:
             self._era = self._promises.floors.era
             self._forget()
@@ -153,7 +157,7 @@ class Holder(ABC):
         self._world.after(self._random.choice((10, 200, 1000, 4000)) * MS, action)
 
     def _value(self) -> bytes:
-        """Another one each time."""
+        """Return a new, unique value."""
         self._serial += 1
         return b"%s.%d;" % (self.name, self._serial)
 
@@ -167,10 +171,10 @@ class Holder(ABC):
 
     @abstractmethod
     def _take(self, lease: SimulatedLease) -> None:
-        """Ask for it and use it; `_leave_lease` is to follow some day, whatever becomes of it."""
+        """Request a lease and use it. `_leave_lease` must follow later, whatever the outcome."""
 
     def _hold(self, lease: SimulatedLease, asked_at: Nanoseconds) -> SimulatedLease:
-        """It was granted. Raises: Timeout, if it is over already."""
+        """Start to hold a granted lease. Raises: Timeout if it has expired already."""
         lease.granted(asked_at)
         self.lease = lease
         lease.on_lost(self._count_loss)
@@ -191,7 +195,7 @@ class Holder(ABC):
 
 
 class Tenant(Holder):
-    """See above."""
+    """A holder of leases that also watches keys."""
 
     def __init__(self, world: World, client: SimulatedClient, promises: Promises, history_changes: int) -> None:
         super().__init__(world, client, promises, client.identity, TTLS_S)
@@ -303,7 +307,9 @@ class Tenant(Holder):
         watch.told = watch.revision
 
     def _check_gap(self, watch: SimulatedWatch, revision: int) -> None:
-        """Only who is far behind has missed something. Half of the history is more than it forgets at a time."""
+        """Check that only a watcher that is far behind gets `Compacted`. Less than half the history is dropped at a
+        time.
+        """
         model, since = self.model, watch.revision
         oldest = max(model.first_revision, model.previous_after if watch.previous else model.oldest)
         far = since < oldest or model.revision - since >= self._history_changes // 2
@@ -316,7 +322,7 @@ TtlStarts = dict[tuple[int | str, Ttl], Nanoseconds]
 
 
 class Terms:
-    """Of what ends by itself in one cluster: none ends early. `holders` are asked whether they agree."""
+    """Checks that no lease or ttl of one cluster expires early, and that `holders` agree."""
 
     def __init__(self, world: World, log: AppliedLog, holders: Sequence[Holder], starts: TtlStarts) -> None:
         self._world = world
@@ -340,10 +346,10 @@ class Terms:
 
 
 def is_nothing_left(model: KeyValueModel, holders: Sequence[Holder]) -> bool:
-    """Whether all that nobody holds has ended."""
+    """Return whether all abandoned leases and keys have expired."""
     held = {holder.lease.id for holder in holders if holder.lease is not None and holder.lease.alive}
     return held.issuperset(model.ttls)
 
 
 def _nothing(answer: Any) -> None:
-    """The judge of the client's calls has seen it."""
+    """Ignore an answer that `promises` has already checked."""

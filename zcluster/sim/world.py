@@ -1,4 +1,4 @@
-"""Time, chance and memory of one simulated world: the event heap, seeded generators, the trace.
+"""One simulated world: its virtual clock and event heap, its seeded generators, and its trace.
 
 Everything that happens is an *action* at a moment of one virtual clock; equal moments keep the order in which they
 were asked for. A world owns no randomness but generators derived from its seed by name, so that one more draw in one

@@ -257,7 +257,7 @@ def prune(disk: Disk, directory: Path, keep: int = 2) -> Index:
 
 
 def remove_leftovers(disk: Disk, directory: Path) -> int:
-    """Delete temporary files of an earlier process; returns how many. Only while nobody writes checkpoints."""
+    """Delete temporary files of an earlier process; returns how many. No checkpoint may be in progress."""
     names = [name for name in disk.listdir(directory) if name.endswith(TEMPORARY)]
     for name in names:
         _attempt_unlink(disk, directory / name)

@@ -28,9 +28,9 @@ The payload is a row of records, 24 bytes of header each:
               kind CLEAN_STOP: written and synced last by an orderly stop; `index` is the time, in monotonic nanoseconds
 
 **The torn-tail rule.** Reading stops at the first offset where no valid frame begins. If a valid frame header further
-on says `synced` > that offset, then bytes that had been synced are gone: *damage*. If none does, nobody was ever
-promised what is missing: a *torn tail*, to be cut. In the weak durability modes several frames may be unsynced at once
-and survive a power cut in any pattern; the rule holds there too.
+on says `synced` > that offset, then bytes that had been synced are gone: *damage*. If none does, no replica or client
+was ever promised what is missing: a *torn tail*, to be cut. In the weak durability modes several frames may be unsynced
+at once and survive a power cut in any pattern; the rule holds there too.
 
 **The sync watermark** applies the same rule where no later frame can: to the last frame, and to a newest segment that
 is missing as a whole. It is a single record in a file of its own, `wal/proof`:

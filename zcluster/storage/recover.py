@@ -16,7 +16,7 @@ Rules.
 * The newest checkpoint that is whole and does not contradict the log is used. A damaged one is set aside; nothing is
   lost by that while the log reaches back to the older one.
 * A checkpoint contradicts the log if the log holds another entry at its index. It was received from a leader, and the
-  process ended before the log said INSTALLED: nobody was told anything, so the older state is the true one.
+  process ended before the log said INSTALLED: nothing was acknowledged, so the older state is the true one.
 * A torn tail is cut (`record`). Bytes that had been synced and are not readable are damage: the log ends in front of
   them, what follows is set aside, and a new segment begins that carries the hard state of the newest readable frame
   and repair=True, all before anything is served. Done again after a crash in between, it comes to the same.
@@ -101,8 +101,8 @@ SOUND: Final = "fsync"
 """The durability mode under which a power cut loses nothing."""
 
 STOPPED_AT: Final = 1
-"""When the previous life of a seeded store, which there never was, stopped: long ago on any clock, so that nobody waits
-for promises it might have made."""
+"""When the previous life of a seeded store, which there never was, stopped: long ago on any clock, so that no replica
+waits for promises it might have made."""
 
 
 class RecoveredStore(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,7 +4,7 @@
 without a helper, for tests and the simulator. A failed write or sync is never tried again: the error is in
 `completed()`, and nothing is acknowledged or accepted afterwards. The node must stop.
 
-Threads: `submit`, `pump`, `trim` and `close` belong to whoever runs the event loop; `completed` may be read by anyone.
+Threads: `submit`, `pump`, `trim` and `close` belong to the event loop's thread; any thread may read `completed`.
 The interpreter lock is released during the write and the sync.
 """
 
@@ -162,9 +162,9 @@ class Writer:
     """The log writer of a node.
 
     `pump`, called at the end of a turn, writes and syncs what was submitted in the calling thread: handing it to
-    another thread and back costs half as much as a sync. A helper thread does what nobody waits for (zero-filling
-    ahead, trimming); while it has the disk, `pump` returns at once and the helper writes what is submitted meanwhile.
-    So no call ever waits for more than its own write.
+    another thread and back costs half as much as a sync. A helper thread does the work that no write waits for
+    (zero-filling ahead, trimming); while it has the disk, `pump` returns at once and the helper writes what is
+    submitted meanwhile. So no call ever waits for more than its own write.
 
     Args:
         wal: owned from here on.
@@ -178,7 +178,7 @@ class Writer:
         self._executor = _Executor(wal, durability, notify, clock)
         self._wal = wal
         self._clock = clock
-        self._disk = threading.Lock()  # whoever holds it may touch the log
+        self._disk = threading.Lock()  # its holder may touch the log
         self._commands: SimpleQueue[_FillAhead | _Trim | _Close] = SimpleQueue()
         self._filling = False
         self._closed = False

@@ -3,11 +3,11 @@
     loop  -- outward --> [ rules ] --> links to peers        cut: nothing passes      slow: it passes later
     loop  <-- inward --- [ rules ] <-- links from peers      flaky: lost, or twice
 
-A replica does this to itself, so nobody needs privileges, and the real sockets, processes and clocks go on as ever.
+A replica does this to itself, so no privileges are needed, and the real sockets, processes and clocks go on as ever.
 Clients are not concerned: it is the network among the replicas that has the fault.
 
 A rule says what happens to messages of one direction, to or from one peer or all of them, until a moment that is part
-of the rule: so it ends even if whoever asked for it is gone. Rules live in memory and go with the process; what a
+of the rule: so it ends even if the command that set it has exited. Rules live in memory and go with the process; what a
 replica holds against a peer goes with *that peer's* process too (`forget`), so a restarted node has a whole network.
 
 Not here: the sockets (`links`), who is told what when a cluster is cut in two (`admin.faults`). While there is no
@@ -35,7 +35,7 @@ ItemT = TypeVar("ItemT")
 Kind = Literal["cut", "slow", "flaky"]
 Direction = Literal["in", "out"]
 KINDS: Final[tuple[Kind, ...]] = ("cut", "slow", "flaky")
-EVERYBODY: Final = 0
+ALL_PEERS: Final = 0
 
 DELAY_MAX: Final[Nanoseconds] = 10_000 * MS
 RULES_MAX: Final = 256
@@ -48,7 +48,7 @@ Probability = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class Rule(msgspec.Struct, frozen=True, array_like=True):
-    """peer: a replica id, or EVERYBODY. until: on the machine's monotonic clock; the rule is over then.
+    """peer: a replica id, or ALL_PEERS. until: on the machine's monotonic clock; the rule is over then.
 
     `delay` counts if kind is "slow"; `loss` and `duplicate`, the shares of messages, if it is "flaky". `pid` and
     `start_ticks` name the peer's process at the time of the order; 0: not known.
@@ -56,7 +56,7 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
 
     kind: Kind
     direction: Direction
-    peer: Annotated[int, msgspec.Meta(ge=0, le=65_535)] = EVERYBODY
+    peer: Annotated[int, msgspec.Meta(ge=0, le=65_535)] = ALL_PEERS
     until: Annotated[int, msgspec.Meta(ge=0, le=NEVER)] = NEVER
     delay: Annotated[int, msgspec.Meta(ge=0, le=DELAY_MAX)] = 0
     loss: Probability = 0.0
@@ -121,7 +121,7 @@ class Rules:
     def link(self, direction: Direction, peer: ReplicaId) -> _Link:
         found = self._links.get((direction, peer))
         if found is None:
-            rules = [r for r in self.all if r.direction == direction and r.peer in (peer, EVERYBODY)]
+            rules = [r for r in self.all if r.direction == direction and r.peer in (peer, ALL_PEERS)]
             passes = 1.0
             for rule in rules:
                 passes *= 1 - rule.loss

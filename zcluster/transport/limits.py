@@ -1,7 +1,7 @@
 """The operating system's limits of open files and threads, and how we stay clear of them.
 
 ZeroMQ ends the whole process when a listener finds no descriptor for a new connection, and when a new context finds
-none, or no thread, for itself. So nobody gets that far:
+none, or no thread, for itself. These limits keep a process from getting that far:
 
     supervisor, replicas, router   raise the soft limit to the hard one, and refuse clients in time (`Admission`)
     workers                        keep that limit, and give the user's code the user's own limit back

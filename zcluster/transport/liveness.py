@@ -88,7 +88,7 @@ def start_ticks(pid: int) -> int | None:
 
 
 def works_in(pid: int, directory: str | os.PathLike[str]) -> bool | None:
-    """Whether a process has this working directory, by whatever path and name it is known; None: nobody can tell,
+    """Whether a process has this working directory, by whatever path and name it is known; None: it cannot be seen,
     because one of them is gone, or not ours to see."""
     try:
         return os.path.samestat(os.stat(platform.working_directory(pid)), os.stat(directory))

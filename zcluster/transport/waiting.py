@@ -19,7 +19,7 @@ class AdaptiveSpin:
 
     A processor with nothing to do goes to sleep, and to wake it takes longer than a short task. So a loop that is a
     link in a quick chain (one caller, one short task after the other) polls for up to SPIN_NS before it sleeps for
-    real, and offers its processor to whoever needs it between two polls. Whether that pays is learned: success earns
+    real, and offers its processor to other processes between two polls. Whether that pays is learned: success earns
     credit, spinning in vain spends it twice as fast, and only waits that ended soon earn it back. So a loop whose waits
     are long, or that is idle, never spins. Neither does one on a machine with a single processor.
     """

@@ -104,7 +104,7 @@ function openFailure() {
 }
 
 // -- the timeline -----------------------------------------------------------------------------------------------------
-/** A little behind the present, for of runs that have just ended nobody has told yet. */
+/** Slightly in the past, because runs that have just ended are not reported yet. */
 const rightEdge = () => moment.at ?? tasks.held ?? present() - DELAY_MS;
 
 /** All workers that are there, or were lately: n1.w2 before n1.w10. */
@@ -192,7 +192,7 @@ function drawAxis(context, {rows, height, top, left, unit}, x, right) {
     if (x(at) + context.measureText(time).width / 2 <= $("timeline").clientWidth) context.fillText(time, x(at), 3 * unit);
   }
   const begin = Math.max(left, x(tasks.before)), edge = Math.min(x(tasks.since ?? -Infinity), x(right));
-  if (edge > begin) {  // nobody was looking then
+  if (edge > begin) {  // the dashboard was not sampling then
     hatch(context, begin, top, edge - begin, bottom - top, theme.colours.line, 8 * unit);
     const text = "not recorded";
     context.textBaseline = "middle";
