@@ -16,6 +16,7 @@ if TYPE_CHECKING:  # the names that `__getattr__` provides, for editors and type
     from zcluster import objects
     from zcluster.actors.backend import ActorFuture
     from zcluster.actors.handle import ActorHandle
+    from zcluster.actors.items import Items
     from zcluster.admin.local import LocalCluster
     from zcluster.api import Client, connect
     from zcluster.client.kv.blocking import bounded
@@ -92,6 +93,7 @@ __all__ = [
     "FormatTooNew",
     "InitializerFailed",
     "InvalidInput",
+    "Items",
     "Job",
     "JobCancelled",
     "JobFailed",
@@ -138,6 +140,7 @@ __version__ = "0.1.0"
 _MODULES = {
     "ActorFuture": "zcluster.actors.backend",
     "ActorHandle": "zcluster.actors.handle",
+    "Items": "zcluster.actors.items",
     "Change": "zcluster.client.kv.watch",
     "Client": "zcluster.api",
     "Executor": "zcluster.executor",

@@ -16,8 +16,10 @@ from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypeVar
 
+from zcluster.actors.items import Items
+from zcluster.errors import WrongType
 from zcluster.tasks.client.backend import TaskFuture
 
 if TYPE_CHECKING:
@@ -32,12 +34,56 @@ class ActorFuture(TaskFuture[T]):
     """The future of a call of an actor's method: a `concurrent.futures.Future` that coroutines can also await.
 
     `result` raises the method's own exception, or ActorDied, CallCycle or CancelledError.
+
+    If the method returns a generator, the result is an iterator of its `Items`. The future passes `for`, `async for`,
+    `next` and `close` on to that iterator, so a call can be used like the generator itself.
     """
+
+    _is_closed = False
 
     def __await__(self) -> Generator[Any, None, T]:
         from zcluster.tasks.client.aio import wrap_future  # blocking programs never load asyncio
 
         return wrap_future(self).__await__()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        if self._is_closed:
+            raise StopIteration
+        return next(self._items())
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        if self._is_closed:
+            raise StopAsyncIteration
+        if not self.done():
+            await self
+        return await anext(self._items())
+
+    def _items(self) -> Items[Any]:
+        try:
+            result = self.result()
+        except (StopIteration, StopAsyncIteration) as error:  # it would pass for the end of the items
+            raise RuntimeError(f"the call raised {type(error).__name__}") from error
+        if not isinstance(result, Items):
+            raise WrongType(
+                f"the method has returned a {type(result).__name__}, not a generator; call result(), or await it"
+            )
+        return result
+
+    def close(self) -> None:
+        """Close the generator that the call returns, or cancel the call if it has not started."""
+        self._is_closed = True
+        self.cancel()
+        self.add_done_callback(_close_items)
+
+    async def aclose(self) -> None:
+        """Like `close`, for `contextlib.aclosing`."""
+        self.close()
 
     # `asyncio.wait` takes its arguments for asyncio futures, and would not wake up without these two methods.
     def add_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
@@ -50,6 +96,11 @@ class ActorFuture(TaskFuture[T]):
             self._done_callbacks: list[object] = [
                 added for added in self._done_callbacks if fn not in (added, *getattr(added, "args", ()))
             ]
+
+
+def _close_items(future: Future[Any]) -> None:
+    if not future.cancelled() and future.exception() is None and isinstance(items := future.result(), Items):
+        items.close()
 
 
 def _call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[Future[T]], object], future: Future[T]) -> None:

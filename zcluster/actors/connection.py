@@ -6,6 +6,13 @@
     actor -> caller   Reply      the outcome of a call, with a status of `tasks.protocol`
                       Started    the call is running; sent only for slow calls
 
+A call that returns a generator is answered differently (`sender`, `items`):
+
+    actor -> caller   Streaming  the call has returned a generator. Its items follow, and a Reply ends them
+                      Item
+    caller -> actor   Taken      the consumer has taken items, so the generator may make more
+                      Close      the consumer wants no more
+
     | length u32 | message: MessagePack | the buffers whose sizes the message lists |
 
 Neither side ever blocks in a write, so two full socket buffers cannot deadlock. All connections of a process share one
@@ -31,6 +38,9 @@ from zcluster.client.channel import Channel
 from zcluster.transport import liveness
 
 PROTOCOL: Final = 1
+AHEAD_ITEMS: Final = 32
+AHEAD_BYTES: Final = 8 << 20
+"""A generator pauses while so many of its items, or of their bytes, are not known to be taken."""
 _LENGTH: Final = Struct("<I")
 _READ_BYTES: Final = 64 << 10
 
@@ -45,6 +55,7 @@ class Hello(Message, tag=0):
     protocol: int
     python: str
     pid: int
+    takes_items: bool = False  # older callers do not know the messages about generators
 
 
 class Request(Message, tag=1):
@@ -73,8 +84,34 @@ class Started(Message, tag=4):
     is_async: bool  # so it can still be cancelled
 
 
+class Streaming(Message, tag=5):
+    number: int
+
+
+class Item(Message, tag=6):
+    number: int
+    data: bytes
+    sizes: list[int]
+
+
+class Taken(Message, tag=7):
+    number: int
+    items: int
+    size: int  # the sum of their `size_of`
+
+
+class Close(Message, tag=8):
+    number: int
+
+
+def size_of(message: Item | Reply) -> int:
+    return len(message.data) + sum(message.sizes)
+
+
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(Hello | Request | Cancel | Reply | Started).decode
+_decode: Final = msgspec.msgpack.Decoder(
+    Hello | Request | Cancel | Reply | Started | Streaming | Item | Taken | Close
+).decode
 
 _channels: dict[int, Channel] = {}
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
@@ -186,6 +223,12 @@ class Connection:
             count = 0
         if count:
             self._deliver()
+        else:
+            self.close()
+
+    def close(self) -> None:
+        """Close the socket without sending the rest, and call `on_closed`. Harmless when repeated."""
+        if self._socket.fileno() < 0:
             return
         self._channel.unwatch(self._socket.fileno())
         self._socket.close()

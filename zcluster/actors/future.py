@@ -6,6 +6,7 @@ import sys
 from concurrent.futures import CancelledError, Future
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from zcluster.actors import waits
 from zcluster.actors.backend import ActorFuture
 from zcluster.actors.pickling import Arguments
 from zcluster.client.channel import Shield
@@ -104,7 +105,7 @@ class CallFuture(ActorFuture[T]):
     def _wait(self, timeout: float | None) -> None:
         if self.link.links.forks != liveness.forks:
             raise Closed("this future belongs to the parent process; wait for it there")
-        if not self.link.channel.wait(self.done, timeout):
+        if not waits.wait_for(self, self.link.channel, self.done, timeout):
             raise TimeoutError()
 
     def cancel(self, running: bool = False) -> bool:

@@ -24,19 +24,22 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from zcluster.actors import control
+from zcluster.actors import control, items, waits
 from zcluster.actors.connection import (
     PROTOCOL,
     Cancel,
     Connection,
     Hello,
+    Item,
     Message,
     Reply,
     Request,
     Started,
+    Streaming,
     process_channel,
 )
 from zcluster.actors.future import CallFuture
+from zcluster.actors.items import Inbox, Items
 from zcluster.actors.pickling import Arguments, add_inputs
 from zcluster.client.channel import Shield
 from zcluster.config import ClusterSpec, command
@@ -69,6 +72,7 @@ class Link:
 
     Attributes:
         unsent, sent: the unfinished calls by number, in order.
+        inboxes: of the generators that calls have returned and that have not ended, by the number of the call.
     """
 
     def __init__(self, links: Links, spec: ClusterSpec, actor_id: str) -> None:
@@ -77,6 +81,7 @@ class Link:
         self.actor_id = actor_id
         self.unsent: OrderedDict[int, CallFuture[Any]] = OrderedDict()
         self.sent: OrderedDict[int, CallFuture[Any]] = OrderedDict()
+        self.inboxes: dict[int, Inbox] = {}
         self._spec = spec
         self._connection: Connection | None = None
         self._incarnation = 0  # the last one that was tried
@@ -90,7 +95,7 @@ class Link:
 
     def wait_for_room(self) -> None:
         """Block, without the lock, until another call may be added."""
-        self.channel.wait(self.has_room)
+        waits.wait_for(self, self.channel, self.has_room)
 
     def raise_limits(self, cycle: str) -> None:
         """End a cycle in which a caller waits only for room."""
@@ -99,6 +104,8 @@ class Link:
 
     # -- calls --------------------------------------------------------------------------------------------------------
     def add(self, call: CallFuture[Any]) -> None:
+        if items.dropped:
+            items.close_dropped()
         call.link = self
         self.unsent[call.number] = call
         self._bytes += call.size
@@ -143,7 +150,11 @@ class Link:
             self._connection.send(Cancel(call.number, running))
 
     def _on_message(self, message: Message, buffers: list[bytearray] | None) -> None:
-        if type(message) is Reply:
+        if type(message) is Item:
+            self.inboxes[message.number].add((message, buffers))
+        elif type(message) is Reply and message.number in self.inboxes:
+            self.inboxes.pop(message.number).add((message, buffers))
+        elif type(message) is Reply:
             call = self.sent[message.number]
             self._release(call)
             call.settle(message.status, message.data, buffers)
@@ -151,6 +162,21 @@ class Link:
             call = self.sent[message.number]
             self._bytes -= call.size
             call.has_started, call.is_async, call.size = True, message.is_async, 0
+        elif type(message) is Streaming:
+            call = self.sent[message.number]
+            inbox = self.inboxes[call.number] = Inbox(call.method, call.number, self._connection, call.keeps)
+            self._release(call)
+            call.set_result(Items(inbox))
+
+    def _fail_sent(self, error: BaseException) -> None:
+        """Fail the calls and the generators that the last incarnation had."""
+        while self.inboxes:
+            self.inboxes.popitem()[1].add(error)
+        self._fail(self.sent.values(), error)
+
+    def _fail_all(self, error: BaseException) -> None:
+        self._fail_sent(error)
+        self._fail(self.unsent.values(), error)
 
     def on_input(self, call: CallFuture[Any], future: Future[Any]) -> None:
         """Note, without the lock, that a future among a call's arguments is done."""
@@ -201,7 +227,7 @@ class Link:
             raise LimitReached(f"cannot connect to {record.label}: {error.strerror}; see ulimit -n") from None
         self._incarnation = record.incarnation
         self._connection = Connection(self.channel, peer, self._on_message, self._on_closed)
-        self._connection.send(Hello(PROTOCOL, PYTHON, os.getpid()))
+        self._connection.send(Hello(PROTOCOL, PYTHON, os.getpid(), takes_items=True))
 
     def _open_socket(self, record: ActorRecord) -> socket.socket:
         """Connect to an incarnation's own address, or else to its socket file. Raises: OSError."""
@@ -233,7 +259,7 @@ class Link:
             threading.Thread(target=search, name="zcluster-find-actor", daemon=True).start()
             self._is_searching = True
         except RuntimeError as error:
-            self._fail([*self.sent.values(), *self.unsent.values()], LimitReached(f"cannot reach the actor: {error}"))
+            self._fail_all(LimitReached(f"cannot reach the actor: {error}"))
 
     def _on_closed(self) -> None:
         self._connection = None
@@ -242,7 +268,7 @@ class Link:
             call.has_started = True  # perhaps it has, so it is too late to cancel it
             self.unsent[call.number] = self.sent.pop(call.number)
             self.unsent.move_to_end(call.number, last=False)
-        if self.sent or self.unsent:
+        if self.sent or self.unsent or self.inboxes:
             self._start_search(self._search)
         else:
             self.links.forget(self)
@@ -250,10 +276,10 @@ class Link:
     def _search(self) -> None:
         """Fail the calls that a dead incarnation has not answered, and wait for the next. Runs on its own thread."""
         try:
-            if self.sent:
+            if self.sent or self.inboxes:
                 death = control.explain_death(self._spec, self.actor_id, self._incarnation)
                 with self.channel.lock:
-                    self._fail(self.sent.values(), death)
+                    self._fail_sent(death)
             while True:
                 with self.channel.lock:
                     if not self.unsent:
@@ -271,7 +297,7 @@ class Link:
         except Exception as error:
             with self.channel.lock:
                 self._is_searching = False
-                self._fail([*self.sent.values(), *self.unsent.values()], error)
+                self._fail_all(error)
                 self.links.forget(self)
 
     def _locate(self) -> ActorRecord:

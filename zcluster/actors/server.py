@@ -5,6 +5,9 @@
 
 In the event loop, calls still start one at a time and in order. An async method overlaps with later calls from its
 first `await` on. A plain method occupies the loop until it returns.
+
+A call that returns a generator stays unanswered until that has ended. Without an event loop it joins the queue again
+for each item, so other calls run between the items. In the event loop its task sends all of them.
 """
 
 from __future__ import annotations
@@ -16,37 +19,40 @@ import threading
 import time
 import traceback
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from contextvars import copy_context
 from functools import partial
-from types import CoroutineType
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from zcluster.actors import monitor
 from zcluster.actors.connection import (
     PROTOCOL,
     Cancel,
+    Close,
     Connection,
     Hello,
     Message,
     Reply,
     Request,
     Started,
+    Streaming,
+    Taken,
     process_channel,
 )
 from zcluster.actors.cycles import Node, Wait, actor_key, call_key
 from zcluster.actors.handle import method_names
 from zcluster.actors.pickling import dump_standalone, load_arguments
+from zcluster.actors.sender import Sender, flush_before_sending
 from zcluster.actors.stacks import Survey
-from zcluster.errors import CallCycle, Conflict, Unpicklable
+from zcluster.errors import CallCycle, Conflict, Unpicklable, WrongType
 from zcluster.platform import peers
 from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.protocol import ENDED, PYTHON, RETURNED
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.calls import Outcome, failed_call, run_coroutine
-from zcluster.tasks.shipping.setup import log_channel
-from zcluster.tasks.worker.runner import flush_output, report_constructed
+from zcluster.tasks.worker.runner import report_constructed
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -65,14 +71,29 @@ class Caller:
     def __init__(self, server: Server, peer: socket.socket) -> None:
         self.pid = 0
         self.refusal = ""
+        self.takes_items = False
+        self.has_gone = False
         self.calls: dict[int, IncomingCall] = {}  # unanswered, by number
-        self.connection = Connection(server.channel, peer, partial(server.on_message, self), lambda: None)
+        self.connection = Connection(server.channel, peer, partial(server.on_message, self), self._on_closed)
+
+    def _on_closed(self) -> None:
+        self.has_gone = True
+        for call in self.calls.values():
+            if call.sender is not None:
+                call.sender.close()
 
 
 class IncomingCall:
-    """An unanswered call. `task` runs an async method; `announced` means that the caller was sent `Started`."""
+    """An unanswered call.
 
-    __slots__ = ("announced", "arrived_at", "buffers", "caller", "request", "task")
+    Attributes:
+        announced: the caller knows that the call has started.
+        task: runs an async method.
+        sender: runs the generator that the method has returned.
+        steps: of that sender, in an actor without an event loop.
+    """
+
+    __slots__ = ("announced", "arrived_at", "buffers", "caller", "request", "sender", "steps", "task")
 
     def __init__(self, caller: Caller, request: Request, buffers: list[bytearray] | None) -> None:
         self.caller = caller
@@ -81,6 +102,8 @@ class IncomingCall:
         self.arrived_at = time.monotonic_ns()
         self.announced = False
         self.task: asyncio.Task[Any] | None = None
+        self.sender: Sender | None = None
+        self.steps: Generator[None, None, Any] | None = None
 
     @property
     def key(self) -> str:
@@ -100,6 +123,7 @@ class Server:
         self._forks = liveness.forks
         self._queued: OrderedDict[IncomingCall, None] = OrderedDict()
         self._running: set[IncomingCall] = set()
+        self._stepping: set[IncomingCall] = set()  # those with `steps`, which may be neither queued nor running
         self._wake: Callable[[], object] | None = None  # set while the main thread must be woken for the next call
         for listener in listeners:
             listener.setblocking(False)
@@ -109,6 +133,8 @@ class Server:
     def close(self) -> None:
         """Stop serving, and release the instance so that it is finalized and its files are flushed."""
         self._stop_serving()
+        for call in list(self._stepping):
+            call.steps = None  # which closes the generator
         self._instance = None
 
     def _stop_serving(self) -> None:
@@ -141,22 +167,29 @@ class Server:
             if caller.refusal:
                 self._reply(call, failed_call(Conflict(caller.refusal)))
                 return
-            self._queued[call] = None
-            if self._wake is not None:
-                wake, self._wake = self._wake, None
-                wake()
+            self._enqueue(call)
+        elif type(message) is Taken or type(message) is Close:
+            streaming = caller.calls.get(message.number)
+            if streaming is not None and streaming.sender is not None:
+                streaming.sender.on_taken(message) if type(message) is Taken else streaming.sender.close()
         elif type(message) is Cancel:
             self._cancel(caller.calls.get(message.number), message.running)
         elif type(message) is Hello:
-            caller.pid = message.pid
+            caller.pid, caller.takes_items = message.pid, message.takes_items
             if (message.protocol, message.python) != (PROTOCOL, PYTHON):
                 caller.refusal = (
                     f"the actor {self._class_name} runs on Python {PYTHON} with actor protocol {PROTOCOL}, but this "
                     f"program has Python {message.python} and protocol {message.protocol}; use the same versions"
                 )
 
+    def _enqueue(self, call: IncomingCall) -> None:
+        self._queued[call] = None
+        if self._wake is not None:
+            wake, self._wake = self._wake, None
+            wake()
+
     def _cancel(self, call: IncomingCall | None, running: bool) -> None:
-        if call is None:
+        if call is None or call.sender is not None:
             return
         if call in self._queued:
             self._reply(call, _CANCELLED)
@@ -172,8 +205,12 @@ class Server:
     def _reply(self, call: IncomingCall, outcome: Outcome) -> None:
         self._queued.pop(call, None)
         self._running.discard(call)
+        self._send_reply(call, outcome)
+
+    def _send_reply(self, call: IncomingCall, outcome: Outcome) -> None:
         number = call.request.number
-        del call.caller.calls[number]
+        if call.caller.calls.pop(number, None) is None:  # a generator that was refused
+            return
         sizes = [len(buffer) for buffer in outcome.buffers] if outcome.buffers else []
         call.caller.connection.send(Reply(number, outcome.status, outcome.data, sizes), outcome.buffers)
 
@@ -235,11 +272,7 @@ class Server:
         """Reply after the call's output. Raises: Interrupted if the actor is being ended, even if it was caught."""
         if self._is_closed:
             return
-        if interrupt.requested:
-            raise interrupt.Interrupted
-        if log_channel.unconfirmed:
-            log_channel.flush()
-        flush_output()
+        flush_before_sending()
         with self.channel.lock:
             self._reply(call, outcome)
         if outcome.buffers:  # the background thread would send them slowly, competing with the next method for the GIL
@@ -264,11 +297,56 @@ class Server:
 
     def _run_plain(self, call: IncomingCall) -> None:
         try:
-            value = self._invoke(call)
-            outcome = self._returned(call, run_coroutine(value) if type(value) is CoroutineType else value)
+            outcome = self._start_plain(call) if call.steps is None else self._step(call, call.steps)
         except BaseException as error:
             outcome = self._raised(error)
-        self._finish(call, outcome)
+        if outcome is not None:
+            self._stepping.discard(call)
+            self._finish(call, outcome)
+
+    def _start_plain(self, call: IncomingCall) -> Outcome | None:
+        """Run a method. Return None if it has returned a generator that goes on."""
+        value = self._invoke(call)
+        if type(value) is CoroutineType:
+            value = run_coroutine(value)
+        if type(value) is AsyncGeneratorType:
+            raise WrongType(
+                f"{self._name(call)}() has returned an async generator, but the actor has no event loop; define the "
+                "method with `async def`"
+            )
+        if type(value) is not GeneratorType or not call.caller.takes_items:
+            return self._returned(call, value)
+        call.steps = self._start_sending(call).steps(value)
+        self._stepping.add(call)
+        return self._step(call, call.steps)
+
+    def _start_sending(self, call: IncomingCall) -> Sender:
+        self._exit_if_forked(None)
+        with self.channel.lock:
+            call.sender = Sender(self._name(call), call.request.number, call.caller.connection)
+            call.announced = True
+            call.caller.connection.send(Streaming(call.request.number))
+            if call.caller.has_gone:
+                call.sender.close()
+            return call.sender
+
+    def _step(self, call: IncomingCall, steps: Generator[None, None, Any]) -> Outcome | None:
+        """Send the next item of a generator, or return its outcome if it has ended."""
+        try:
+            next(steps)
+        except StopIteration as end:
+            return self._returned(call, end.value)
+        assert call.sender is not None
+        with self.channel.lock:
+            self._running.discard(call)
+            call.arrived_at = time.monotonic_ns()
+            if not call.sender.may_continue():
+                call.sender.resume = partial(self._enqueue, call)
+                return None
+            self._enqueue(call)
+            if call.sender.is_closed:  # before the calls that its consumer has made since
+                self._queued.move_to_end(call, last=False)
+        return None
 
     def run_async(self, construct: Callable[[], object]) -> NoReturn:
         import asyncio
@@ -316,6 +394,9 @@ class Server:
             if type(value) is CoroutineType:
                 call.task = asyncio.current_task()
                 value = await value
+            if type(value) in (GeneratorType, AsyncGeneratorType) and call.caller.takes_items:
+                call.task = asyncio.current_task()
+                value = await self._start_sending(call).run(value)
             outcome = self._returned(call, value)
         except BaseException as error:
             outcome = _CANCELLED if isinstance(error, asyncio.CancelledError) else self._raised(error)
@@ -357,7 +438,11 @@ class Server:
                 f"this call of {self._name(call)}() was refused, because it could never start: it waits for {cycle}. "
                 "Leave out one of these waits, or make the waiting method async and await the future"
             )
-            self._reply(call, failed_call(error))
+            if call.sender is None:
+                self._reply(call, failed_call(error))
+            else:  # the generator must be closed in the main thread, which is blocked now
+                self._send_reply(call, failed_call(error))
+                call.sender.close()
 
 
 def _report_unless_interrupted(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -365,12 +450,16 @@ def _report_unless_interrupted(loop: asyncio.AbstractEventLoop, context: dict[st
         loop.default_exception_handler(context)
 
 
+def _is_async(method: Any) -> bool:
+    return inspect.iscoroutinefunction(method) or any(map(inspect.isasyncgenfunction, (method, inspect.unwrap(method))))
+
+
 def serve(cls: type, construct: Callable[[], object], listeners: list[socket.socket], actor_id: str) -> NoReturn:
     """Construct the actor and serve its calls, in the main thread. Raises: Interrupted, when the actor is ended."""
     server = Server(cls, listeners, actor_id)
     monitor.watch_actor(server)
     try:
-        if any(inspect.iscoroutinefunction(getattr(cls, name, None)) for name in method_names(cls)):
+        if any(_is_async(getattr(cls, name, None)) for name in method_names(cls)):
             server.run_async(construct)
         else:
             server.run_plain(construct)

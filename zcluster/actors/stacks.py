@@ -17,8 +17,10 @@ from itertools import chain, islice
 from types import AsyncGeneratorType, CoroutineType, FrameType
 from typing import Any, Final, NamedTuple
 
+from zcluster.actors import waits
 from zcluster.actors.cycles import Node, Wait, actor_key, call_key, local_key, task_key
 from zcluster.actors.future import CallFuture
+from zcluster.actors.items import Inbox
 from zcluster.actors.link import Link
 from zcluster.base.types import NEVER
 from zcluster.tasks.client.futures import ClusterFuture
@@ -52,8 +54,6 @@ def _wait_for_several(variables: Variables) -> _Waiting:
 
 
 _WAITS: Final[Mapping[str, Callable[[Variables], _Waiting]]] = {
-    "zcluster.actors.future:CallFuture._wait": lambda v: _Waiting([v["self"]], v["timeout"]),
-    "zcluster.actors.link:Link.wait_for_room": lambda v: _Waiting([v["self"]]),
     f"{_TASKS}.futures:wait_for": lambda v: _Waiting([_Task(v["link"], v["call"])], v["timeout_s"]),
     f"{_TASKS}.cluster_aio:AsyncClusterTaskBackend.run": lambda v: _Waiting([_Task(v["link"], v["call"])]),
     f"{_TASKS}.cluster_aio:ChunkSignal.wait": lambda v: _Waiting(
@@ -111,9 +111,16 @@ class Survey:
             while frame is not None:
                 stack.append(frame)
                 frame = frame.f_back
-            self._add_stack(main_key if thread is threading.main_thread() else self._key(thread), reversed(stack))
+            key = main_key if thread is threading.main_thread() else self._key(thread)
+            self._add_noted(self._add_stack(key, reversed(stack)), thread.ident)
 
-    def _add_stack(self, waiter: str, frames: Iterable[FrameType]) -> None:
+    def _add_noted(self, key: str, waiter: object) -> None:
+        if (noted := waits.noted.get(waiter)) is not None:
+            target, timeout_s = noted
+            self._add_waiting(key, _Waiting([target], timeout_s))
+
+    def _add_stack(self, waiter: str, frames: Iterable[FrameType]) -> str:
+        """Add the waits in a stack, and return the node that its innermost frame works for."""
         for frame in frames:
             name = _name(frame)
             try:
@@ -125,6 +132,7 @@ class Survey:
                     self._add_waiting(waiter, _WAITS[name](frame.f_locals))
             except (KeyError, AttributeError, RuntimeError, TypeError):
                 continue  # the function is not waiting at the moment, so its variables are missing or changing
+        return waiter
 
     def _add_waiting(self, waiter: str, waiting: _Waiting) -> None:
         if _is_short(waiting):
@@ -144,7 +152,7 @@ class Survey:
     def _key(self, target: Any) -> str:
         if isinstance(target, ClusterFuture):
             target = _Task(target._link, target)
-        if isinstance(target, CallFuture):
+        if isinstance(target, CallFuture | Inbox):
             key = call_key(self._pid, target.number)
         elif isinstance(target, _Task) and target.call.number:
             key = task_key(target.link.id, target.call.number)
@@ -189,6 +197,7 @@ class Survey:
                 self._add_stack(key, frames)
                 self._add_waiting(key, _Waiting(filter(None, [future._fut_waiter])))
         else:
+            self._add_noted(key, future)
             self._add_waiting(key, _Waiting([*getattr(future, "_children", ()), *_wrapped(future)]))
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import ray
 
 from zcluster.adapters.calls import dump_failure, dump_result, load_call
-from zcluster.errors import ActorDied
+from zcluster.errors import ActorDied, NotSupported
 from zcluster.tasks.shipping.calls import run_coroutine
 
 NAMESPACE: Final = "zcluster"
@@ -141,7 +141,7 @@ class Host:
             return self._failure
         try:
             result = load_call(call, values)()
-            return dump_result(run_coroutine(result) if inspect.iscoroutine(result) else result)
+            return _dump_outcome(run_coroutine(result) if inspect.iscoroutine(result) else result)
         except BaseException as error:
             return dump_failure(error)
 
@@ -150,9 +150,17 @@ class Host:
             return self._failure
         try:
             result = load_call(call, values)()
-            return dump_result(await result if inspect.iscoroutine(result) else result)
+            return _dump_outcome(await result if inspect.iscoroutine(result) else result)
         except BaseException as error:
             return dump_failure(error)
+
+
+def _dump_outcome(result: object) -> bytes:
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise NotSupported(
+            "an actor on Ray cannot stream the items of a generator; return a list, or a part in each call"
+        )
+    return dump_result(result)
 
 
 _host: Host | None = None

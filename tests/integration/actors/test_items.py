@@ -1,0 +1,160 @@
+"""Generators that stream their items, on a real cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import multiprocessing
+import os
+import pickle
+import signal
+
+import pytest
+
+import zcluster
+from tests.integration.actors import producers as p
+from tests.polling import until
+from zcluster.actors.connection import AHEAD_BYTES, AHEAD_ITEMS
+
+
+@pytest.fixture(scope="module")
+def client():
+    with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as connected:
+        yield connected
+
+
+@pytest.fixture(scope="module")
+def plain(client):
+    return client.actor(p.Producer)
+
+
+@pytest.fixture(scope="module")
+def looping(client):
+    return client.actor(p.AsyncProducer)
+
+
+@pytest.fixture(params=["plain", "in-loop", "async"])
+def start(request, plain, looping):
+    """Start a generator of `producers`, by its name, in each of the places where one can run."""
+    run = plain.run if request.param == "plain" else looping.run
+    suffix = "_async" if request.param.endswith("async") else ""
+    return lambda name, *args: run(getattr(p, name + suffix, None) or getattr(p, name), *args)
+
+
+def made(folder) -> int:
+    return (folder / "made").stat().st_size
+
+
+def test_items_arrive_in_order_in_for_and_async_for(start) -> None:
+    expected = [None, bytes(300_000), *range(5 * AHEAD_ITEMS)]
+
+    async def collect() -> list:
+        return [item async for item in start("give", expected)]
+
+    assert list(start("give", expected)) == asyncio.run(collect()) == expected
+    assert list(start("give", [])) == []
+
+
+def test_exception_follows_the_items_before_it(start) -> None:
+    items = start("give", [1, 2], LookupError("no third"))
+    assert [next(items), next(items)] == [1, 2]
+    with pytest.raises(LookupError, match="no third") as caught:
+        next(items)
+    assert "in give" in str(caught.value.__cause__)
+    assert list(items) == []
+
+
+@pytest.mark.parametrize(("size", "ahead"), [(0, AHEAD_ITEMS), (AHEAD_BYTES // 2, 2)])
+def test_generator_pauses_ahead_of_its_consumer_until_it_is_closed(start, tmp_path, size, ahead) -> None:
+    items = start("count", tmp_path, size)
+    until(lambda: (tmp_path / "made").exists() and made(tmp_path) >= ahead)
+    items.close()
+    until((tmp_path / "closed").exists)
+    assert made(tmp_path) == ahead
+    assert list(items) == []
+
+
+def test_dropping_the_iterator_closes_the_generator(start, tmp_path) -> None:
+    for _ in start("count", tmp_path):
+        break
+    until((tmp_path / "closed").exists)
+
+
+def test_death_of_the_consumer_closes_the_generator(start, tmp_path) -> None:
+    def consume() -> None:
+        for _ in start("count", tmp_path):
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    child = multiprocessing.get_context("fork").Process(target=consume)
+    child.start()
+    child.join()
+    until((tmp_path / "closed").exists)
+
+
+def test_item_that_cannot_be_pickled_ends_the_generator(start, tmp_path) -> None:
+    items = start("unpicklable", tmp_path)
+    assert next(items) == "first"
+    with pytest.raises(zcluster.Unpicklable, match=r"an item of .*\(a lock\)"):
+        next(items)
+    assert (tmp_path / "closed").exists()
+
+
+def test_generator_keeps_its_context(start) -> None:
+    assert set(start("in_context", "own")) == {"own"}
+
+
+def test_close_interrupts_an_async_generator_but_a_time_limit_does_not(looping, tmp_path) -> None:
+    async def main() -> None:
+        async with contextlib.aclosing(looping.run(p.stall, tmp_path)) as items:
+            assert await anext(items) == "first"
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(items), 0.01)
+            assert not await looping.run((tmp_path / "closed").exists)
+
+    asyncio.run(main())
+    until((tmp_path / "closed").exists)
+
+
+def test_other_calls_run_between_the_items_and_find_a_dropped_generator_closed(plain, tmp_path) -> None:
+    for number, _ in plain.run(p.count, tmp_path):
+        assert plain.run(abs, -number).result() == number
+        if number == 2 * AHEAD_ITEMS:
+            break
+    assert plain.run((tmp_path / "closed").exists).result()
+
+
+def test_what_the_method_returns_decides(plain, looping) -> None:
+    assert list(plain.decorated()) == plain.listed().result() == [1]
+    assert list(looping.words("a b")) == ["a", "b"]
+    with pytest.raises(zcluster.WrongType, match="a list, not a generator"):
+        list(plain.listed())
+    with pytest.raises(RuntimeError, match="raised StopIteration"):
+        list(plain.run(next, iter(())))
+    with pytest.raises(zcluster.WrongType, match="async def"):
+        list(plain.run(p.give_async, []))
+    items = plain.run(p.give, []).result()
+    with pytest.raises(TypeError, match="only by the process"):
+        pickle.dumps(items)
+    with pytest.raises(StopIteration, match="the value"):
+        next(items)
+
+
+def test_death_of_the_actor_follows_the_items_and_repeats_none(client, tmp_path) -> None:
+    items = client.options(restarts=1, retries=1).actor(p.Producer).run(p.die_once, tmp_path, 2)
+    assert [next(items), next(items)] == [0, 1]
+    with pytest.raises(zcluster.ActorDied):
+        next(items)
+
+
+def test_ending_the_actor_closes_a_paused_generator(client, tmp_path) -> None:
+    actor = client.actor(p.Producer)
+    items = actor.run(p.count, tmp_path)
+    next(items)
+    client.actors.end(actor)
+    assert (tmp_path / "closed").exists()
+    with pytest.raises(zcluster.ActorDied):
+        list(items)
+
+
+def test_waiting_for_an_item_can_close_a_cycle(client, plain) -> None:
+    assert isinstance(plain.consume(client.actor(p.Producer), plain).exception(60), zcluster.CallCycle)

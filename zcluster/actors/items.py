@@ -1,0 +1,265 @@
+"""The consumer's side of a generator that runs in an actor or a task. `sender` is the other side.
+
+    Item, ..., Reply --> Inbox --> Items, the program's iterator
+       Taken, Close <--'
+
+The connection refers only to the inbox. So the iterator can be garbage collected, which closes the generator.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, Generic, NoReturn, Self, TypeVar
+
+from zcluster.actors import waits
+from zcluster.actors.connection import (
+    AHEAD_BYTES,
+    AHEAD_ITEMS,
+    Close,
+    Connection,
+    Item,
+    Reply,
+    Taken,
+    process_channel,
+    size_of,
+)
+from zcluster.client.channel import Shield
+from zcluster.errors import Closed, Unpicklable
+from zcluster.tasks.protocol import RETURNED
+from zcluster.tasks.shipping import payload
+from zcluster.transport import liveness
+
+if TYPE_CHECKING:
+    import asyncio
+
+T = TypeVar("T")
+Received = tuple[Item | Reply, list[bytearray] | None]
+
+
+class Inbox:
+    """The items that have arrived and were not taken yet. Methods need the channel's lock.
+
+    Args:
+        name: of the generator's function, for messages.
+        number: of the call that has made the generator.
+        keeps: stays alive until the generator has ended.
+
+    Attributes:
+        has_ended: the generator has ended, or its process has.
+        has_failed: it has ended with an error.
+        is_closed: the consumer takes nothing more.
+        on_end: called when the generator has ended.
+        on_arrival: called once, when there is something to take.
+    """
+
+    def __init__(self, name: str, number: int, connection: Connection | None, keeps: object) -> None:
+        self.name = name
+        self.number = number
+        self.connection = connection
+        self.keeps = keeps
+        self.channel = process_channel()
+        self.forks = liveness.forks
+        self.has_ended = self.has_failed = self.is_closed = False
+        self.on_end: list[Callable[[], object]] = []
+        self.on_arrival: list[Callable[[], object]] = []
+        self._entries: deque[Received | BaseException] = deque()
+        self._taken_items = self._taken_bytes = 0  # since the last `Taken`
+
+    def add(self, entry: Received | BaseException) -> None:
+        """Append an item, or the end: the generator's reply, or the reason why there will be none."""
+        if self.has_ended:
+            return
+        if not self.is_closed:
+            self._entries.append(entry)
+        if isinstance(entry, BaseException):
+            self._end(has_failed=True)
+        elif type(entry[0]) is Reply:
+            self._end(has_failed=entry[0].status != RETURNED and not self.is_closed)
+        _call_once(self.on_arrival)
+
+    def _end(self, has_failed: bool) -> None:
+        self.has_ended, self.has_failed = True, has_failed
+        self.connection = self.keeps = None
+        _call_once(self.on_end)
+
+    def is_ready(self) -> bool:
+        """Return whether the consumer need not wait."""
+        return bool(self._entries) or self.has_ended or self.is_closed
+
+    def take(self) -> Received | BaseException | None:
+        """Remove and return the next entry, if there is one. Report when half of the generator's lead is used up."""
+        if not self._entries:
+            return None
+        entry = self._entries.popleft()
+        if self.connection is not None and not isinstance(entry, BaseException):
+            self._taken_items += 1
+            self._taken_bytes += size_of(entry[0])
+            if 2 * self._taken_items >= AHEAD_ITEMS or 2 * self._taken_bytes >= AHEAD_BYTES:
+                with Shield():
+                    self.connection.send(Taken(self.number, self._taken_items, self._taken_bytes))
+                    self._taken_items = self._taken_bytes = 0
+        return entry
+
+    def close(self) -> None:
+        """Discard the items, and have the generator closed."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        self._entries.clear()
+        if self.connection is not None:
+            self.connection.send(Close(self.number))
+        _call_once(self.on_arrival)
+        self.channel.kick(recheck=True)
+
+
+def _call_once(callbacks: list[Callable[[], object]]) -> None:
+    while callbacks:
+        callbacks.pop(0)()
+
+
+class Items(Generic[T]):
+    """The items of a generator that runs in another process, for `for` and `async for`.
+
+    The generator's exception is raised after the items that came before it. Closing or dropping the iterator closes the
+    generator. If several threads or coroutines share the iterator, each item goes to one of them.
+    """
+
+    def __init__(self, inbox: Inbox) -> None:
+        self._inbox = inbox
+        weakref.finalize(self, _drop, inbox).atexit = False
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        while True:
+            self.wait()
+            if taken := self._take():
+                return taken[0]
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the next item or the end has arrived. Return False after `timeout` seconds."""
+        inbox = self._own_inbox()
+        return inbox.is_ready() or waits.wait_for(inbox, inbox.channel, inbox.is_ready, timeout)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        while True:
+            await self._wait_in_loop()
+            try:
+                if taken := self._take():
+                    return taken[0]
+            except StopIteration:
+                raise StopAsyncIteration from None
+
+    async def _wait_in_loop(self) -> None:
+        """Like `wait`. Suspends even if an item is there, so that a fast generator does not starve the loop."""
+        import asyncio  # blocking programs never load it
+
+        inbox = self._own_inbox()
+        if inbox.is_ready():
+            await asyncio.sleep(0)
+            return
+        arrival: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        wake = partial(wake_future, arrival)
+        with inbox.channel.lock:
+            if inbox.is_ready():
+                return
+            inbox.on_arrival.append(wake)
+        waits.noted[arrival] = inbox, None
+        try:
+            await arrival
+        finally:
+            del waits.noted[arrival]
+            with inbox.channel.lock, suppress(ValueError):
+                inbox.on_arrival.remove(wake)
+
+    def _take(self) -> tuple[T] | None:
+        """Return the next item, or None if another consumer was quicker. Raises: StopIteration; the failure."""
+        inbox = self._inbox
+        with inbox.channel.lock:
+            entry = inbox.take()
+            if entry is None and inbox.is_ready():
+                raise StopIteration
+        if entry is None:
+            return None
+        if isinstance(entry, BaseException):
+            raise entry
+        message, buffers = entry
+        if type(message) is Reply:
+            value, error = payload.outcome(message.status, message.data, buffers)  # type: ignore[arg-type]
+            raise StopIteration(value) if error is None else error
+        try:
+            return (payload.load(message.data, buffers),)
+        except Exception as error:
+            self.close()
+            raise Unpicklable(f"an item of {inbox.name}() cannot be unpickled here: {error}") from error
+
+    def _own_inbox(self) -> Inbox:
+        if self._inbox.forks != liveness.forks:
+            raise Closed("this iterator belongs to the parent process; read it there")
+        return self._inbox
+
+    def close(self) -> None:
+        """End the iteration, and close the generator. Does not wait for its `finally` blocks."""
+        if self._inbox.forks == liveness.forks:
+            with Shield(), self._inbox.channel.lock:
+                self._inbox.close()
+
+    async def aclose(self) -> None:
+        """Like `close`, for `contextlib.aclosing`."""
+        self.close()
+
+    def when_ended(self, callback: Callable[[bool], object]) -> None:
+        """Call `callback(has_failed)` when the generator has ended. It runs under a lock, so it must not block."""
+        inbox = self._inbox
+        with inbox.channel.lock:
+            inbox.on_end.append(lambda: callback(inbox.has_failed))
+            if inbox.has_ended:
+                _call_once(inbox.on_end)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            f"the items of {self._inbox.name}() can be read only by the process that has asked for them; pass a list "
+            "of them, or let the receiver make the call"
+        )
+
+    def __repr__(self) -> str:
+        return f"<zcluster.Items of {self._inbox.name}()>"
+
+
+def wake_future(future: asyncio.Future[None]) -> None:
+    """Complete an asyncio future from any thread, unless it is done."""
+
+    def complete() -> None:
+        if not future.done():
+            future.set_result(None)
+
+    with suppress(RuntimeError):  # its loop is closed
+        future.get_loop().call_soon_threadsafe(complete)
+
+
+# -- dropped iterators ------------------------------------------------------------------------------------------------
+dropped: Final[deque[Inbox]] = deque()
+"""The inboxes that `close_dropped` has yet to close."""
+liveness.after_fork(dropped.clear)
+
+
+def _drop(inbox: Inbox) -> None:
+    """Leave the closing for later, because the garbage collector may have interrupted a write to the connection."""
+    if inbox.forks == liveness.forks and not inbox.has_ended:
+        dropped.append(inbox)
+        inbox.channel.after(close_dropped)
+
+
+def close_dropped() -> None:
+    """Close the generators whose iterators were dropped. A new call does this first, so that it finds them closed."""
+    with process_channel().lock:
+        while dropped:
+            dropped.popleft().close()
