@@ -93,7 +93,7 @@ class ActorFuture(TaskFuture[T]):
 
     def remove_done_callback(self, fn: Callable[[Future[T]], object]) -> None:
         with self._condition:
-            self._done_callbacks: list[object] = [
+            self._done_callbacks = [
                 added for added in self._done_callbacks if fn not in (added, *getattr(added, "args", ()))
             ]
 

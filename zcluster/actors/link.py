@@ -19,7 +19,6 @@ import sys
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -52,8 +51,8 @@ from zcluster.tasks.actor_files import ActorFiles
 from zcluster.tasks.actor_records import RUNNING, ActorRecord, socket_file_of
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.connection import ROUTER_S
-from zcluster.tasks.protocol import ENDED, PYTHON
-from zcluster.tasks.shipping.pickling.futures import when_done
+from zcluster.tasks.client.inputs import Ending, Inputs
+from zcluster.tasks.protocol import PYTHON
 from zcluster.transport import liveness
 
 CALLS_MAX: Final = 10_000
@@ -115,7 +114,7 @@ class Link:
         unsent = self.unsent
         while unsent:
             call = next(iter(unsent.values()))
-            if call.missing:
+            if call.inputs is not None:
                 return
             if self._connection is None and not self._is_searching:
                 self._connect_or_search()
@@ -133,17 +132,19 @@ class Link:
         self.sent.pop(call.number, None)
         self._bytes -= call.size
         call.arguments, call.keeps = _NO_ARGUMENTS, None
+        if call.inputs is not None:
+            call.inputs.abandon()
 
     def _fail(self, calls: Iterable[CallFuture[Any]], error: BaseException) -> None:
         for call in list(calls):
             self._release(call)
-            call.set_exception(error)
+            call.settle_error(error)
         self.channel.kick(recheck=True)
 
     def cancel(self, call: CallFuture[Any], running: bool) -> None:
         if call.number in self.unsent and not call.has_started:
             self._release(call)
-            call.settle(ENDED)
+            call.settle_cancelled()
             self.channel.kick(recheck=True)
             self._send_ready()
         elif call.number in self.sent and self._connection is not None:
@@ -178,31 +179,24 @@ class Link:
         self._fail_sent(error)
         self._fail(self.unsent.values(), error)
 
-    def on_input(self, call: CallFuture[Any], future: Future[Any]) -> None:
-        """Note, without the lock, that a future among a call's arguments is done."""
-        error = None if future.cancelled() else future.exception()
-        with self.channel.lock:
-            if call.done():
-                return
-            if future.cancelled():
-                self.cancel(call, False)
-                return
-            if error is None and call.missing > 1:
-                call.missing -= 1
-                return
-            arguments = call.arguments
-        if error is None:
+    def on_inputs_ready(self, call: CallFuture[Any], failure: Ending | None) -> None:
+        """Send a call with the results of its inputs, or end it as the failed one has ended. Runs without the lock."""
+        arguments = call.arguments
+        if failure is None:
             try:
                 arguments = add_inputs(call.method, arguments)
-            except Exception as failure:
-                error = failure
+            except Exception as error:
+                failure = error
         with self.channel.lock:
             if call.done():
                 return
-            if error is None:
-                call.arguments, call.missing = arguments, 0
+            if failure is None:
+                call.arguments, call.inputs = arguments, None
+            elif isinstance(failure, BaseException):
+                self._fail([call], failure)
             else:
-                self._fail([call], error)
+                self.cancel(call, False)
+                return
             self._send_ready()
 
     def is_flushed(self) -> bool:
@@ -331,7 +325,7 @@ class Links:
 
     def submit(self, spec: ClusterSpec, actor_id: str, call: CallFuture[Any]) -> None:
         """Add a call to its actor's link. Blocks while that link is full."""
-        link, inputs = self._links.get(actor_id), call.arguments.inputs
+        link, futures, inputs = self._links.get(actor_id), call.arguments.inputs, None
         if link is not None and not link.has_room():
             link.wait_for_room()
         with Shield():
@@ -340,10 +334,12 @@ class Links:
                 if link is None:
                     link = self._links[actor_id] = Link(self, spec, actor_id)
                 call.number = next(self._numbers)
+                if futures:
+                    inputs = call.inputs = Inputs(futures, partial(link.on_inputs_ready, call))
                 link.add(call)
             try:
-                for future in inputs:
-                    when_done(future, partial(link.on_input, call))
+                if inputs is not None:
+                    inputs.watch(futures)
             except Error:
                 call.cancel()
                 raise

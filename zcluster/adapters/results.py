@@ -22,8 +22,8 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from zcluster.adapters.calls import Packed, dump_failure, dump_result, unpack
 from zcluster.errors import Closed, NotSupported
 from zcluster.tasks.client.backend import TaskFuture
+from zcluster.tasks.client.inputs import Ending
 from zcluster.tasks.shipping.payload import ATOMS
-from zcluster.tasks.shipping.pickling.futures import when_done
 from zcluster.transport import liveness
 
 T = TypeVar("T")
@@ -186,31 +186,9 @@ def fetch_before_close(futures: Sequence[ResultFuture[Any]]) -> None:
             timeout = 0
 
 
-class Inputs:
-    """Waits for the futures among the arguments of a call.
-
-    Args:
-        ready: called once in `thread`: with None when all have results, or with the first failure.
-    """
-
-    def __init__(
-        self, futures: Sequence[Any], thread: CallbackThread, ready: Callable[[BaseException | None], None]
-    ) -> None:
-        self._missing = len(futures)
-        self._ready: Callable[[BaseException | None], None] | None = ready
-        for future in futures:
-            when_done(future, partial(thread.call, self._count))  # through the queue, so a long chain cannot recurse
-
-    def abandon(self) -> None:
-        """Stop waiting. The inputs keep their callbacks, which must not keep the dependant alive."""
-        self._ready = None
-
-    def _count(self, future: Any) -> None:
-        error = CancelledError("an input of the task was cancelled") if future.cancelled() else future.exception()
-        self._missing -= 1
-        if (ready := self._ready) is not None and (error is not None or not self._missing):
-            self._ready = None
-            ready(error)
+def input_error(failure: Ending | None) -> BaseException | None:
+    """Return the error that ends a dependant, given `Inputs.failure`."""
+    return failure if failure is None or isinstance(failure, BaseException) else CancelledError()
 
 
 def with_inputs(packed: Packed, keeper: Keeper | None) -> tuple[bytes, list[Any]]:

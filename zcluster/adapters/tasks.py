@@ -24,15 +24,16 @@ from weakref import WeakSet
 from zcluster.adapters.calls import Packed, Scattered, pack, unpack
 from zcluster.adapters.results import (
     CallbackThread,
-    Inputs,
     Keeper,
     Kept,
     ResultFuture,
     fetch_before_close,
+    input_error,
     with_inputs,
 )
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
 from zcluster.tasks.client.backend import MapRequest, TaskFuture
+from zcluster.tasks.client.inputs import Ending, Inputs
 from zcluster.tasks.protocol import NO_RERUN, Options
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.program import Program
@@ -113,7 +114,6 @@ class AdapterFuture(ResultFuture[T]):
     """
 
     def __init__(self, backend: AdapterBackend, call: Call) -> None:
-        super().__init__()
         self._backend = backend
         self._runs_left = call.options.retries
         self._pause = call.options.backoff_ns / 1e9
@@ -124,14 +124,19 @@ class AdapterFuture(ResultFuture[T]):
 
     def start_after(self, futures: list[Any]) -> None:
         """Start the call once these futures have results."""
+        self._inputs = Inputs(futures, self._on_inputs_ready)
         try:
-            self._inputs = Inputs(futures, self._backend.adapter.callbacks, self.start)
+            self._inputs.watch(futures, self._backend.adapter.callbacks.call)
         except Unpicklable as error:
             self.fail(error)
 
-    def start(self, input_failure: BaseException | None = None) -> None:
-        if input_failure is not None:
-            self.fail(input_failure)
+    def _on_inputs_ready(self, failure: Ending | None) -> None:
+        if (error := input_error(failure)) is None:
+            self.start()
+        else:
+            self.fail(error)
+
+    def start(self) -> None:
         if (call := self.call) is None:
             return
         adapter = self._backend.adapter

@@ -81,45 +81,37 @@ class Plan(NamedTuple):
     runs_max: int = 0
 
 
-class OwnRun(TaskFuture[bytes]):
-    """The future of a run, with the result and the exceptions of a job's task. Without a request, it is a mere check.
+class _Run:
+    """One run in a process. Without a request, it is a mere check.
 
     Attributes:
+        future: has the result and the exceptions of a job's task.
         ending: why the run is being stopped.
         deadline: the end of its timeout, and after that of its time to unwind.
     """
 
     def __init__(self, request: host.Start | None, wake: Callable[[], None]) -> None:
-        super().__init__()
         self.request = request
-        self.is_unwanted = False
+        self.future: TaskFuture[bytes] = TaskFuture()
+        self.future.on_unwanted = wake
         self.ending: Ending | None = None
         self.deadline: Nanoseconds = NEVER
         self.stack = ""
-        self._wake = wake
-
-    def cancel(self, running: bool = False) -> bool:
-        if super().cancel():
-            return True
-        if running:
-            self.is_unwanted = True
-            self._wake()
-        return False
 
     def fail(self, ending: Ending) -> None:
         if ending.status == p.TIMED_OUT:
-            self.set_exception(TaskTimeout(f"{ending.text}\n{self.stack}"))
+            self.future.set_exception(TaskTimeout(f"{ending.text}\n{self.stack}"))
         elif ending.status == p.OVER_MEMORY:
-            self.set_exception(OverMemory(ending.text))
+            self.future.set_exception(OverMemory(ending.text))
         else:
-            self.set_exception(CancelledError() if ending.status == p.ENDED else WorkerDied(ending.text))
+            self.future.set_exception(CancelledError() if ending.status == p.ENDED else WorkerDied(ending.text))
 
 
 class _Process:
     """One process with its runs. Raises: OSError, Unpicklable."""
 
     def __init__(self, spec: ClusterSpec, program: Program, serve: Callable[[str], None]) -> None:
-        self.runs: dict[str, OwnRun] = {}
+        self.runs: dict[str, _Run] = {}
         self.runs_started = 0
         self.unsent: list[host.Start | host.Stop] = []
         self.connection: socket.socket | None = None
@@ -164,7 +156,7 @@ class OwnProcesses:
         self._spec = spec
         self._program = program
         self._plan = plan
-        self._pending: deque[OwnRun] = deque()
+        self._pending: deque[_Run] = deque()
         self._processes: list[_Process] = []
         self._reactor = zygote.Reactor()
         self._wakeup: Wakeup | None = None
@@ -172,16 +164,16 @@ class OwnProcesses:
         self._memory_at: Nanoseconds = 0
         self._is_closing = False
 
-    def submit(self, requests: Iterable[host.Start | None]) -> list[OwnRun]:
+    def submit(self, requests: Iterable[host.Start | None]) -> list[TaskFuture[bytes]]:
         """Queue runs. None stands for a check that a process can be set up. Only one thread may submit."""
-        runs = [OwnRun(request, self._wake) for request in requests]
+        runs = [_Run(request, self._wake) for request in requests]
         self._pending += runs
         if self._wakeup is None:
             self._wakeup = Wakeup()
             self._reactor.add(self._wakeup.fd, self._wakeup.clear)
             self._thread.start()
         self._wake()
-        return runs
+        return [run.future for run in runs]
 
     def close(self) -> None:
         """Begin to stop the runs and end the processes."""
@@ -226,8 +218,8 @@ class OwnProcesses:
     def _hand_out(self, now: Nanoseconds) -> None:
         """Give the pending runs to processes, and start as many more as they need."""
         plan, pending = self._plan, self._pending
-        while pending and (self._is_closing or pending[0].cancelled()):
-            pending.popleft().cancel()
+        while pending and (self._is_closing or pending[0].future.cancelled()):
+            pending.popleft().future.cancel()
         for process in self._processes:
             if process.connection is None or any(run.ending is not None for run in process.runs.values()):
                 continue
@@ -240,11 +232,11 @@ class OwnProcesses:
             for _ in range(min(-(-len(pending) // plan.overlap) - starting, plan.size() - counted)):
                 self._start_process()
 
-    def _give(self, process: _Process, run: OwnRun, now: Nanoseconds) -> None:
-        if not run.set_running_or_notify_cancel():
+    def _give(self, process: _Process, run: _Run, now: Nanoseconds) -> None:
+        if not run.future.set_running_or_notify_cancel():
             return
         if run.request is None:
-            run.set_result(b"")
+            run.future.set_result(b"")
             return
         if timeout := self._plan.timeouts[run.request.function]:
             run.deadline = now + timeout
@@ -266,8 +258,8 @@ class OwnProcesses:
 
     def _refuse_pending(self, error: NotReady) -> None:
         while self._pending:
-            if (run := self._pending.popleft()).set_running_or_notify_cancel():
-                run.set_exception(error)
+            if (run := self._pending.popleft()).future.set_running_or_notify_cancel():
+                run.future.set_exception(error)
 
     def _watch(self, process: _Process, descriptor: int, handle: Callable[[_Process], None]) -> None:
         process.watched.add(descriptor)
@@ -298,7 +290,7 @@ class OwnProcesses:
     def _enforce_limits(self, process: _Process, now: Nanoseconds) -> None:
         """Stop the runs that are overdue or unwanted: an overlapping one alone if it can, else with its process."""
         for job_id, run in process.runs.items():
-            if run.ending is None and (now >= run.deadline or run.is_unwanted or self._is_closing):
+            if run.ending is None and (now >= run.deadline or run.future.is_unwanted or self._is_closing):
                 assert run.request is not None
                 run.ending = timed_out(self._plan.timeouts[run.request.function]) if now >= run.deadline else _STOPPED
                 run.deadline = now
@@ -358,7 +350,7 @@ class OwnProcesses:
             return
         del process.runs[answer.id]
         if run.ending is None and answer.report:
-            run.set_result(answer.report)
+            run.future.set_result(answer.report)
         else:
             run.fail(run.ending or _STOPPED)
 
@@ -400,8 +392,8 @@ class OwnProcesses:
         for run in process.runs.values():
             run.stack = run.stack or stack
             if run.ending is None and ending is _STOPPED:
-                run.set_exception(Displaced("its process was ended for another run", is_suspect=False))
+                run.future.set_exception(Displaced("its process was ended for another run", is_suspect=False))
             elif run.ending is None and len(process.runs) > 1:
-                run.set_exception(Displaced(ending.text, is_suspect=True))
+                run.future.set_exception(Displaced(ending.text, is_suspect=True))
             else:
                 run.fail(run.ending or ending)

@@ -19,7 +19,7 @@ from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.integration.tasks.test_processes import square, touch_and_wait, wait_for
 from zcluster.errors import Unpicklable
-from zcluster.tasks.client import futures
+from zcluster.tasks.client import task_future
 from zcluster.tasks.client.pool import TaskPool
 
 
@@ -158,10 +158,10 @@ def test_a_callback_that_exits_holds_up_no_other(pool: TaskPool, held: Held, mon
 
 
 def test_a_forked_child_makes_futures_whatever_other_threads_did() -> None:
-    with futures._state_lock:
+    with task_future._state_lock:
         child = os.fork()
         if not child:
-            os._exit(0 if futures._state_lock.acquire(blocking=False) else 1)
+            os._exit(0 if task_future._state_lock.acquire(blocking=False) else 1)
     assert os.waitpid(child, 0)[1] == 0
 
 

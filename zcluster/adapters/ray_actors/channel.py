@@ -36,8 +36,9 @@ from zcluster.adapters.ray_actors.host import (
     read_status,
 )
 from zcluster.adapters.ray_results import OBJECT_STORE, translate
-from zcluster.adapters.results import CallbackThread, Inputs, ResultFuture, with_inputs
+from zcluster.adapters.results import CallbackThread, ResultFuture, input_error, with_inputs
 from zcluster.errors import ActorDied, CallCycle, NotSupported
+from zcluster.tasks.client.inputs import Inputs
 from zcluster.tasks.options import RAY
 
 T = TypeVar("T")
@@ -58,7 +59,6 @@ class CallFuture(ResultFuture[T], ActorFuture[T]):
     """
 
     def __init__(self, identity: Identity, retries: int) -> None:
-        super().__init__()
         self.identity = identity
         self.retries = retries
         self.key = uuid.uuid4().hex
@@ -82,17 +82,14 @@ class CallFuture(ResultFuture[T], ActorFuture[T]):
             raise NotSupported("Ray cannot stop a call that was sent to an actor: wait for it, or end the actor")
         return self.cancelled()
 
-    def result(self, timeout: float | None = None) -> T:
-        return super().result(self._wait_in_actor(timeout))
-
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        return super().exception(self._wait_in_actor(timeout))
-
-    def _wait_in_actor(self, timeout: float | None) -> float | None:
-        """In an actor's own thread, wait for the call. Return the time that is left. Raises: CallCycle."""
+    def _wait(self, timeout: float | None) -> None:
         host = host_of_this_thread()
-        if host is None or self.done():
-            return timeout
+        if host is not None:
+            self._wait_in_actor(host, timeout)
+        super()._wait(timeout if host is None else 0)
+
+    def _wait_in_actor(self, host: Host, timeout: float | None) -> None:
+        """In an actor's own thread, wait until the call is done or the time is over. Raises: CallCycle."""
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         host.wait, earlier = Wait(time.time_ns(), self.identity), None
         try:
@@ -108,7 +105,6 @@ class CallFuture(ResultFuture[T], ActorFuture[T]):
                 earlier = cycle
         finally:
             host.wait = None
-        return 0
 
 
 def _find_cycle(host: Host) -> list[Wait] | None:
@@ -157,7 +153,8 @@ class Channel:
         packed = pack(RAY, Method(method), args, kwargs)
         call: CallFuture[Any] = CallFuture(self.identity, retries)
         if packed.futures:
-            inputs = Inputs(packed.futures, callbacks(), partial(self._prepare, call, packed))
+            inputs = Inputs(packed.futures, lambda failure: self._prepare(call, packed, input_error(failure)))
+            inputs.watch(packed.futures, callbacks().call)
             call.add_done_callback(lambda _: inputs.abandon())
             call.add_done_callback(partial(callbacks().call, partial(_advance_after_inputs, self.identity.id)))
         with self._lock:

@@ -11,39 +11,14 @@ shutdown. A backend only carries calls to workers and results back.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
-from concurrent.futures import Future
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from zcluster.errors import InvalidInput, WrongType
+from zcluster.tasks.client.task_future import TaskFuture as TaskFuture  # noqa: PLC0414 part of this interface
 from zcluster.tasks.protocol import DEFAULT, Options
-from zcluster.tasks.shipping.pickling.futures import reduce_future
 from zcluster.tasks.shipping.program import Program
 
 T = TypeVar("T")
-
-
-class TaskFuture(Future[T]):
-    """The future of a task: a `concurrent.futures.Future` that can also stop a running task.
-
-    `result` raises the task's own exception, or WorkerDied, TaskTimeout, CancelledError or Closed.
-
-    Among the arguments of another task, the future stands for its result, and that task starts when it is done.
-    """
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return reduce_future(self)
-
-    def cancel(self, running: bool = False) -> bool:
-        """Cancel the task if it has not started, and return whether the future is cancelled.
-
-        The call waits briefly for the router's answer. Inside an event loop it does not wait, so the future may still
-        become cancelled after False was returned.
-
-        Args:
-            running: also stop the task if it is running. Other tasks are not affected.
-        Raises: NotSupported, where Dask or Ray cannot cancel in this way.
-        """
-        return super().cancel()
 
 
 class MapRequest(NamedTuple):

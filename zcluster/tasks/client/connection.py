@@ -277,12 +277,12 @@ class Link:
         self.waiting.release_at = NEVER
 
     def _release(self, dependant: Dependant, gather: bool) -> None:
-        call, failure, on_release = dependant.call, dependant.failure, dependant.on_release
+        call, failure, on_release = dependant.call, dependant.inputs.failure, dependant.on_release
         if call is None:  # cancelled meanwhile
             return
         if failure is None:
             try:
-                dependant.complete(call, dependant.results)
+                dependant.complete(call, dependant.inputs.results)
                 self.put(call, gather)
             except Error as error:
                 failure = error

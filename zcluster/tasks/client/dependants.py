@@ -19,74 +19,55 @@ from zcluster.errors import Closed
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.client.connection import Link
 from zcluster.tasks.client.futures import ClusterFuture
-from zcluster.tasks.client.waiting import Dependant, Failure
-from zcluster.tasks.protocol import AHEAD, ENDED, RETURNED
+from zcluster.tasks.client.inputs import Ending, Inputs
+from zcluster.tasks.client.waiting import Dependant
+from zcluster.tasks.protocol import AHEAD, RETURNED
 from zcluster.tasks.shared_files import InFile, SharedResult
 from zcluster.tasks.shipping.calls import Outcome
-from zcluster.tasks.shipping.pickling.futures import Futures, when_done
+from zcluster.tasks.shipping.pickling.futures import Futures
 from zcluster.tasks.shipping.program import Program
-from zcluster.transport import liveness
 
 UNBOUNDED: Final = (
     "tasks that wait for their inputs hold more than 1 GiB of arguments. `submit` does not block, because one of the "
     "inputs is not a task of this client; wait for that future before you submit more, or `scatter` shared data"
 )
-_CANCELLED: Final = Outcome(ENDED, b"", None)
 
 
-def put_dependant(link: Link, program: Program, call: Call, inputs: Futures, gather: bool = False) -> None:
+def put_dependant(link: Link, program: Program, call: Call, futures: Futures, gather: bool = False) -> None:
     """Like `Link.put`, for a call with inputs. With `gather`, the call is never settled before this returns.
 
     Raises: Closed; Unpicklable, for an input that can never be done.
     """
     own, others = [], []
-    for future in inputs:
+    for future in futures:
         if type(future) is ClusterFuture and future._link is link:
             own.append(future)
         elif type(future) is ClusterFuture and future._link.forks != link.forks and not future.done():
             raise Closed("a future among the arguments belongs to the parent process; wait for it there")
         else:
             others.append(future)
-    dependant = Dependant(call, inputs, partial(_complete, link, program))
-    on_done = partial(_on_input_done, link, program, dependant)
+    dependant = Dependant(call, partial(_complete, link, program))
+    inputs = dependant.inputs = Inputs(
+        futures, lambda _: link.release(dependant, later=True), partial(_outcome_of, link, program)
+    )
     has_foreign_input = not all(future.done() for future in others)
     if link.waiting.is_over_limit() and (has_foreign_input or not link.waiting.must_hold_back()):
         warnings.warn(UNBOUNDED, RuntimeWarning, stacklevel=1)
     link.hold(dependant, call, has_foreign_input)
     try:
-        for future in others:
-            when_done(future, on_done)
+        inputs.watch(others)
         with link.channel.lock:
             for future in own:
                 if not future.done():
-                    future.add_dependant(on_done)
-                elif _supply(link, program, dependant, future):
+                    future.add_dependant(inputs.on_done)
+                elif inputs.take(future):
                     link.release(dependant, later=gather)
     except BaseException:
         link.drop(call)
         raise
 
 
-def _on_input_done(link: Link, program: Program, dependant: Dependant, future: Any) -> None:
-    if link.forks == liveness.forks and _supply(link, program, dependant, future):
-        link.release(dependant, later=True)
-
-
-def _supply(link: Link, program: Program, dependant: Dependant, future: Any) -> bool:
-    """Give the dependant the outcome of an input that is done. Return whether it needs no further one."""
-    if dependant.call is None:
-        return False
-    try:
-        outcome = _outcome_of(link, program, future)
-    except Exception as error:  # a callback has no caller to tell
-        outcome = error
-    with link.channel.lock:
-        return link.waiting.supply(dependant, future, outcome)
-
-
-def _outcome_of(link: Link, program: Program, future: Any) -> Failure:
-    if future.cancelled():
-        return _CANCELLED
+def _outcome_of(link: Link, program: Program, future: Any) -> Ending:
     encoded = future.encoded_outcome() if type(future) is ClusterFuture else None
     shared = encoded[2] if encoded is not None and type(encoded[2]) is SharedResult else None
     if encoded is not None and (shared is None or future._link is link):

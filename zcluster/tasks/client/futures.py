@@ -1,12 +1,6 @@
 """The futures of a cluster's tasks, and how to wait for them and cancel them.
 
-A standard future creates a lock and a condition, which takes longer than sending a task. `ClusterFuture` creates its
-condition only when `wait`, `as_completed` or a callback first needs it. `result` and `exception` never do, because they
-drive the connection in the calling thread.
-
-Locking: one short module lock guards the creation of a condition, and the state of a future that has none. Once a
-future has a condition, that condition guards its state and its waiters, as the standard library expects. The channel's
-lock is always taken before a condition.
+`result` and `exception` need no condition (see `task_future`), because they drive the connection in the calling thread.
 """
 
 from __future__ import annotations
@@ -14,17 +8,18 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.errors import Closed
-from zcluster.tasks.client.backend import TaskBackend, TaskFuture
+from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED, Call
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.connection import ROUTER_S, Link
-from zcluster.tasks.protocol import ENDED, RETURNED, Buffers, TaskId
+from zcluster.tasks.client.task_future import CANCELLED, FINISHED, PENDING, TaskFuture
+from zcluster.tasks.protocol import Buffers, TaskId
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.definitions import PreparedCall
 from zcluster.tasks.worker import runner, startup
@@ -32,13 +27,7 @@ from zcluster.transport import liveness
 
 T = TypeVar("T")
 
-PENDING = "PENDING"
-CANCELLED = "CANCELLED_AND_NOTIFIED"
-FINISHED = "FINISHED"
 CANCEL_WAIT_S = 2.0
-
-_state_lock = threading.Lock()
-liveness.after_fork(_state_lock._at_fork_reinit)  # type: ignore[attr-defined]
 
 
 class ClusterFuture(TaskFuture[T]):
@@ -52,21 +41,10 @@ class ClusterFuture(TaskFuture[T]):
     sent = False
     on_reclaimed: Callable[[Any], None] | None = None
 
-    # Class-level defaults for the attributes that the standard constructor would set.
-    _state = PENDING
-    _runs = False
-    _result: Any = None
-    _exception: BaseException | None = None
-    _waiters: Any = ()
-    _done_callbacks: Any = ()
-    _outcome: tuple[int, bytes, Buffers] | None = None
-    _made_condition: threading.Condition | None = None
-    _original: tuple[int, bytes, Buffers] | None = None
-    """`_outcome` after decoding, if the program can change the value."""
+    _keeps_original = True
     _dependants: list[Callable[[Any], None]] | None = None
 
     def __init__(self, link: Link, prepared: PreparedCall, data: bytes, buffers: Buffers, flags: int) -> None:
-        # The standard constructor is left out on purpose.
         self._link = link
         self.prepared = prepared
         self.payload = data
@@ -74,43 +52,16 @@ class ClusterFuture(TaskFuture[T]):
         self.flags = flags
 
     @property
-    def _condition(self) -> threading.Condition:  # type: ignore[override]
-        condition = self._made_condition
-        if condition is None:
-            with _state_lock:
-                condition = self._made_condition
-                if condition is None:
-                    self._waiters, self._done_callbacks = [], []
-                    condition = self._made_condition = threading.Condition()
-            if runner.inside and self._state is PENDING:
-                # Use another thread, because the caller may hold the conditions of other futures.
-                threading.Thread(target=reclaim_in_thread, args=(self._link, self), daemon=True).start()
-        return condition
+    def callbacks(self) -> Callbacks:
+        return self._link.callbacks
 
     @property
     def relays(self) -> Callbacks:
-        """See `when_done`."""
         return self._link.relays
 
     # -- completion, with the channel's lock held ---------------------------------------------------------------------
-    def settle(self, status: int, data: bytes, buffers: Buffers) -> None:
-        if status == ENDED:
-            self.settle_cancelled()
-        elif self._state is PENDING:
-            self._outcome = (status, data, buffers)
-            self._finished(FINISHED, failed=status != RETURNED)
-
-    def settle_error(self, error: BaseException) -> None:
-        if self._state is PENDING:
-            self._exception = error
-            self._finished(FINISHED, failed=True)
-
     def started(self) -> None:
-        self._runs = True
-
-    def settle_cancelled(self) -> None:
-        if self._state is PENDING:
-            self._finished(CANCELLED)
+        self.has_started = True
 
     def add_dependant(self, on_done: Callable[[Any], None]) -> None:
         """Call `on_done(self)` when the pending future is settled, with the lock held."""
@@ -118,90 +69,29 @@ class ClusterFuture(TaskFuture[T]):
             self._dependants = []
         self._dependants.append(on_done)
 
-    def _finished(self, state: str, failed: bool = False) -> None:
+    def _finish(self, state: str, has_failed: bool) -> None:
         self.prepared, self.payload, self.buffers = NOT_PREPARED, b"", None
         self.arguments = None
-        with _state_lock:
-            condition = self._made_condition
-            if condition is None:
-                self._state = state
-        if condition is not None:
-            self._notify(condition, state, failed)
+        TaskFuture._finish(self, state, has_failed)
         if self._dependants is not None:
             dependants, self._dependants = self._dependants, None
             for on_done in dependants:
                 on_done(self)
 
-    def _notify(self, condition: threading.Condition, state: str, failed: bool) -> None:
-        with condition:
-            self._state = state
-            for waiter in self._waiters:
-                if state is CANCELLED:
-                    waiter.add_cancelled(self)
-                elif failed:
-                    waiter.add_exception(self)
-                else:
-                    waiter.add_result(self)
-            condition.notify_all()
-        if self._done_callbacks:
-            self._link.callbacks.put(self._invoke_callbacks)  # type: ignore[attr-defined]
-
-    # -- queries ------------------------------------------------------------------------------------------------------
-    def done(self) -> bool:
-        return self._state is not PENDING
-
-    def cancelled(self) -> bool:
-        return self._state is CANCELLED
-
-    def running(self) -> bool:
-        """Return whether the router has reported that a worker is running the task."""
-        return self._runs and self._state is PENDING
-
-    def result(self, timeout: float | None = None) -> T:
-        """Return the task's result. Raises: the task's exception; WorkerDied, TimeoutError, CancelledError, Closed."""
-        if self._state is PENDING and not wait_for(self._link, self, timeout):
+    # -- waiting, cancelling and showing ------------------------------------------------------------------------------
+    def _wait(self, timeout: float | None) -> None:
+        if not wait_for(self._link, self, timeout):
             raise TimeoutError()
-        if self._outcome is not None:
-            self._decode()
-        if self._exception is not None:
-            try:
-                raise self._exception
-            finally:
-                self = None  # type: ignore[assignment]  # noqa: PLW0642 breaks a cycle with the traceback
-        if self._state is CANCELLED:
-            raise CancelledError()
-        return self._result  # type: ignore[no-any-return]
 
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        if self._state is PENDING and not wait_for(self._link, self, timeout):
-            raise TimeoutError()
-        if self._state is CANCELLED:
-            raise CancelledError()
-        if self._outcome is not None:
-            self._decode()
-        return self._exception
-
-    def _decode(self) -> None:
-        encoded = self._outcome
-        if encoded is not None:
-            decoded = payload.outcome(*encoded)
-            with _state_lock:  # the first thread wins, so that all threads get the same object
-                if self._outcome is not None:
-                    self._result, self._exception = decoded
-                    if decoded[1] is not None or type(decoded[0]) not in payload.ATOMS:
-                        self._original = encoded
-                    self._outcome = None
+    def _on_first_waiter(self) -> None:
+        if runner.inside and self._state is PENDING:
+            # Use another thread, because the caller may hold the conditions of other futures.
+            threading.Thread(target=reclaim_in_thread, args=(self._link, self), daemon=True).start()
 
     def encoded_outcome(self) -> tuple[int, bytes, Buffers] | None:
         """Return how the task has ended, as it arrived; None if only `result` or `exception` has it."""
         encoded = self._outcome or self._original
         return None if encoded is None or type(encoded[2]) is payload.Loaded else encoded
-
-    def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
-        """Return (done, cancelled, result, exception), which asyncio asks for from Python 3.14 on."""
-        if self._state is FINISHED:
-            return True, False, self._result if self.exception() is None else None, self._exception
-        return self.done(), self.cancelled(), None, None
 
     def cancel(self, running: bool = False) -> bool:
         if self._state is PENDING:
@@ -214,7 +104,7 @@ class ClusterFuture(TaskFuture[T]):
             self._link.flush()
 
     def __repr__(self) -> str:
-        state = "running" if self.running() else self._state.lower().split("_")[0]
+        state = self._state_word()
         if self._state is FINISHED:
             error = self.exception()
             state += f" returned {type(self._result).__name__}" if error is None else f" raised {type(error).__name__}"
@@ -225,7 +115,7 @@ class ClusterFuture(TaskFuture[T]):
 
         prepared = self.prepared  # another thread clears the attribute when the task ends
         if self._state is not FINISHED:
-            state = "running" if self.running() else self._state.lower().split("_")[0]
+            state = self._state_word()
             return future_form(state, prepared.function.name if prepared is not NOT_PREPARED else "", "", None)
         error = self.exception()
         if error is not None:

@@ -1,8 +1,8 @@
 """The calls that wait for their inputs, ahead of the connection's outbox. No I/O; needs the channel's lock.
 
-    add --> waiting --supply, for the last input or a failed one--> due --`Link.release_due`--> outbox, or failed
+    add --> waiting --the last input is done, or one has failed--> due --`Link.release_due`--> outbox, or failed
 
-The router learns of a dependant only when it can run, and then as of any other task. Supplying an input only queues the
+The router learns of a dependant only when it can run, and then as of any other task. A finished input only queues the
 dependant, so a chain of any length completes, fails or is cancelled in one loop, without recursion.
 """
 
@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.tasks.client.call import Call
-from zcluster.tasks.protocol import RETURNED
+from zcluster.tasks.client.inputs import Inputs
 from zcluster.tasks.shared_files import LENT_BYTES_MAX, InFile, Lent
 from zcluster.tasks.shipping.calls import Outcome
 
@@ -24,7 +24,6 @@ WAITING_BYTES_MAX: Final = LENT_BYTES_MAX
 CALL_BYTES: Final = 1024
 """The memory that a waiting call takes besides its arguments."""
 
-Failure = Outcome | BaseException
 Complete = Callable[[Call, list[Outcome]], None]
 """Adds the results of a call's inputs to its arguments."""
 
@@ -33,20 +32,17 @@ class Dependant:
     """A call and its inputs. Once the call has left the table, this record refers to neither.
 
     Attributes:
-        unfinished: the inputs that are not done, each with the index of its result.
-        failure: how the first input that failed has ended.
         on_release: called when the call has been submitted.
         size_bytes: the memory that the call takes while it waits.
     """
 
-    __slots__ = ("call", "complete", "failure", "on_release", "results", "size_bytes", "unfinished")
+    __slots__ = ("call", "complete", "inputs", "on_release", "size_bytes")
 
-    def __init__(self, call: Call, inputs: dict[Any, int], complete: Complete) -> None:
+    inputs: Inputs
+
+    def __init__(self, call: Call, complete: Complete) -> None:
         self.call: Call | None = call
-        self.unfinished = inputs
         self.complete = complete
-        self.results: list[Any] = [None] * len(inputs)
-        self.failure: Failure | None = None
         self.on_release: Callable[[Call], None] | None = None
         buffers = call.buffers or ()
         buffer_bytes = call.buffers.size_bytes if isinstance(call.buffers, Lent) else sum(map(len, buffers))
@@ -89,19 +85,6 @@ class WaitingCalls:
         """
         return self.is_over_limit() and not self._with_foreign_inputs
 
-    def supply(self, dependant: Dependant, future: Any, outcome: Failure) -> bool:
-        """Note how an input has ended. Return whether that has made the dependant due."""
-        if dependant.call is None or dependant.failure is not None:
-            return False
-        index = dependant.unfinished.pop(future)
-        if isinstance(outcome, BaseException) or outcome.status != RETURNED:
-            dependant.failure = outcome
-        else:
-            dependant.results[index] = outcome
-            if dependant.unfinished:
-                return False
-        return True
-
     def make_due(self, dependant: Dependant) -> None:
         self.due.append(dependant)
         self.release_at = 0
@@ -109,7 +92,7 @@ class WaitingCalls:
     def inputs_of(self, call: Call) -> list[Any]:
         """Return the futures that a call still waits for. Safe without the lock."""
         dependant = self.calls.get(call)
-        return [] if dependant is None else list(dependant.unfinished)
+        return [] if dependant is None else list(dependant.inputs.unfinished)
 
     def remove(self, call: Call) -> bool:
         """Forget a call, and release its inputs. Return whether it was waiting."""
@@ -118,8 +101,8 @@ class WaitingCalls:
             return False
         self.size_bytes -= dependant.size_bytes
         self._with_foreign_inputs.discard(dependant)
-        dependant.call = dependant.failure = dependant.on_release = None
-        dependant.unfinished, dependant.results = {}, []
+        dependant.call = dependant.on_release = None
+        dependant.inputs.abandon()
         return True
 
     def pop_all(self) -> list[Call]:

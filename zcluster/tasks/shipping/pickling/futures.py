@@ -14,10 +14,9 @@ A `TaskFuture` reduces itself. For other futures, a pickler's `reducer_override`
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import contextmanager
 from typing import Any, Final
 
 from zcluster.errors import Unpicklable
@@ -78,38 +77,3 @@ def _result(index: int) -> Any:
     if current.results is None:  # an argument has pickled the future by itself, to unpickle it later
         raise Unpicklable(MISPLACED)
     return current.results[index]
-
-
-class _Relay:
-    """A waiter of a future, as `concurrent.futures.wait` installs one. It is notified with the channel's lock held."""
-
-    def __init__(self, callback: Callable[[Any], object]) -> None:
-        self._callback = callback
-
-    def add_result(self, future: Any) -> None:
-        future.relays.put(partial(self._callback, future))
-        del self._callback  # the input must not keep its dependant alive
-
-    add_exception = add_cancelled = add_result
-
-
-def when_done(future: Any, callback: Callable[[Any], object]) -> None:
-    """Call `callback(future)` once a future of either kind is done; at once if it is. Safe in any thread.
-
-    A future with `relays` has it called there, because its done-callbacks may be waiting for the dependant.
-    """
-    if isinstance(future, Future) and hasattr(future, "relays"):
-        with future._condition:
-            if not future.done():
-                future._waiters.append(_Relay(callback))  # type: ignore[arg-type]
-                return
-        callback(future)
-    elif isinstance(future, Future):
-        Future.add_done_callback(future, callback)  # a subclass may take further locks
-    elif future.done():
-        callback(future)
-    else:
-        with suppress(RuntimeError):  # its loop is closed
-            future.get_loop().call_soon_threadsafe(future.add_done_callback, callback)
-            return
-        raise Unpicklable("an asyncio future among the arguments will never be done, because its event loop is closed")

@@ -1,0 +1,227 @@
+"""`TaskFuture`: the base of every future that zcluster returns, for tasks, actors and jobs on any backend.
+
+The base keeps the state, unpickles the outcome for the first thread that asks for it, and notifies waiters. A subclass
+says how to wait (`_wait`), how to cancel, and on which threads callbacks run:
+
+    ClusterFuture   a task on a cluster                 tasks.client.futures
+    ActorFuture     adds `await`, for calls of actors   actors.backend; on a cluster: actors.future
+    ResultFuture    a result that Dask or Ray may keep  adapters.results
+
+A connection completes a future with `settle`, `settle_error` or `settle_cancelled`, while it holds its channel's lock.
+Other code uses the standard `set_result` and `set_exception`.
+
+A standard future creates a lock and a condition, which takes longer than sending a task. This one creates its condition
+only when a standard method first needs it. One short module lock guards that creation, and the state of a future that
+has no condition. Once a future has one, the condition guards its state and its waiters, as the standard library
+expects. A channel's lock is always taken before a condition.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+
+from zcluster.tasks.protocol import ENDED, RETURNED, Buffers
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.pickling.futures import reduce_future
+from zcluster.transport import liveness
+
+if TYPE_CHECKING:
+    from zcluster.tasks.client.callbacks import Callbacks
+
+T = TypeVar("T")
+
+# The states of `concurrent.futures`.
+PENDING: Final = "PENDING"
+RUNNING: Final = "RUNNING"
+CANCELLED: Final = "CANCELLED_AND_NOTIFIED"
+FINISHED: Final = "FINISHED"
+_CANCELLED_STATES: Final = frozenset({"CANCELLED", CANCELLED})
+_DONE_STATES: Final = _CANCELLED_STATES | {FINISHED}
+
+_state_lock = threading.Lock()
+liveness.after_fork(_state_lock._at_fork_reinit)  # type: ignore[attr-defined]
+
+
+class TaskFuture(Future[T]):
+    """The future of a task: a `concurrent.futures.Future` that can also stop a running task.
+
+    `result` raises the task's own exception, or WorkerDied, TaskTimeout, CancelledError or Closed.
+
+    Among the arguments of another task, the future stands for its result, and that task starts when it is done.
+    """
+
+    has_started = False
+    """The process that runs the call has reported its start."""
+    is_unwanted = False
+    on_unwanted: Callable[[], None] | None = None
+    """`cancel(running=True)` sets `is_unwanted` and calls this, if the future is running and its class has no
+    `cancel` of its own."""
+
+    _outcome: tuple[int, bytes, Buffers] | None = None
+    """The arguments of `settle`, until they are decoded."""
+    _keeps_original: ClassVar[bool] = False
+    _original: tuple[int, bytes, Buffers] | None = None
+    """With `_keeps_original`: `_outcome` after decoding, if the program can change the value."""
+    _made_condition: threading.Condition | None = None
+
+    # Class-level defaults for the attributes that the standard constructor would set.
+    _state = PENDING
+    _result: Any = None
+    _exception: BaseException | None = None
+    _waiters: Any = ()
+    _done_callbacks: Any = ()
+
+    def __init__(self) -> None:
+        """Leave out the standard constructor. A subclass need not call this one."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduce_future(self)
+
+    @property
+    def _condition(self) -> threading.Condition:  # type: ignore[override]
+        condition = self._made_condition
+        if condition is None:
+            with _state_lock:
+                condition = self._made_condition
+                if condition is None:
+                    self._waiters, self._done_callbacks = [], []
+                    condition = self._made_condition = threading.Condition()
+            self._on_first_waiter()
+        return condition
+
+    # -- for subclasses to override -----------------------------------------------------------------------------------
+    @property
+    def callbacks(self) -> Callbacks | None:
+        """The thread that runs the done-callbacks after `settle`. None means the settling thread."""
+        return None
+
+    @property
+    def relays(self) -> Callbacks | None:
+        """The thread that tells dependants of the outcome. None means that a done-callback does."""
+        return None
+
+    def _on_first_waiter(self) -> None:
+        """React to the first use of the condition, by `wait`, `as_completed` or a callback."""
+
+    def _wait(self, timeout: float | None) -> None:
+        """Block until the future is done. Raises: TimeoutError; CancelledError, optionally."""
+        super().exception(timeout)
+
+    def cancel(self, running: bool = False) -> bool:
+        """Cancel the task if it has not started, and return whether the future is cancelled.
+
+        The call waits briefly for the router's answer. Inside an event loop it does not wait, so the future may still
+        become cancelled after False was returned.
+
+        Args:
+            running: also stop the task if it is running. Other tasks are not affected.
+        Raises: NotSupported, where Dask or Ray cannot cancel in this way.
+        """
+        if super().cancel():
+            return True
+        if running and self.on_unwanted is not None:
+            self.is_unwanted = True
+            self.on_unwanted()
+        return False
+
+    # -- completion, with the channel's lock held ---------------------------------------------------------------------
+    def settle(self, status: int, data: bytes, buffers: list[Any] | None) -> None:
+        """Take the outcome as it has arrived. Like the other `settle` methods, do nothing if the future is done."""
+        if status == ENDED:
+            self.settle_cancelled()
+        elif self._state is PENDING:
+            self._outcome = (status, data, buffers)
+            self._finish(FINISHED, status != RETURNED)
+
+    def settle_error(self, error: BaseException) -> None:
+        if self._state is PENDING:
+            self._exception = error
+            self._finish(FINISHED, True)
+
+    def settle_cancelled(self) -> None:
+        if self._state is PENDING:
+            self._finish(CANCELLED, False)
+
+    def _finish(self, state: str, has_failed: bool) -> None:
+        with _state_lock:
+            condition = self._made_condition
+            if condition is None:
+                self._state = state
+                return
+        with condition:
+            self._state = state
+            for waiter in self._waiters:
+                if state is CANCELLED:
+                    waiter.add_cancelled(self)
+                elif has_failed:
+                    waiter.add_exception(self)
+                else:
+                    waiter.add_result(self)
+            condition.notify_all()
+        if self._done_callbacks:
+            invoke = self._invoke_callbacks  # type: ignore[attr-defined]
+            if (callbacks := self.callbacks) is None:
+                invoke()
+            else:
+                callbacks.put(invoke)
+
+    # -- queries ------------------------------------------------------------------------------------------------------
+    def done(self) -> bool:
+        return self._state in _DONE_STATES
+
+    def cancelled(self) -> bool:
+        return self._state in _CANCELLED_STATES
+
+    def running(self) -> bool:
+        """Return whether the call is known to be running. Only calls that take long are reported as started."""
+        return self._state is RUNNING or (self.has_started and self._state is PENDING)
+
+    def result(self, timeout: float | None = None) -> T:
+        """Return the task's result. Raises: the task's exception; WorkerDied, TimeoutError, CancelledError, Closed."""
+        if self._state is not FINISHED:
+            if self._state not in _DONE_STATES:
+                self._wait(timeout)
+            if self._state is not FINISHED:
+                raise CancelledError()
+        if self._outcome is not None:
+            self._decode()
+        if self._exception is not None:
+            try:
+                raise self._exception
+            finally:
+                del self  # breaks a cycle with the traceback
+        return self._result  # type: ignore[no-any-return]
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        if self._state not in _DONE_STATES:
+            self._wait(timeout)
+        if self._state is not FINISHED:
+            raise CancelledError()
+        if self._outcome is not None:
+            self._decode()
+        return self._exception
+
+    def _decode(self) -> None:
+        encoded = self._outcome
+        if encoded is not None:
+            decoded = payload.outcome(*encoded)
+            with _state_lock:  # the first thread wins, so that all threads get the same object
+                if self._outcome is not None:
+                    self._result, self._exception = decoded
+                    if self._keeps_original and (decoded[1] is not None or type(decoded[0]) not in payload.ATOMS):
+                        self._original = encoded
+                    self._outcome = None
+
+    def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
+        """Return (done, cancelled, result, exception), which asyncio asks for from Python 3.14 on."""
+        state = self._state
+        if state is FINISHED:
+            return True, False, self._result if self.exception() is None else None, self._exception
+        return state in _DONE_STATES, state in _CANCELLED_STATES, None, None
+
+    def _state_word(self) -> str:
+        """Return "pending", "running", "cancelled" or "finished"."""
+        return "running" if self.running() else self._state.lower().split("_")[0]
