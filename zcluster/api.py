@@ -2,29 +2,28 @@
 
 A client offers the key-value store (`kv`), tasks (`submit`, `map`) and the async form of both (`aio`). It opens its
 connections on first use and is safe for many threads. A forked child opens connections of its own, and a pickled client
-reconnects. Starting clusters is the job of `zcluster.admin`.
+reconnects. It is composed of the systems that `connect` has chosen (`zcluster.adapters.systems`), and has no code for
+any one of them. Starting clusters is the job of `zcluster.admin`.
 """
 
 from __future__ import annotations
 
 import concurrent.futures
 import os
-import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
+from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, cast, overload
 
-from zcluster.config import ClusterSpec, cluster_directory, command, load_spec
-from zcluster.errors import Closed, InvalidInput, NotRunning
-from zcluster.system import fence, guests
-from zcluster.system.process import living
-from zcluster.system.run_files import read_run_file
+from zcluster.adapters import adapter_for, check_stream_address, is_address
+from zcluster.adapters.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
+from zcluster.config import ClusterSpec, cluster_directory
+from zcluster.errors import Closed, InvalidInput
 from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
 from zcluster.tasks.options import TaskOptions, lists_options
 from zcluster.transport import liveness
-from zcluster.transport.limits import CLIENT_DESCRIPTORS, check_descriptors
 
 if TYPE_CHECKING:
     import asyncio
@@ -51,22 +50,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 K = TypeVar("K")
 F = TypeVar("F", bound=Future[Any])
+Where = str | os.PathLike[str]
 
 DIRECTORY_VARIABLE = "ZCLUSTER_DIRECTORY"
 NAME_VARIABLE = "ZCLUSTER_NAME"
-
-
-def _outdated(spec: ClusterSpec, version: int) -> str:
-    from zcluster.system.ask import outdated
-
-    return outdated(spec, version)
-
-
-def _end_actors(tasks: TaskPool | AsyncTasks | None) -> None:
-    """End the actors without a name that were created through a facade that is about to be closed."""
-    lifetime = sys.modules.get("zcluster.actors.lifetime")  # not imported: no actor was ever created
-    if lifetime is not None and tasks is not None:
-        lifetime.end_owned(tasks.backend)
 
 
 class Client:
@@ -77,8 +64,8 @@ class Client:
     ...     client.submit(pow, 2, 10).result()
     """
 
-    def __init__(self, spec: ClusterSpec) -> None:
-        self.spec = spec
+    def __init__(self, spec: ClusterSpec | Systems) -> None:
+        self.systems = spec if isinstance(spec, Systems) else Systems.only(ClusterSystem(spec))
         self._forks = liveness.forks
         self._closed = False
         self._kv: KV | None = None
@@ -86,7 +73,20 @@ class Client:
         self._aio: AsyncClient | None = None
         self._origin: Client | None = None  # set by `options`: the client that owns the connections
         self._options: dict[str, Any] = {}
-        self._registrations: list[Registration] = []
+        self._close_callbacks: dict[Callable[[], object], None] = {}  # an ordered set
+
+    @property
+    def spec(self) -> ClusterSpec:
+        """The description of the cluster. Raises: AttributeError, for a client of Dask, Ray or etcd."""
+        system = self.systems.tasks
+        if system.spec is None:
+            raise AttributeError(f"a client of {system.name} has no `spec`: that describes a zcluster cluster")
+        return system.spec
+
+    @property
+    def address(self) -> str:
+        """The first argument of `connect` for this client: an adapter's address, or a cluster's directory."""
+        return self.systems.tasks.address
 
     @property
     def kv(self) -> KV:
@@ -95,9 +95,7 @@ class Client:
         if self._origin is not None:
             return self._origin.kv
         if self._kv is None:
-            from zcluster.client.kv.blocking import KV
-
-            self._kv = KV(self.spec, outdated=_outdated)
+            self._kv = self.systems.store.open_kv()
         return self._kv
 
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> Lease:
@@ -119,7 +117,7 @@ class Client:
         from zcluster.coordination.services import Registration
 
         registration = Registration(self, service, address, ttl, name)
-        (self._origin or self)._registrations.append(registration)
+        (self._origin or self).call_at_close(registration.close)
         return registration
 
     def services(self, service: str) -> Services:
@@ -134,7 +132,7 @@ class Client:
         from zcluster.jobs.client import Jobs
 
         self._check_open()
-        return Jobs(self, self.spec.directory if hasattr(self, "spec") else "")
+        return Jobs(self, self.systems.directory)
 
     def stream(self, name: str) -> Stream:
         """Return the stream of this name, which its first append creates. See docs/streams.md."""
@@ -151,9 +149,8 @@ class Client:
     @property
     def stream_backend(self) -> StreamBackend:
         """The backend behind `stream` and `streams`."""
-        from zcluster.streams.cluster import ClusterStreams
-
-        return ClusterStreams(self.kv.backend)
+        self._check_open()
+        return self.systems.streams.stream_backend(lambda: self.kv, blocking=True)
 
     @property
     def aio(self) -> AsyncClient:
@@ -164,7 +161,8 @@ class Client:
         """
         self._check_open()
         if self._aio is None:
-            self._aio = AsyncClient(self.spec) if self._origin is None else self._origin.aio.options(**self._options)
+            origin = self._origin
+            self._aio = AsyncClient(self.systems) if origin is None else origin.aio.options(**self._options)
         return self._aio
 
     @property
@@ -172,12 +170,10 @@ class Client:
         """The task pool behind `submit` and `map`."""
         self._check_open()
         if self._pool is None:
-            from zcluster.tasks.client.pool import TaskPool
-
             if self._origin is not None:
                 self._pool = self._origin.pool.options(**self._options)
             else:
-                self._pool = TaskPool(self.spec)
+                self._pool = self.systems.tasks.open_pool()
         return self._pool
 
     @overload  # a ParamSpec allows no further keyword, so the arguments are not checked here
@@ -277,9 +273,7 @@ class Client:
     @property
     def actor_backend(self) -> ActorBackend:
         """The backend behind `actor` and `actors`."""
-        from zcluster.actors.cluster import ClusterActors
-
-        return ClusterActors(self.pool.backend)
+        return self.systems.tasks.actor_backend(self.pool)
 
     @overload
     def options(self, **options: Unpack[TaskOptions]) -> Client: ...
@@ -303,11 +297,16 @@ class Client:
 
         Raises: InvalidInput (bad value), WrongType (unknown option), NotSupported (Dask or Ray lacks the option).
         """
-        view = Client(self.spec)
+        view = Client(self.systems)
         view._pool = self.pool.options(**options)
         view._origin = self
         view._options = {name: value for name, value in options.items() if value is not None}
         return view
+
+    def for_jobs(self) -> Client:
+        """Return the client to pickle for jobs. With a separate store, it needs no connection to Dask or Ray."""
+        store, tasks, streams = self.systems
+        return self if tasks is store else Client(Systems(store, store, streams))
 
     def scatter(self, value: T) -> T:
         """Send `value` to the workers once. The returned handle stands for it in the arguments of any task.
@@ -319,9 +318,7 @@ class Client:
 
     def gather(self, futures: Iterable[Future[T]]) -> list[T]:
         """Return the results in order, or raise the first exception in that order. Ctrl-C stops the tasks."""
-        from zcluster.tasks.client.futures import gather
-
-        return gather(futures)
+        return self.systems.tasks.gather(futures)
 
     def as_completed(self, futures: Iterable[F], timeout: float | None = None) -> Iterator[F]:
         """Yield each future as soon as it is done. Raises: TimeoutError."""
@@ -335,19 +332,47 @@ class Client:
 
     def close(self) -> None:
         """End this client's job runners, unnamed actors, locks and connections. Idempotent."""
-        if (job_runners := sys.modules.get("zcluster.jobs.runner")) is not None:
-            job_runners.stop_runners(self)
-        holdings = sys.modules.get("zcluster.coordination.holdings")  # not imported: no lock was ever used
-        if holdings is not None and not self._closed and self._origin is None:
-            holdings.release_at_close((self._kv, self._aio and self._aio._kv), lambda: self.kv)
-        if self._origin is None:
-            _end_actors(self._pool)
+        if self._forks != liveness.forks:
+            self._forget_parent()
+        while callbacks := list(self._close_callbacks):  # a copy, because other threads may remove theirs
+            for callback in reversed(callbacks):
+                callback()
+                self.cancel_at_close(callback)
+        if self._origin is None and not self._closed:
+            self._release_locks()
+            if self._pool is not None:
+                self.systems.tasks.end_actors(self._pool)
         self._closed = True
-        for part in (*self._registrations, self._kv, self._pool, self._aio):
-            if part is not None and self._forks == liveness.forks and self._origin is None:
-                part.close()
-        self._registrations.clear()
+        if self._origin is None:
+            for part in (self._kv, self._pool, self._aio, self.systems):
+                if part is not None:
+                    part.close()
         self._kv = self._pool = self._aio = None
+
+    def _release_locks(self) -> None:
+        async_kv = None if self._aio is None else self._aio._kv
+        stores = [kv for kv in (self._kv, async_kv) if kv is not None and kv.has_locks]
+        if stores:
+            from zcluster.coordination.holdings import release_at_close
+
+            release_at_close(stores, lambda: self.kv)
+
+    def call_at_close(self, callback: Callable[[], object]) -> None:
+        """Call `callback` when this client, or one that it is a view of, begins to close. For zcluster's own parts.
+
+        The client is still usable then. The latest callback comes first, and a forked child inherits none. The
+        callback must be idempotent.
+        """
+        self._check_open()
+        self._close_callbacks[callback] = None
+        if self._origin is not None:
+            self._origin.call_at_close(callback)
+
+    def cancel_at_close(self, callback: Callable[[], object]) -> None:
+        """Undo `call_at_close`."""
+        self._close_callbacks.pop(callback, None)
+        if self._origin is not None:
+            self._origin.cancel_at_close(callback)
 
     @property
     def closed(self) -> bool:
@@ -356,10 +381,14 @@ class Client:
     def _check_open(self) -> None:
         if self._closed:
             raise Closed("this client is closed; make a new one with zcluster.connect()")
-        if self._forks != liveness.forks:  # a forked child must not use its parent's connections
-            self._forks = liveness.forks
-            self._kv = self._pool = self._aio = None
-            self._registrations = []
+        if self._forks != liveness.forks:
+            self._forget_parent()
+
+    def _forget_parent(self) -> None:
+        """In a forked child, drop the parent's connections, which the child must neither use nor close."""
+        self._forks = liveness.forks
+        self._kv = self._pool = self._aio = None
+        self._close_callbacks = {}
 
     def __enter__(self) -> Client:
         return self
@@ -370,25 +399,29 @@ class Client:
         self.close()
 
     def __reduce__(self) -> tuple[Callable[..., Client], tuple[Any, ...]]:
-        return _reconnect, (self.spec.directory, self._all_options())
+        return _reconnect, (self.systems, self._all_options())
 
     def _all_options(self) -> dict[str, Any]:
         return self._options if self._origin is None else self._origin._all_options() | self._options
 
     def __repr__(self) -> str:
-        return f"<zcluster.Client of {self.spec.name!r}{' (closed)' if self._closed else ''}>"
+        store, tasks, streams = self.systems
+        streams_note = "" if streams is store else f", with streams on {streams.name}"
+        return f"<zcluster.Client of {tasks.name}{' (closed)' if self._closed else ''}{streams_note}>"
 
-    def _repr_html_(self) -> str:
+    def _repr_html_(self) -> str | None:
         from zcluster.text.notebook import client_form
 
+        if self.systems.tasks.spec is None:
+            return None  # a notebook then shows `repr`
         return client_form(self.spec.name, self.spec.directory, self._all_options(), self._closed)
 
 
 class AsyncClient:
     """The type of `client.aio`. Works in any event loop, or in several in turn. Calls of one loop are batched."""
 
-    def __init__(self, spec: ClusterSpec) -> None:
-        self._spec = spec
+    def __init__(self, systems: Systems) -> None:
+        self.systems = systems
         self._kv: AsyncKV | None = None
         self._tasks: AsyncTasks | None = None
         self._origin: AsyncClient | None = None  # set by `options`: the client that owns the connections
@@ -399,9 +432,7 @@ class AsyncClient:
         if self._origin is not None:
             return self._origin.kv
         if self._kv is None:
-            from zcluster.client.kv.aio import AsyncKV
-
-            self._kv = AsyncKV(self._spec, outdated=_outdated)
+            self._kv = self.systems.store.open_async_kv()
         return self._kv
 
     def lease(self, ttl: float = 30, *, timeout: float = 10) -> AsyncLease:
@@ -413,7 +444,7 @@ class AsyncClient:
         """Like `Client.jobs`."""
         from zcluster.jobs.aio import AsyncJobs
 
-        return AsyncJobs(self, self._spec.directory if hasattr(self, "_spec") else "")
+        return AsyncJobs(self, self.systems.directory)
 
     def stream(self, name: str) -> AsyncStream:
         """Like `Client.stream`."""
@@ -430,24 +461,20 @@ class AsyncClient:
     @property
     def stream_backend(self) -> StreamBackend:
         """Like `Client.stream_backend`."""
-        from zcluster.streams.cluster import ClusterStreams
-
-        return ClusterStreams(self.kv.backend)
+        return self.systems.streams.stream_backend(lambda: self.kv, blocking=False)
 
     @property
     def tasks(self) -> AsyncTasks:
         if self._tasks is None:
-            from zcluster.tasks.client.aio import AsyncTasks
-
             if self._origin is not None:
                 self._tasks = self._origin.tasks.options(**self._options)
             else:
-                self._tasks = AsyncTasks(self._spec)
+                self._tasks = self.systems.tasks.open_async_tasks()
         return self._tasks
 
     def options(self, **options: Unpack[TaskOptions]) -> AsyncClient:
         """Like `Client.options`."""
-        view = AsyncClient(self._spec)
+        view = AsyncClient(self.systems)
         view._tasks = self.tasks.options(**options)
         view._origin = self
         view._options = dict(options)
@@ -490,9 +517,7 @@ class AsyncClient:
     @property
     def actor_backend(self) -> ActorBackend:
         """Like `Client.actor_backend`."""
-        from zcluster.actors.cluster import ClusterActors
-
-        return ClusterActors(self.tasks.backend)
+        return self.systems.tasks.actor_backend(self.tasks)
 
     async def scatter(self, value: T) -> T:
         """Like `Client.scatter`."""
@@ -524,8 +549,8 @@ class AsyncClient:
         return await wait(awaitables, timeout, return_when)
 
     def close(self) -> None:
-        if self._origin is None:
-            _end_actors(self._tasks)
+        if self._origin is None and self._tasks is not None:
+            self.systems.tasks.end_actors(self._tasks)
         for part in (self._kv, self._tasks):
             if part is not None and self._origin is None:
                 part.close()
@@ -545,41 +570,44 @@ def connect(
         streams: the address of NATS JetStream, which then holds the streams, such as "nats://host:4222".
     Raises: NotRunning (no such cluster, or stopped), InvalidInput (bad name), LimitReached (no descriptors left).
     """
+    with ExitStack() as on_failure:
+        systems = _open_systems(name, kv, streams, on_failure)
+        on_failure.pop_all()
+    return Client(systems)
+
+
+def _open_systems(name: Where | None, kv: Where | None, streams: str | None, on_failure: ExitStack) -> Systems:
+    """Connect to the systems in the order of their speed, so that a wrong address shows soon: streams, store, tasks."""
+    stream_system = None
     if streams is not None:
-        from zcluster.adapters.nats.client import connect_with_streams
-
-        return connect_with_streams(streams, lambda: connect(name, kv=kv))
+        check_stream_address(streams)
+        stream_system = _open_external(streams, on_failure)
     address = os.environ.get(NAME_VARIABLE) if name is None and not os.environ.get(DIRECTORY_VARIABLE) else name
-    if isinstance(address, str) and "://" in address:
-        from zcluster.adapters.client import connect_adapter
-
-        return connect_adapter(address, kv)
+    adapter = adapter_for(str(address)) if is_address(address) else None
+    if adapter is not None and adapter.part == "streams":
+        example = f'zcluster.connect(…, streams="{adapter.example}")'
+        raise InvalidInput(f"{adapter.name} holds only streams: name it as in {example}")
+    store = None
     if kv is not None:
-        raise InvalidInput("kv= only goes with a dask:// or ray:// address; leave it out for a cluster")
-    check_descriptors(CLIENT_DESCRIPTORS)
-    directory = find_directory(name)
-    spec = load_spec(directory)
-    if not is_running(spec):
-        raise NotRunning(f"cluster {spec.name!r} is not running; start it: {command(spec.path)} up")
-    guests.require_reachable(spec)
-    return new_client(spec)
+        if adapter is None or adapter.part != "tasks":
+            subject = "a cluster" if adapter is None else adapter.name
+            raise InvalidInput(f"kv= only goes with a dask:// or ray:// address; leave it out for {subject}")
+        store = _open_systems(kv, None, None, on_failure).store
+    main = running_cluster(find_directory(name)) if adapter is None else _open_external(str(address), on_failure)
+    return Systems(store=store or main, tasks=main, streams=stream_system or store or main)
+
+
+def _open_external(address: str, on_failure: ExitStack) -> System:
+    from zcluster.adapters.external import open_system
+
+    system = open_system(address)
+    on_failure.callback(system.close)
+    return system
 
 
 def new_client(spec: ClusterSpec) -> Client:
-    """Create a client. $ZCLUSTER_CLIENT may name a factory as `module:function`, which lets tests record calls."""
-    fence.check(spec.directory)
-    maker = os.environ.get("ZCLUSTER_CLIENT")
-    if not maker:
-        return Client(spec)
-    from importlib import import_module
-
-    module, _, function = maker.partition(":")
-    try:
-        make = getattr(import_module(module), function)
-    except (ImportError, AttributeError, ValueError) as error:
-        raise InvalidInput(f"ZCLUSTER_CLIENT={maker}: {error}; unset it") from None
-    client: Client = make(spec)
-    return client
+    """Create a client of a cluster, without checking that it runs."""
+    return Client(Systems.only(cluster_system(spec)))
 
 
 def find_directory(name: str | os.PathLike[str] | None) -> Path:
@@ -596,12 +624,7 @@ def find_directory(name: str | os.PathLike[str] | None) -> Path:
     return cluster_directory(name)
 
 
-def is_running(spec: ClusterSpec) -> bool:
-    """Return whether the run files of the cluster name a live replica process."""
-    identities = (read_run_file(spec.path, node.name) for node in spec.nodes)
-    return any(identity is not None and living(identity) is not None for identity in identities)
-
-
-def _reconnect(directory: str, options: dict[str, Any] | None = None) -> Client:
-    client = connect(Path(directory))
+def _reconnect(systems: Systems | str, options: dict[str, Any] | None = None) -> Client:
+    """Unpickle a client. Older pickles hold a cluster's directory instead of the systems."""
+    client = Client(systems) if isinstance(systems, Systems) else connect(Path(systems))
     return client.options(**options) if options else client

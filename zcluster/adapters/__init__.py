@@ -1,6 +1,7 @@
 """Adapters that carry out the calls of a client on Dask, Ray, etcd or NATS. See docs/adapters.md.
 
-    client      the clients that `zcluster.connect` returns for an address such as etcd://host:2379,other:2379
+    systems     what a client is composed of: the interface `System`, and a zcluster cluster as one
+    external    the `System` of each adapter
     dask, ray   the two task adapters
     tasks       the task backend over a task adapter: futures, retries and `map`
     results     large results that stay on the workers, and futures as arguments
@@ -8,18 +9,22 @@
     ray_actors/ the actors' backend for Ray
     calls       pickling a call, and running it on a worker of Dask or Ray
     etcd/       the store's backend for etcd
-    nats/       the streams' backend for NATS JetStream, and the client that uses it
+    nats/       the streams' backend for NATS JetStream
     hosts       checking the hosts of an address
 
 An adapter either behaves like a zcluster cluster or raises `NotSupported` before it has done anything. The error names
 the system and says what to do instead. The packages of these systems are imported only when they are used.
+
+To add an adapter, implement the backend of its part (`client.kv.backend`, `adapters.tasks.TaskAdapter` or
+`streams.backend`), open it from a `System` in `external`, and list its scheme there and in `ADAPTERS`. Nothing else
+changes: an adapter never imports `zcluster.api`, and the facades, locks, jobs and groups never import an adapter.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from zcluster.errors import InvalidInput, NotSupported
 
@@ -31,18 +36,20 @@ class Adapter(NamedTuple):
         name: the name of the system, for messages.
         example: an address, for messages.
         packages: the arguments of `pip install` that provide its dependencies.
+        part: the part of a client that it provides.
     """
 
     name: str
     example: str
     packages: str
+    part: Literal["store", "tasks", "streams"]
 
 
 ADAPTERS: Final = {
-    "dask": Adapter("Dask", "dask://host:8786", "distributed"),
-    "ray": Adapter("Ray", "ray://host:10001", "ray"),
-    "etcd": Adapter("etcd", "etcd://host:2379", "grpcio protobuf"),
-    "nats": Adapter("NATS", "nats://host:4222", "nats-py"),
+    "dask": Adapter("Dask", "dask://host:8786", "distributed", "tasks"),
+    "ray": Adapter("Ray", "ray://host:10001", "ray", "tasks"),
+    "etcd": Adapter("etcd", "etcd://host:2379", "grpcio protobuf", "store"),
+    "nats": Adapter("NATS", "nats://host:4222", "nats-py", "streams"),
 }
 
 
@@ -55,9 +62,16 @@ def adapter_for(address: str) -> Adapter:
     """Return the adapter for the scheme of an address. Raises: InvalidInput."""
     adapter = ADAPTERS.get(address.partition("://")[0])
     if adapter is None:
-        examples = ", ".join(each.example for scheme, each in ADAPTERS.items() if scheme != "nats")
+        examples = ", ".join(each.example for each in ADAPTERS.values() if each.part != "streams")
         raise InvalidInput(f"{address!r} is not a supported address; use one like {examples}")
     return adapter
+
+
+def check_stream_address(address: object) -> None:
+    """Check the argument `streams` of `connect`. Raises: InvalidInput."""
+    adapter = ADAPTERS.get(str(address).partition("://")[0]) if is_address(address) else None
+    if adapter is None or adapter.part != "streams":
+        raise InvalidInput(f"streams= takes the address of NATS, such as {ADAPTERS['nats'].example}")
 
 
 @contextmanager

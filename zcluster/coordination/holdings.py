@@ -302,6 +302,7 @@ def holdings_of(client: Any, loop: asyncio.AbstractEventLoop | None) -> Holdings
         holdings = _registry.get((id(kv), id(loop)))
         if holdings is None:
             holdings = _registry[id(kv), id(loop)] = Holdings(client, kv, loop)
+            kv.has_locks = True
         return holdings
 
 
@@ -309,8 +310,8 @@ def release_at_close(stores: Sequence[object], blocking_kv: Callable[[], Any]) -
     """Free the locks and queue places of a client that is about to close. Holders other than the caller lose theirs.
 
     Args:
-        stores: the client's `kv` and that of its `aio`.
-        blocking_kv: returns the former.
+        stores: the client's `kv`, that of its `aio`, or both.
+        blocking_kv: returns the client's `kv`.
     """
     with _registry_mutex:
         closing = [holdings for holdings in _registry.values() if any(holdings.kv is kv for kv in stores)]

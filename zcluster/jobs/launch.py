@@ -126,12 +126,12 @@ class Launchers:
         directory: str,
         fork: Fork | None,
     ) -> None:
-        self._cluster: ClusterSpec | None = getattr(client, "spec", None)
+        self._cluster: ClusterSpec | None = client.systems.tasks.spec
         self._fork = fork
         self._functions = functions
         self._pool = client.pool
         self._memory_bytes_max = 0 if self._cluster is None else self._cluster.settings.worker_memory_bytes
-        store = pickle.dumps(getattr(client, "_store", None) or client)
+        store = pickle.dumps(client.for_jobs())
         self._target = Target("", "", runner_id, store, directory, self._memory_bytes_max, None)
         if fork is None:
             self._target = self._target._replace(hooks=hooks.defined())

@@ -114,7 +114,7 @@ class JobRunner:
         self.queues = sorted(code.queues.union(map(options.checked_queue, queues)))
         self.ready = threading.Event()
         self._client = client
-        self._spec: ClusterSpec | None = getattr(client, "spec", None)
+        self._spec: ClusterSpec | None = client.systems.tasks.spec
         self._workers = 1
         if self._spec is not None:
             require_workers(self._spec)
@@ -129,6 +129,7 @@ class JobRunner:
         if self._presence is not None:
             self._presence.set(runner_mark(self.id))
         _started.add(self)
+        client.call_at_close(self.stop)
         threading.Thread(target=self._supervise, name="zcluster-jobs", daemon=True).start()
 
     def _new_loop(self, name: str, code: Code, skip_delays: bool) -> QueueLoop:
@@ -200,6 +201,7 @@ class JobRunner:
         if self._presence is not None:
             self._presence.clear(runner_mark(self.id))
         _started.discard(self)
+        self._client.cancel_at_close(self.stop)
         self._ended.set()
 
     def _watch_fill(self, spec: ClusterSpec) -> None:
@@ -304,10 +306,3 @@ def require_workers(spec: ClusterSpec) -> None:
 def _for_adapter(spec: JobSpec) -> JobSpec:
     """On Dask and Ray each run takes a worker, and nothing has a timeout. One that the user has set is an error."""
     return spec._replace(overlap=1, timeout=0 if spec.name.startswith(HOOK_PREFIX) else spec.timeout)
-
-
-def stop_runners(client: Client) -> None:
-    """Stop the job runners of a client that is being closed, and of its views."""
-    for runner in list(_started):
-        if client in (runner._client, runner._client._origin):
-            runner.stop()

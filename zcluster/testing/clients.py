@@ -15,7 +15,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
-from zcluster.api import AsyncClient, Client, connect
+from zcluster.adapters.systems import ClusterSystem, System, running_cluster
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.backend import AsyncBackend, Backend, BaseBackend
 from zcluster.client.kv.blocking import KV
@@ -24,41 +24,32 @@ from zcluster.client.kv.watch import AsyncWatch, Change, Feed, Watch
 from zcluster.client.requests import AtReplica, Bounded, Consistency, Op, Ops
 from zcluster.config import ClusterSpec
 from zcluster.machines.kv.operations import OPERATIONS
-from zcluster.system.ask import outdated
 from zcluster.testing.recording import EVER, WATCHED, Entry, Recording
 
 _numbers: Final = count(1)
 
 
-class RecordedClient(Client):
-    """The client of `ClusterUnderTest.connect`. It keeps recording when sent to a task or another process."""
+class RecordedCluster(ClusterSystem):
+    """The cluster of one recorded client. The client keeps recording when sent to a task or another process."""
 
     def __init__(self, spec: ClusterSpec, recording: Recording) -> None:
         super().__init__(spec)
         self._recording = recording
         self._number = next(_numbers)
 
-    @property
-    def kv(self) -> KV:
-        self._check_open()
-        if self._kv is None:
-            inner = KV(self.spec, outdated=outdated).backend
-            self._kv = KV.from_backend(RecordingBackend(inner, self._recording, self._number))
-        return self._kv
+    def open_kv(self) -> KV:
+        return KV.from_backend(RecordingBackend(super().open_kv().backend, self._recording, self._number))
 
-    @property
-    def aio(self) -> AsyncClient:
-        self._check_open()
-        if self._aio is None:
-            self._aio = RecordedAsyncClient(self.spec, self._recording, self._number)
-        return self._aio
+    def open_async_kv(self) -> AsyncKV:
+        inner = super().open_async_kv().backend
+        return AsyncKV.from_backend(AsyncRecordingBackend(inner, self._recording, self._number))
 
-    def __reduce__(self) -> tuple[Callable[..., Client], tuple[Any, ...]]:
+    def __reduce__(self) -> tuple[Callable[..., System], tuple[Any, ...]]:
         return _reconnect, (self.spec.directory, str(self._recording.directory), self._recording.test_pid)
 
 
-def _reconnect(directory: str, recording: str, test_pid: int) -> Client:
-    return RecordedClient(connect(Path(directory)).spec, Recording.find(Path(recording), test_pid))
+def _reconnect(directory: str, recording: str, test_pid: int) -> System:
+    return RecordedCluster(running_cluster(directory).spec, Recording.find(Path(recording), test_pid))
 
 
 def environment(recording: Recording) -> dict[str, str]:
@@ -69,26 +60,12 @@ def environment(recording: Recording) -> dict[str, str]:
     }
 
 
-def connected(spec: ClusterSpec) -> Client:
-    """Create the client for `api.new_client` under `environment`. Clients of other clusters are not recorded."""
+def connected(spec: ClusterSpec) -> ClusterSystem:
+    """The factory that `environment` names for `systems.cluster_system`. Other clusters are not recorded."""
     test_pid, _, place = os.environ.get("ZCLUSTER_RECORDING", "").partition(":")
     if not test_pid.isdecimal() or not Path(place).is_relative_to(spec.directory):
-        return Client(spec)
-    return RecordedClient(spec, Recording.find(Path(place), int(test_pid)))
-
-
-class RecordedAsyncClient(AsyncClient):
-    def __init__(self, spec: ClusterSpec, recording: Recording, number: int) -> None:
-        super().__init__(spec)
-        self._recording = recording
-        self._number = number
-
-    @property
-    def kv(self) -> AsyncKV:
-        if self._kv is None:
-            inner = AsyncKV(self._spec, outdated=outdated).backend
-            self._kv = AsyncKV.from_backend(AsyncRecordingBackend(inner, self._recording, self._number))
-        return self._kv
+        return ClusterSystem(spec)
+    return RecordedCluster(spec, Recording.find(Path(place), int(test_pid)))
 
 
 class _Recorder(BaseBackend):

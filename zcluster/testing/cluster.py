@@ -54,10 +54,12 @@ class ClusterUnderTest(LocalCluster):
 
         Recording works in any thread or event loop, and in a task or process to which the client is passed.
         """
-        from zcluster.testing.clients import RecordedClient
+        from zcluster.adapters.systems import Systems
+        from zcluster.api import Client
+        from zcluster.testing.clients import RecordedCluster
 
         self.control.take_over()
-        client = RecordedClient(self.spec, self.recording)
+        client = Client(Systems.only(RecordedCluster(self.spec, self.recording)))
         self._clients.add(client)
         return client
 

@@ -1,6 +1,5 @@
 """Streams on NATS JetStream, through the nats-py client. See docs/adapters.md.
 
-    client      the client that `connect(…, streams=…)` returns
     backend     the `StreamBackend` that the handles call
     streams     appending, reading, retention and trimming, as coroutines
     messages    how streams and records are named and stored, and the replies of JetStream's API

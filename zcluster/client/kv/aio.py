@@ -51,6 +51,7 @@ class AsyncKV:
     def _attach(self, backend: AsyncBackend) -> None:
         self.backend = backend
         self._builder = OperationBuilder(backend.settings, backend.place)
+        self.has_locks = False
 
     async def put(
         self, key: str, value: bytes, *, ttl: float | None = None, lease: HeldLease | None = None, timeout: float = 10

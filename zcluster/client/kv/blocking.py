@@ -48,6 +48,7 @@ class KV:
 
     Attributes:
         backend: The object that executes the operations; see `zcluster.client.kv.backend`.
+        has_locks: Whether a lock has used this store, so that closing the client must release it.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class KV:
     def _attach(self, backend: Backend) -> None:
         self.backend = backend
         self._builder = OperationBuilder(backend.settings, backend.place)
+        self.has_locks = False
 
     def put(
         self, key: str, value: bytes, *, ttl: float | None = None, lease: HeldLease | None = None, timeout: float = 10
