@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from zcluster.actors.backend import ActorBackend
     from zcluster.actors.client import Actors, AsyncActors
     from zcluster.actors.handle import ActorHandle
+    from zcluster.actors.items import Items
     from zcluster.client.kv.aio import AsyncKV
     from zcluster.client.kv.blocking import KV
     from zcluster.client.kv.lease import AsyncLease, Lease
@@ -220,6 +221,20 @@ class Client:
         return self.pool.map(
             function, *iterables, timeout=timeout, chunksize=chunksize, buffersize=buffersize, progress=progress
         )
+
+    def iterate(
+        self, function: Callable[..., Iterator[T] | AsyncIterator[T]], /, *args: Any, **kwargs: Any
+    ) -> Items[T]:
+        """Run a generator function as a task, and return an iterator that gets its items as they are made.
+
+        The generator stays only a little ahead, and occupies its worker until it ends. Closing or dropping the iterator
+        closes it. Arguments and options are as for `submit`, but a task that has sent an item is never run again.
+
+        Raises: Unpicklable; NotSupported, on Dask and Ray.
+        """
+        from zcluster.actors.task_items import iterate
+
+        return iterate(self.pool.backend, self.pool.task_options, function, args, kwargs)
 
     def map_reduce(
         self,
@@ -502,6 +517,14 @@ class AsyncClient:
         the remaining tasks, whereas `Client.map` keeps submitting the items of a list.
         """
         return self.tasks.map(function, *iterables, timeout=timeout, chunksize=chunksize)
+
+    def iterate(
+        self, function: Callable[..., Iterator[T] | AsyncIterator[T]], /, *args: Any, **kwargs: Any
+    ) -> Items[T]:
+        """Like `Client.iterate`. The iterator is the same: it also serves `async for`."""
+        from zcluster.actors.task_items import iterate
+
+        return iterate(self.tasks.backend, self.tasks.task_options, function, args, kwargs)
 
     async def actor(self, cls: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> ActorHandle[T]:
         """Like `Client.actor`. The handle is the same: its futures can be awaited."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import tempfile
 import threading
 import uuid
+from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
@@ -61,6 +63,10 @@ class Broken(Log):
 
 def append_to(log: Any, entry: Any) -> int:
     return log.append(entry).result(60)
+
+
+def count_for_ever() -> Iterator[int]:
+    yield from itertools.count()
 
 
 def has_exited(pid: int) -> bool:
@@ -123,6 +129,16 @@ def actors_and_tasks(client: zcluster.Client) -> None:
     assert isinstance(failed.exception(60), LookupError)
     assert log.read().result(60) == ["task", 2, "scattered"]
     assert log.run(len, client.submit(bytes, 2_000_000)).result(60) == 2_000_000
+
+
+@promise("generator methods stream their items", POOLS, refused={"dask": "", "ray": "return a list"})
+def generator_methods(client: zcluster.Client) -> None:
+    assert list(itertools.islice(client.actor(Log).run(count_for_ever), 100)) == list(range(100))
+
+
+@promise("`client.iterate`", POOLS, refused={"dask": "use `map`", "ray": "use `map`"})
+def iterate(client: zcluster.Client) -> None:
+    assert list(itertools.islice(client.iterate(count_for_ever), 100)) == list(range(100))
 
 
 @promise("`ActorDied`, also if the constructor fails", POOLS, refused=NOT_ON_DASK)

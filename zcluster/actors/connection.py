@@ -27,14 +27,17 @@ import socket
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from zcluster import platform
+from zcluster.base.permissions import share
 from zcluster.base.types import NEVER
 from zcluster.client.channel import Channel
+from zcluster.platform import peers
 from zcluster.transport import liveness
 
 PROTOCOL: Final = 1
@@ -136,6 +139,42 @@ def _after_fork() -> None:
 
 
 liveness.after_fork(_after_fork)
+
+
+class Addresses(NamedTuple):
+    """Where a process accepts connections.
+
+    Attributes:
+        own: an address of `peers`, for the same user and network namespace.
+        file: a socket file for all other guests of the cluster.
+    """
+
+    own: str
+    file: str
+
+    def listen(self, opened: ExitStack) -> list[socket.socket]:
+        """Return non-blocking listeners: at `own`, and at `file` if that is possible. Raises: OSError."""
+        listeners = [opened.enter_context(peers.listen(self.own, stream=True))]
+        with suppress(OSError):  # the path is too long, for example
+            listeners.append(opened.enter_context(peers.listen(self.file, stream=True)))
+            share(self.file)
+        for listener in listeners:
+            listener.setblocking(False)
+            _sockets.add(listener)
+        return listeners
+
+    def connect(self) -> socket.socket:
+        """Raises: OSError."""
+        try:
+            return peers.connect(self.own, stream=True)
+        except (ConnectionError, PermissionError):
+            if not os.path.exists(self.file):
+                raise
+            return peers.connect_file(self.file)
+
+    def remove_file(self) -> None:
+        with suppress(OSError):
+            os.unlink(self.file)
 
 
 class Connection:

@@ -11,9 +11,10 @@ from __future__ import annotations
 import weakref
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar
 
 from zcluster.actors import waits
 from zcluster.actors.connection import (
@@ -54,7 +55,10 @@ class Inbox:
         is_closed: the consumer takes nothing more.
         on_end: called when the generator has ended.
         on_arrival: called once, when there is something to take.
+        task: the future of the task that runs the generator, if it is not an actor's.
     """
+
+    task: Future[Any] | None = None
 
     def __init__(self, name: str, number: int, connection: Connection | None, keeps: object) -> None:
         self.name = name
@@ -76,7 +80,7 @@ class Inbox:
         if not self.is_closed:
             self._entries.append(entry)
         if isinstance(entry, BaseException):
-            self._end(has_failed=True)
+            self._end(has_failed=not self.is_closed)
         elif type(entry[0]) is Reply:
             self._end(has_failed=entry[0].status != RETURNED and not self.is_closed)
         _call_once(self.on_arrival)

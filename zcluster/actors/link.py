@@ -14,7 +14,6 @@ from __future__ import annotations
 import atexit
 import itertools
 import os
-import socket
 import sys
 import threading
 from collections import OrderedDict
@@ -26,6 +25,7 @@ from typing import Any, Final
 from zcluster.actors import control, items, waits
 from zcluster.actors.connection import (
     PROTOCOL,
+    Addresses,
     Cancel,
     Connection,
     Hello,
@@ -43,7 +43,6 @@ from zcluster.actors.pickling import Arguments, add_inputs
 from zcluster.client.channel import Shield
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Closed, Conflict, Error, LimitReached, Timeout
-from zcluster.platform import peers
 from zcluster.system.ask import ROUTER
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
@@ -213,7 +212,7 @@ class Link:
     def _connect(self, record: ActorRecord) -> None:
         """Connect to an incarnation, unless it has died. Raises: LimitReached."""
         try:
-            peer = self._open_socket(record)
+            peer = Addresses(record.address, self._socket_file(record)).connect()
         except (ConnectionError, PermissionError, FileNotFoundError):
             self._incarnation = record.incarnation
             return
@@ -222,16 +221,6 @@ class Link:
         self._incarnation = record.incarnation
         self._connection = Connection(self.channel, peer, self._on_message, self._on_closed)
         self._connection.send(Hello(PROTOCOL, PYTHON, os.getpid(), takes_items=True))
-
-    def _open_socket(self, record: ActorRecord) -> socket.socket:
-        """Connect to an incarnation's own address, or else to its socket file. Raises: OSError."""
-        try:
-            return peers.connect(record.address, stream=True)
-        except (ConnectionError, PermissionError):  # this may be another network namespace, or another user
-            path = self._socket_file(record)
-            if not os.path.exists(path):
-                raise
-            return peers.connect_file(path)
 
     def _socket_file(self, record: ActorRecord) -> str:
         return socket_file_of(self._spec.socket_directory, record.id, record.pid)

@@ -9,10 +9,8 @@ import os
 from contextlib import ExitStack, suppress
 from typing import Any, Final
 
-from zcluster.base.permissions import share
+from zcluster.actors.connection import Addresses
 from zcluster.config import load_spec
-from zcluster.errors import Error
-from zcluster.platform import peers
 from zcluster.tasks.actor_records import address_of, socket_file_of
 from zcluster.tasks.worker import startup
 from zcluster.transport import liveness
@@ -28,13 +26,8 @@ def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
     atexit.register(_flush_files)  # runs after the actor's own handlers
     liveness.pool_task = None  # a lock that the actor takes lasts as long as its process
     with ExitStack() as opened:
-        listeners = [opened.enter_context(peers.listen(address_of(actor_id, os.getpid()), stream=True))]
-        with suppress(OSError, Error):  # a path that is too long, for example: only guests need this address
-            path = socket_file_of(load_spec(startup.directory).socket_directory, actor_id, os.getpid())
-            listeners.append(opened.enter_context(peers.listen(path, stream=True)))
-            share(path)
-        for listener in listeners:
-            os.register_at_fork(after_in_child=listener.close)
+        path = socket_file_of(load_spec(startup.directory).socket_directory, actor_id, os.getpid())
+        listeners = Addresses(address_of(actor_id, os.getpid()), path).listen(opened)
         server.serve(cls, lambda: cls(*args, **kwargs), listeners, actor_id)
 
 

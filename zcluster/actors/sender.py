@@ -35,14 +35,15 @@ class Sender:
         name: of the generator's function, for messages.
 
     Attributes:
-        has_sent: at least one item was sent.
+        sent: the number of items so far.
         is_closed: the consumer wants no more items.
         resume: called once, with the channel's lock, when `may_continue` has become true.
     """
 
     def __init__(self, name: str, number: int, connection: Connection) -> None:
         self.name = name
-        self.has_sent = self.is_closed = False
+        self.sent = 0
+        self.is_closed = False
         self.resume: Callable[[], object] | None = None
         self._number = number
         self._connection = connection
@@ -153,7 +154,7 @@ class Sender:
         message = Item(self._number, data, [len(buffer) for buffer in buffers or ()])
         with self._lock:
             if not self.is_closed:
-                self.has_sent = True
+                self.sent += 1
                 self._ahead_items += 1
                 self._ahead_bytes += size_of(message)
                 self._connection.send(message, buffers)

@@ -125,8 +125,6 @@ class Server:
         self._running: set[IncomingCall] = set()
         self._stepping: set[IncomingCall] = set()  # those with `steps`, which may be neither queued nor running
         self._wake: Callable[[], object] | None = None  # set while the main thread must be woken for the next call
-        for listener in listeners:
-            listener.setblocking(False)
         with self.channel.lock:
             self._watch_listeners(select.POLLIN)
 

@@ -150,6 +150,8 @@ class Survey:
             self.waits.add(Wait(waiter, tuple(sorted(map(self._key, targets)))))
 
     def _key(self, target: Any) -> str:
+        if isinstance(target, Inbox) and target.task is not None:
+            target = target.task
         if isinstance(target, ClusterFuture):
             target = _Task(target._link, target)
         if isinstance(target, CallFuture | Inbox):

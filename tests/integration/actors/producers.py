@@ -82,6 +82,19 @@ def die_once(folder: Path, after: int):
         yield number
 
 
+def sum_in_task(limit: int) -> int:
+    import zcluster
+
+    with zcluster.connect() as client:
+        return sum(client.iterate(give, range(limit)))
+
+
+def set_stall_s(seconds: float) -> None:
+    from zcluster.actors import task_items
+
+    task_items.STALL_S = seconds
+
+
 def traced(method):
     @functools.wraps(method)
     def wrapper(*args):

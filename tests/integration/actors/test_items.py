@@ -8,6 +8,7 @@ import multiprocessing
 import os
 import pickle
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -33,10 +34,10 @@ def looping(client):
     return client.actor(p.AsyncProducer)
 
 
-@pytest.fixture(params=["plain", "in-loop", "async"])
-def start(request, plain, looping):
+@pytest.fixture(params=["plain", "in-loop", "async", "task", "task-async"])
+def start(request, client, plain, looping):
     """Start a generator of `producers`, by its name, in each of the places where one can run."""
-    run = plain.run if request.param == "plain" else looping.run
+    run = {"plain": plain.run, "in-loop": looping.run, "async": looping.run}.get(request.param, client.iterate)
     suffix = "_async" if request.param.endswith("async") else ""
     return lambda name, *args: run(getattr(p, name + suffix, None) or getattr(p, name), *args)
 
@@ -158,3 +159,60 @@ def test_ending_the_actor_closes_a_paused_generator(client, tmp_path) -> None:
 
 def test_waiting_for_an_item_can_close_a_cycle(client, plain) -> None:
     assert isinstance(plain.consume(client.actor(p.Producer), plain).exception(60), zcluster.CallCycle)
+
+
+# -- tasks ------------------------------------------------------------------------------------------------------------
+def test_task_runs_again_only_if_it_has_sent_no_item(client, tmp_path) -> None:
+    assert list(client.iterate(p.die_once, tmp_path, 0)) == [0, 1, 2, 3, 4]
+    (tmp_path / "runs").unlink()
+    items = client.iterate(p.die_once, tmp_path, after=2)
+    assert [next(items), next(items)] == [0, 1]
+    with pytest.raises(zcluster.WorkerDied, match="after 2 items"):
+        next(items)
+    assert (tmp_path / "runs").read_bytes() == b"."
+
+
+def test_retries_repeat_no_item(client) -> None:
+    items = client.options(retries=2).iterate(p.give, [1], LookupError())
+    assert next(items) == 1
+    with pytest.raises(LookupError):
+        next(items)
+
+
+def test_timeout_of_a_task_includes_its_pauses(client, tmp_path) -> None:
+    items = client.options(timeout=1).iterate(p.count, tmp_path)
+    until((tmp_path / "closed").exists)
+    with pytest.raises(zcluster.TaskTimeout):
+        list(items)
+
+
+def test_task_that_is_closed_in_the_queue_never_starts(client, tmp_path) -> None:
+    first = client.iterate(p.stall, tmp_path)
+    next(first)
+    client.iterate(p.count, tmp_path).close()
+    first.close()
+    client.submit(int).result()
+    assert not (tmp_path / "made").exists()
+    assert not list(Path(client.spec.socket_directory).glob("items-*"))
+
+
+def test_iterate_takes_futures_and_other_iterators_but_no_list(client) -> None:
+    assert list(client.iterate(reversed, client.submit(list, "ab"))) == ["b", "a"]
+    with pytest.raises(zcluster.WrongType, match="returned a list"):
+        list(client.iterate(list, "ab"))
+    with pytest.raises(zcluster.WrongType, match="takes a function"):
+        client.iterate(p.give([]))
+
+
+def test_task_can_iterate_although_it_occupies_the_only_worker(client) -> None:
+    assert client.submit(p.sum_in_task, 3 * AHEAD_ITEMS).result(60) == sum(range(3 * AHEAD_ITEMS))
+
+
+def test_paused_generator_warns_if_other_tasks_find_no_worker(client, tmp_path, capfd) -> None:
+    client.submit(p.set_stall_s, 0.2).result()
+    items = client.iterate(p.count, tmp_path)
+    next(items)
+    waiting = client.submit(int)
+    until(lambda: "occupies a worker" in capfd.readouterr().err)
+    items.close()
+    assert waiting.result(60) == 0
