@@ -446,7 +446,7 @@ class Core(ABC):
         return self.log.last_term <= self.suspect_after
 
     def _is_loyal(self) -> bool:
-        """Return whether a leader is believed to be alive, so that no other replica gets a vote (thesis §6.4.1, §9.6)."""
+        """Return whether a leader is believed to be alive, so that no other gets a vote (thesis §6.4.1, §9.6)."""
         return self.is_leader or self.stickiness.binds(self.now)
 
     # -- following -----------------------------------------------------------------------------------------------------

@@ -115,7 +115,7 @@ class Membership:
         return found
 
     def always_alone(self, replica: ReplicaId) -> bool:
-        """Return whether `replica` is the only voter of every configuration in the log, so that no other can have led."""
+        """Return whether `replica` is the only voter of every logged configuration, so no other can have led."""
         return all(known.voters == (replica,) for known in (self._base, *self._stack))
 
     def _settle(self) -> None:

@@ -108,7 +108,7 @@ class Confirmed:
             self.sent_at, self.commit_index = round_.sent_at, round_.commit_index
 
     def told(self, sent_at: Nanoseconds, commit_index: Index, now: Nanoseconds) -> None:
-        """Record a confirmed round that a heartbeat reports. An overtaken message, or a time in the future, is ignored."""
+        """Record a confirmed round that a heartbeat reports. An overtaken message or a future time is ignored."""
         if commit_index and self.sent_at < sent_at <= now:
             self.sent_at, self.commit_index = sent_at, commit_index
 

@@ -294,7 +294,7 @@ class FrameModel(ABC):
         self.version = max(self.version, version)
 
     def apply(self, index: Index, frames: list[bytes], results: list[bytes]) -> None:
-        """Execute a committed entry, and compare the answers of the first replica that applied it. Raises: Violation."""
+        """Execute a committed entry, and compare the answers of its first replica. Raises: Violation."""
         for data, result in zip(frames, results, strict=True):
             frame = wire.decode_frame(data)
             if result[0] in _MAP:
@@ -343,7 +343,7 @@ KEY_OVERHEAD_BYTES: Final = 160
 
 
 def written(op: Sequence[Any]) -> bytes | None:
-    """Return the operation's identity in a run: the value that it writes, or a whole transaction; None if it has none."""
+    """Return the operation's identity in a run: the value that it writes, a whole transaction, or None."""
     code = op[0]
     if code in (
         wire.OP_PUT,

@@ -143,7 +143,7 @@ class SimulatedDisk:
         self.crash_after = None
 
     def lose_cache(self, keep: str) -> None:
-        """Lose unsynced changes. `keep`: "nothing", "all", or a "random" part of the sectors and a prefix of the names."""
+        """Lose unsynced changes. `keep`: "nothing", "all", or a "random" part of the sectors and names."""
         draw = self.random
         names = {"nothing": 0, "all": len(self.pending), "random": draw.randint(0, len(self.pending))}[keep]
         for change in self.pending[:names]:

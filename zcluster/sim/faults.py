@@ -566,7 +566,7 @@ class Faults:
         node.wall_offset_ms = years * 31_557_600_000 + draw.randrange(-600_000, 600_000)
 
     def _deaf_leader(self, fault: Fault, draw: Random) -> None:
-        """Cut the leader off from its peers but not from all clients, and delay its timers so that it does not notice."""
+        """Cut the leader off from its peers but not all clients, with timers so late that it does not notice."""
         node = self._leading(draw)
         self._keys += 1
         with_it = [client for client in self._clients if draw.random() < 0.5]

@@ -186,7 +186,7 @@ def draw_settings(
 
 
 def draw_limits(settings: Settings, draw: Random) -> Settings:
-    """Draw the limits of leases, transactions, watches and the store's size; in most worlds low enough to be reached."""
+    """Draw the limits of leases, transactions, watches and the store's size; most worlds reach them."""
     return msgspec.structs.replace(
         settings,
         leases_max=draw.choice((5, 12, 100_000)),

@@ -453,7 +453,7 @@ class Run:
         return [life for life in self.cluster.lives() if life.node.id in (*members.voters, *members.learners)]
 
     def _everything_agrees(self) -> bool:
-        """Return whether there is one leader of the highest term, no replica in repair, and all have applied the log."""
+        """Return whether the highest term has a leader, no replica is in repair, and all have applied the log."""
         cluster = self.cluster
         leader = cluster.leader()
         if not leader:

@@ -1,4 +1,4 @@
-"""Keeping the processes of one cluster as the user wants them: up, down or paused, and as many as there are to be.
+"""The supervisor: keeps one cluster's processes in their desired state (up, down or paused) and number.
 
     up / LocalCluster                       a user's process; may come and go
       └─ supervisor                         session of its own; one a cluster (flock on <cluster>/lock)
@@ -10,19 +10,19 @@
 
 The supervisor finds its children again when it was killed, and leaves nothing behind when a private cluster's owner is
 gone. Not here: what the processes do (`node`, `tasks`, `jobs`). They are started by `python -m` and never imported, so
-that a child owes nothing to its parent.
+that a child inherits no state from the supervisor.
 
     main         one loop over pidfds, the control socket and timers; what each request does; the logs
     requests     the supervisor's end of the control socket
     reconcile    brings the nodes and workers to the desired counts, step by step, and reports to the waiting clients
     deploy       replaces a job runner once its successor has imported the new code
     children     the processes: started, adopted, stopped, collected; what the user wants of them
-    plan         pure: the next steps from the nodes that there are to those that there are to be
+    plan         pure: the next steps from the current nodes to the desired ones
     restart      pure: what a child's death means and when it starts again
 
 To see it at work, follow `zcluster scale 5`:
 
-    1. cli/clusters            `scale`: the words become a call
+    1. cli/clusters            `scale`: parses the command
     2. admin/cluster           `Cluster.scale`
     3. admin/access            `Control.call`: one request to the supervisor, its news and its answer
     4. supervisor/requests     `Requests.take`

@@ -52,7 +52,7 @@ GONE: Final = "removed"
 
 
 class Down(msgspec.Struct, frozen=True):
-    """Why and since when (wall clock) a node is meant to be down."""
+    """The reason and the wall-clock time of a node's deliberate stop."""
 
     reason: str
     since_ms: int
@@ -156,11 +156,11 @@ class Fleet:
         except InvalidInput as error:
             self.deployments_ignored = str(error)
         self.desired = self._read_desired()
-        self.save_desired()  # that of nodes that are gone must not be found again by who has their names next
+        self.save_desired()  # so that a new node does not find the data of a removed one with its name
         self.closing = False
         self._stop_others_by: int | None = None  # see `stop_all`
         self.memory = MemorySamples()
-        self.displaced = False  # our directory is gone: what has its name now, if anything, is another cluster's
+        self.displaced = False  # the cluster's directory was removed or renamed; its path may now hold another cluster
         marks = {"ZCLUSTER_DIRECTORY": spec.directory, "ZCLUSTER_NAME": spec.name}
         if owner is not None:
             marks |= {OWNER_VARIABLE: owner, CLEANUP_VARIABLE: CLEANUP}
@@ -170,7 +170,7 @@ class Fleet:
         self.children[child.name] = child
 
     def add_node(self, node: str) -> None:
-        """Slots for its processes, which are started as soon as they may be."""
+        """Add the slots of a node's processes, which start as soon as they may."""
         self._add(Child(node, "replica", node))
         self.fit_workers()
 
@@ -183,7 +183,7 @@ class Fleet:
         self.children = {child.name: child for child in sorted(kept, key=lambda c: STARTED_FIRST.index(c.kind))}
 
     def remove_node(self, node: str) -> None:
-        """The slots of a node without processes; `adopt`ed and started ones have ended."""
+        """Remove the slots of a node whose processes have all ended."""
         for child in self.of_node(node):
             assert child.process is None
             del self.children[child.name]
@@ -267,7 +267,7 @@ class Fleet:
         if desired.boot_id != system.boot_id():
             desired = DesiredState(boot_id=system.boot_id())
         nodes = {n.name for n in self.spec.nodes}
-        # A name that is free for the moment, its disk being wiped: what was asked for it counts for its successor.
+        # The name is briefly unused while its disk is wiped. A request for it applies to the node's successor.
         missing = {f"n{i + 1}" for i in range(self.spec.settings.nodes)} - nodes
         desired.down = {n: d for n, d in desired.down.items() if n in nodes or (n in missing and d.reason != GONE)}
         desired.paused &= nodes
@@ -285,13 +285,13 @@ class Fleet:
         self.save_desired()
 
     def want_paused(self, nodes: Iterable[str], *, paused: bool) -> None:
-        """One that is about to end, and is paused at that, is meant to be down and nothing else."""
+        """Note that a process should stay paused, unless it is about to end: then it only stays down."""
         for node in nodes:
             (self.desired.paused.add if paused and node not in self.desired.down else self.desired.paused.discard)(node)
         self.save_desired()
 
     def save_desired(self) -> None:
-        """On a full disk it lasts as long as this supervisor: what was asked for is done all the same."""
+        """Write the desired state. On a full disk it is kept in memory, for as long as this supervisor runs."""
         with suppress(OSError):
             run_files.write_file(self.spec.path / "run" / "wishes", msgspec.json.encode(self.desired))
 
@@ -328,7 +328,7 @@ class Fleet:
             run_files.write_run_file(self.spec.path, child.process.identity)
 
     def adopt(self, now: int) -> list[Child]:
-        """Take over what an earlier supervisor has left; stale run files go, strays are killed (see `end_strays`)."""
+        """Adopt the processes of an earlier supervisor, remove stale run files, and kill strays (see `end_strays`)."""
         known = run_files.read_run_files(self.spec.path)
         known.pop("supervisor", None)
         self.end_strays({identity.run_id for identity in known.values()})
@@ -356,12 +356,12 @@ class Fleet:
         return self.living()
 
     def end_strays(self, run_ids: set[str]) -> None:
-        """Kill processes of this cluster that no run file names; they would share its sockets and data with ours.
+        """Kill processes of this cluster that no run file names, because they would share its sockets and data.
 
-        A supervisor that was killed between starting a child and writing it down leaves one; a user who removes the
-        directory of a running cluster leaves all, the old supervisor included (a young one may just wait for our lock).
-        What a worker has started is not meant: it carries the worker's run id; nor is the supervisor whose successor we
-        are: it waits until we are ready.
+        A supervisor that is killed between starting a child and recording it leaves one stray. A user who removes a
+        running cluster's directory leaves all, including the old supervisor (a young supervisor may only be waiting for
+        the lock). Two kinds are spared: a worker's descendants, which carry its run id, and the supervisor that is
+        handing over to this one.
         """
         strays = []
         for pid, marks in system.find_processes(self.spec.directory):
@@ -470,7 +470,7 @@ class Fleet:
                 child.restart_at = now + ROOM_MS * MS
 
     def _place(self, child: Child) -> Path:
-        """Where it writes what it cannot do without."""
+        """Return the directory that the child must be able to write to."""
         return self.spec.data_directory(child.name) if child.kind == "replica" else self.spec.path / "run"
 
     def ask_to_stop(self, child: Child, kill_at: int | None, number: int = signal.SIGTERM) -> None:
@@ -484,7 +484,7 @@ class Fleet:
             child.process.signal(signal.SIGCONT)
 
     def kill(self, child: Child, number: int) -> None:
-        """A signal that is to end it."""
+        """Send a fatal signal, and note that the death is intended."""
         if child.process is not None:
             child.process.signal(number)
             child.asked_to_die = True

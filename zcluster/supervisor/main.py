@@ -4,16 +4,17 @@ One thread, one poll over pidfds, the control socket, signals and the owner; a t
 idle cluster wakes it twice a minute, to bound the logs and to see that its directory is still there.
 
     ping · status · pause · resume            answered at once
-    kill · stop · start · restart · down      answered when it is so; other requests are served meanwhile
+    kill · stop · start · restart · down      answered when done; other requests are served meanwhile
     scale · wipe                              likewise, by `reconcile`
     deploy · undeploy                         likewise, by `deploy`
 
 What requests look like: see `requests`. SIGTERM: stop everything cleanly. SIGKILL: the children go on; the next
 supervisor adopts them. The owner's death: SIGKILL to everything, and every file of an ephemeral cluster is removed.
-The directory's removal: SIGKILL to everything. Its new name: the same, then all of it starts again there.
+The directory's removal: SIGKILL to everything. Its renaming: the same, and then everything starts again under the new
+name.
 
-Where this supervisor cannot go on (its directory has another name, its socket was removed) a successor does, which
-adopts what lives.
+If this supervisor cannot continue (its directory was renamed, or its socket removed), it starts a successor, which
+adopts the live processes.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class Supervisor:
         self.owner_fd = system.open_owner(owner) if owner is not None else None
         self.owned = owner is not None
         self.done = False
-        self.successor_in: Path | None = None  # where another supervisor is to go on in our place
+        self.successor_in: Path | None = None  # the directory in which a successor is to take over
         self._lock = lock
         self._creation: Any = None  # ask.Connections, until every replica has been seen up once
         self._creation_check = 0
@@ -75,7 +76,7 @@ class Supervisor:
 
     # -- start and end ------------------------------------------------------------------------------------------------
     def begin(self) -> None:
-        """Adopt what lives, start what should live; the slow imports come after that, while the children start."""
+        """Adopt the live processes and start the missing ones. The slow imports follow while the children start."""
         for number in (self._signals, self._signal_write):
             os.set_blocking(number, False)
         signal.set_wakeup_fd(self._signal_write, warn_on_full_buffer=False)
@@ -89,7 +90,7 @@ class Supervisor:
         self.start_due()
 
     def open_control(self) -> None:
-        """Raises: zmq.ZMQError, InvalidInput: where the socket is to lie is not ours to write."""
+        """Bind the control socket. Raises: zmq.ZMQError; InvalidInput if its directory is not writable."""
         from zcluster.supervisor.reconcile import Reconciler
         from zcluster.supervisor.requests import Requests
 
@@ -116,7 +117,7 @@ class Supervisor:
         self.logs.close()
 
     def give_up(self) -> None:
-        """We cannot be reached: end what we have started; what was adopted lives on for the next one."""
+        """End the processes that this supervisor started, because it cannot be reached. Adopted ones keep running."""
         for child in self.fleet.living():
             if child.process is not None and child.process.own:
                 self.fleet.kill(child, signal.SIGKILL)
@@ -125,7 +126,7 @@ class Supervisor:
         """The wakeup descriptor has the number; the loop acts on it."""
 
     def abandon(self) -> None:
-        """The owner is gone: everything dies now."""
+        """Kill all processes, because the cluster's owner has exited."""
         self.note("owner_gone", None)
         if self.owner_fd is not None:
             os.close(self.owner_fd)
@@ -175,7 +176,7 @@ class Supervisor:
                 self.fleet.ask_to_stop(child, None, FINISH)
 
     def clean(self) -> None:
-        """After the last child: remove what means nothing without processes; of an ephemeral cluster, everything."""
+        """After the last child has exited, remove the run files and sockets, or every file of an ephemeral cluster."""
         if not self.fleet.displaced:
             run_files.remove_run_file(self.spec.path, "supervisor")  # first, so that no client keeps waiting
         if self.spec.ephemeral:
@@ -303,7 +304,7 @@ class Supervisor:
             self._creation = None
 
     def use(self, spec: ClusterSpec) -> None:
-        """The description has changed."""
+        """Switch to a changed description of the cluster."""
         self.spec = self.fleet.spec = spec
 
     def serve(self) -> None:
@@ -348,7 +349,7 @@ class RequestHandlers:
         self.deployer: Deployer | None = None  # imported at the first deploy
 
     def carry_out(self, client: bytes, verb: str, arguments: dict[str, Any]) -> None:
-        """Do what is asked and answer, now or later; whatever is wrong with the request is the answer."""
+        """Carry out a request, and reply now or later. An invalid request gets its error as the reply."""
         try:
             handler = self._BY_NAME.get(verb)
             if handler is None:
@@ -413,9 +414,10 @@ class RequestHandlers:
             self.requests.reply(client)
 
     def kill_on_purpose(self, children: list[Child], number: int) -> None:
-        """A deadly signal, on purpose: whatever workers among them were running is not to blame for it.
+        """Send a fatal signal on purpose, so that the tasks of killed workers are not blamed.
 
-        That is noted before a worker dies, however long we are kept from going on then; a replica waits for nothing.
+        The note for the router is written before a worker dies, in case the supervisor is delayed afterwards. Replicas
+        are signalled at once.
         """
         from zcluster.tasks.running import mark_killed_on_purpose
 
@@ -494,8 +496,11 @@ class RequestHandlers:
         self.requests.wait_until(client, timeout_s, "start", self._running(children), _why_missing(children))
 
     def _that_stay(self, targets: list[str]) -> list[Child]:
-        """As `Fleet.resolve`, but for nodes that are no members any more and end. One that is on its way out but still
-        a member may be needed for that very decision. Raises: Conflict, if those were all."""
+        """Like `Fleet.resolve`, but without nodes that are no longer members and are ending.
+
+        A node that is leaving but still a member stays, because its removal may need its vote. Raises: Conflict if no
+        node remains.
+        """
         down = self.fleet.desired.down
         found = self.fleet.resolve(targets)
         staying = [child for child in found if child.node not in down or down[child.node].reason != GONE]
@@ -678,10 +683,10 @@ def main(arguments: list[str], commands: Commands | None = None) -> int:
 
 
 def hand_over(directory: Path, owner: str | None, commands: Commands | None) -> int:
-    """Start another supervisor; who waits for an answer of ours sees us end when that one can be asked."""
+    """Start a successor. This supervisor exits only when the successor answers, so waiting clients can ask it."""
     try:
         spawn_supervisor(directory, owner=owner, commands=commands)
-    except (Error, OSError) as error:  # a command has been faster, as a rule; else the next one will do it
+    except (Error, OSError) as error:  # usually a command has started one first; otherwise the next command will
         sys.stderr.write(f"{type(error).__name__}: {error}\n")
     return 0
 

@@ -1,19 +1,19 @@
-"""Which step comes next on the way from the nodes that there are to the nodes that there are to be. Pure.
+"""The next steps from the current nodes to the desired ones. Pure.
 
     desired       `settings.nodes`, and the phase of each node: in cluster.json, written before anything is done
     truth         the committed configuration, in the log
     in between    processes and data directories, which follow the truth one step at a time
 
-Every step can be repeated, and after each the plan is recomputed from the current state. So it does not matter who was
-killed when: the next planner continues from there, forwards or, if the desired state has changed, back.
+Every step can be repeated, and after each the plan is recomputed from the current state. So a kill at any moment is
+harmless: the next planner continues from there, forwards or, if the desired state has changed, back.
 
-    a node that is to be    Create (FRESH) -> its process answers (JOINING) -> ADD_LEARNER -> PROMOTE (MEMBER)
-    a node that is not      LEAVING -> REMOVE -> Drop: workers drain, the replica ends, the data go, the name is free
+    a node to add           Create (FRESH) -> its process answers (JOINING) -> ADD_LEARNER -> PROMOTE (MEMBER)
+    a node to remove        LEAVING -> REMOVE -> Drop: workers drain, the replica ends, the data go, the name is free
     a disk to be wiped      LEAVING, so all of the second line; then the name is missing, so all of the first
 
 Order. Dead members go before any node joins: that never takes a majority away (of 3 voters with one dead, and of the 2
 that stay, both living ones are needed), while a fourth voter beside a dead one would ask for 3 of 4. And a disk is
-erased only when its replica is no member any more: where no majority can agree to that, nothing is lost. Living members
+erased only when its replica is no longer a member: where no majority can agree to that, nothing is lost. Living members
 go when no node is ready to join. A refused node waits behind the others: a learner that hangs, or is cut off,
 must hold up neither those that have caught up nor those that go.
 
@@ -34,21 +34,21 @@ from zcluster.status.problems import ChangeStep
 
 
 class Create(NamedTuple):
-    """A node joins the description; its processes start."""
+    """Add a node to the cluster's description, so that its processes start."""
 
     name: str
     replica_id: ReplicaId
 
 
 class Enter(NamedTuple):
-    """A node's next phase is written down."""
+    """Record a node's next phase."""
 
     name: str
     phase: str
 
 
 class Propose(NamedTuple):
-    """Ask the leader for a change; `name`: of whom, for people."""
+    """Ask the leader for a membership change. `name`: the node that it concerns, for messages."""
 
     change: ConfigChange
     name: str
@@ -64,8 +64,10 @@ Step = Create | Enter | Propose | Drop
 
 
 class Plan(NamedTuple):
-    """`steps` that can be taken now, at most one of them a `Propose`. `waits`: what is waited for.
-    Neither: everything is as it is to be."""
+    """The `steps` that can be taken now, with at most one `Propose`, and the conditions that the plan `waits` for.
+
+    Both are empty when the desired state is reached.
+    """
 
     steps: list[Step]
     waits: list[ChangeStep]
@@ -76,7 +78,7 @@ def number(node: NodeSpec) -> int:
 
 
 def is_settled(spec: ClusterSpec) -> bool:
-    """Whether there is nothing to do, as far as it was written down."""
+    """Return whether the recorded state leaves nothing to do."""
     return len(spec.nodes) == spec.settings.nodes and all(n.phase == MEMBER for n in spec.nodes)
 
 
@@ -87,11 +89,13 @@ def plan(
     leader: ReplicaId = NO_REPLICA,
     refused: Sequence[ReplicaId] = (),
 ) -> Plan:
-    """Args:
-    configuration: committed.
-    answering: names of the nodes whose replicas live and answer.
-    leader: as far as known. It goes last of those that go: so leadership moves once, and to one that stays.
-    refused: whose changes the leader put off, the last one at the end.
+    """Return the next steps.
+
+    Args:
+        configuration: the committed configuration.
+        answering: the names of the nodes whose replicas answer.
+        leader: the leader, if known. It is removed last, so leadership moves once, and to a node that stays.
+        refused: the nodes whose changes the leader has postponed, the latest last.
     """
     members = {*configuration.voters, *configuration.learners}
     staying = sorted((n for n in spec.nodes if n.phase != LEAVING), key=number)
@@ -111,7 +115,7 @@ def plan(
 
 
 def _creations(spec: ClusterSpec) -> list[Step]:
-    """The nodes n1 .. nN that are to be and are missing. A name that is still being left waits until it is free."""
+    """Return the missing nodes among n1 .. nN. The name of a leaving node is reused only once it is free."""
     taken = {n.name for n in spec.nodes}
     names = [name for i in range(spec.settings.nodes) if (name := f"n{i + 1}") not in taken]
     used = max(spec.replica_ids_used, *(n.replica_id for n in spec.nodes), 0)
@@ -157,7 +161,7 @@ def _removal(replica: ReplicaId, names: dict[ReplicaId, str]) -> Propose:
 
 
 def after(spec: ClusterSpec, step: Create | Enter | Drop) -> ClusterSpec:
-    """The description once a step is taken. Ports of a new node are the caller's."""
+    """Return the description after a step. The caller assigns the ports of a new node."""
     if isinstance(step, Create):
         nodes = (*spec.nodes, NodeSpec(step.name, step.replica_id, FRESH))
     elif isinstance(step, Enter):

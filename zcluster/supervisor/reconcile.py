@@ -1,13 +1,13 @@
-"""Making what there is what there is to be: carries out the steps of `plan`, in the supervisor's loop.
+"""Brings the cluster to its desired state: carries out the steps of `plan`, in the supervisor's loop.
 
     wake() --> links to all replicas --> SHOW --> plan --> steps: write down, start, erase ... and at most one change
                                           ^                                                     |
                                           +------------- RESULT, BUSY, NOT_LEADER, silence <----+     until there is
                                                                                                       nothing to do
-Nothing is remembered here that matters: the description and the log have all of it, and a supervisor that finds a
-description which is not settled goes on with it. One thread.
+This module keeps no essential state: the description and the log have all of it, so a new supervisor continues an
+unfinished change. One thread.
 
-Those who asked (`PendingChange`) are told how far it is, and when they have waited long enough:
+Waiting clients (`PendingChange`) get progress reports, and an error after their time limit:
 
     asked --begin, once a majority has answered--> written down --done--> answered
       |                                                 |
@@ -52,7 +52,7 @@ from zcluster.tasks.running import FINISH, flags_of_running, signal_runner
 from zcluster.text.formatting import plural
 
 ANSWER_NS: Final = 3 * SECOND
-"""A leader that has not answered by then has lost touch: what became of the request is looked up."""
+"""A leader that has not answered by then is unreachable, so the request's outcome is looked up."""
 AGAIN_NS: Final = 20 * MS
 AGAIN_SLOWLY_NS: Final = 250 * MS
 QUORUM_NS: Final = 5 * SECOND
@@ -65,7 +65,7 @@ STATUS_REQUEST: Final = 1 << 31
 
 
 class Asked(NamedTuple):
-    """A request under way: to whom, because it leads in `term`, and until when it is waited for (monotonic ns)."""
+    """A request in flight: its receiver, the `term` in which that replica leads, and its deadline (monotonic ns)."""
 
     request: int
     leader: str
@@ -85,7 +85,7 @@ class Reconciler:
         self.fleet = fleet
         self.requests = requests
         self.waits: list[ChangeStep] = []
-        self.problem: ChangeStep | None = None  # why it does not go on, if it does not
+        self.problem: ChangeStep | None = None  # the reason why the change is stuck, if it is
         self._note = note
         self._use = use
         self._pending = PendingChanges(requests, note)
@@ -100,7 +100,7 @@ class Reconciler:
         self._fetching_asked_at = 0
         self._request = 1
         self._next_at = NEVER
-        self._answered_at = 0  # when a leader last said something; 0: not since it was woken
+        self._answered_at = 0  # when a leader last answered; 0: not since `wake`
         self._woken_at = 0
 
     # -- being asked --------------------------------------------------------------------------------------------------
@@ -114,7 +114,7 @@ class Reconciler:
         spec = self.fleet.spec
         config.check_accept_quorum(msgspec.structs.replace(spec.settings, **counts))
         what = _scale_text(nodes, workers)
-        self._refuse_another(what)  # first: one that has not begun counts, and one whose asker has gone never begins
+        self._refuse_another(what)  # first, so that a waiting change counts and one whose client has gone never begins
 
         def begin() -> None:
             settings = msgspec.structs.replace(self.fleet.spec.settings, **counts)
@@ -197,7 +197,7 @@ class Reconciler:
         self.wake()
 
     def wake(self) -> None:
-        """There may be something to do."""
+        """Begin to reconcile, because the desired state may have changed."""
         now = time.monotonic_ns()
         if self._links is None:
             self._woken_at, self._answered_at = now, 0
@@ -243,7 +243,7 @@ class Reconciler:
         return "; ".join(map(text, self.steps))
 
     def _tell(self) -> None:
-        """News for those who wait; without those who have gone the change goes on."""
+        """Send progress to the waiting clients. The change continues without those that have gone."""
         self._pending.tell(self.steps)
 
     # -- the loop's part ----------------------------------------------------------------------------------------------
@@ -259,7 +259,7 @@ class Reconciler:
         return min(moments)
 
     def turn(self, now: int) -> None:
-        """Take in what has come and do what can be done; never waits."""
+        """Handle the replies that have arrived and take the possible steps, without blocking."""
         self._advance_nodes(now)
         self._advance_workers(now)
 
@@ -359,13 +359,15 @@ class Reconciler:
         if not plan.steps and not self._pending and not any(self._may_come(node) for node in self.fleet.spec.nodes):
             self._rest()
         elif self._next_at > now and all(isinstance(step, Drop) for step in plan.steps):
-            self._next_at = now + AGAIN_SLOWLY_NS  # whatever ends makes us `look_again`
+            self._next_at = now + AGAIN_SLOWLY_NS  # every exit of a process leads to `look_again`
         if self._pending:
             self._tell()
 
     def _is_complete(self) -> bool:
-        """Whether there are as many nodes as there are to be, and all vote that are not kept down. Raises: Degraded, if
-        one cannot start and the others are there."""
+        """Return whether all desired nodes exist, and all vote except those that the user keeps down.
+
+        Raises: Degraded if one cannot start and the others are complete.
+        """
         spec = self.fleet.spec
         if len(spec.nodes) != spec.settings.nodes or any(n.phase == LEAVING or self._may_come(n) for n in spec.nodes):
             return False
@@ -407,12 +409,12 @@ class Reconciler:
 
     # -- the leader ---------------------------------------------------------------------------------------------------
     def _leader(self) -> tuple[Term, ReplicaId]:
-        """Whom the newest term names, as far as replicas have said."""
+        """Return the leader of the newest term that any replica has reported."""
         assert self._links is not None
         return max(((term, leader) for leader, term in self._links.announced.values() if leader), default=(0, 0))
 
     def _ask(self, now: int, change: ConfigChange, at: Index | None = None) -> None:
-        """Send it to whom the newest term names as leader, if that one can be reached. `at`: what it starts from."""
+        """Send a request to that leader, if it can be reached. `at`: the configuration that the change starts from."""
         assert self._links is not None
         term, leader = self._leader()
         name = self.fleet.spec.node_name(leader) if leader else None
@@ -465,7 +467,7 @@ class Reconciler:
             self._note("node_phase", self.fleet.children[step.name], phase=step.phase)
 
     def _drop(self, step: Drop, now: int) -> None:
-        """The workers finish what they run, the replica ends last, then the data go."""
+        """Remove a node: its workers finish their tasks, its replica ends last, and then its data are erased."""
         fleet, node = self.fleet, step.name
         if node not in fleet.desired.down:
             fleet.want_down([node], GONE)
@@ -573,7 +575,7 @@ class PendingChange:
 
 
 class PendingChanges:
-    """In the order in which they were asked for. All moments are monotonic ns."""
+    """The pending changes, in the order of their requests. All times are monotonic ns."""
 
     def __init__(self, requests: Requests, note: Note) -> None:
         self._requests = requests
@@ -590,7 +592,7 @@ class PendingChanges:
         self._changes.append(change)
 
     def tell(self, steps: list[ChangeStep]) -> None:
-        """News for those who wait; who has gone is forgotten."""
+        """Send progress to the waiting clients, and drop those that have gone."""
         there = []
         for change in self._changes:
             if self._requests.progress(change.client, steps if steps != change.told else []):
@@ -629,11 +631,11 @@ class PendingChanges:
             self._changes.remove(change)
 
     def expire(self, now: int, heard_at: int | None, text: str, spec: ClusterSpec) -> None:
-        """Refuse those who have waited long enough.
+        """Refuse the clients whose time limit has passed.
 
         Args:
-            heard_at: when a leader last said something; None: it has been heard, and its configuration is at hand.
-            text: what is waited for.
+            heard_at: when a leader last answered; None if its configuration is known.
+            text: the condition that the change waits for.
         """
         kept, leader, see = [], spec.leader_word, f"See: {config.command(spec.path)} status"
         for change in self._changes:
@@ -654,7 +656,7 @@ class PendingChanges:
         self._changes = kept
 
     def close(self) -> None:
-        """The cluster is going down: all are told what becomes of their change."""
+        """Tell every waiting client what becomes of its change, because the cluster is going down."""
         for change in self._changes:
             then = "continues at the next start" if change.begin is None else "had not started: nothing was changed"
             self._refuse(change, Conflict(f"the cluster is shutting down; {change.what} {then}"))

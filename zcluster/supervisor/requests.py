@@ -63,7 +63,7 @@ class Requests:
             self.socket = make_socket(self.context, zmq.ROUTER, bind=endpoint, security=security)
         except zmq.ZMQError as error:
             raise Error(f"cannot listen on {endpoint}: {error.strerror}") from None
-        self.socket.linger = 1000  # the answer to `down` is the last thing we say
+        self.socket.linger = 1000  # the reply to `down` is the supervisor's last message
         self.pending: list[PendingReply] = []
 
     def close(self) -> None:
@@ -73,7 +73,7 @@ class Requests:
         self.context.term()
 
     def take(self) -> Iterator[tuple[bytes, str, dict[str, Any]]]:
-        """(client, verb, arguments) of what has come; what is no request of ours is dropped."""
+        """Return (client, verb, arguments) of each waiting request. Malformed messages are dropped."""
         for _ in range(BATCH):
             try:
                 parts = self.socket.recv_multipart(zmq.NOBLOCK)
@@ -94,7 +94,7 @@ class Requests:
         self._send(client, [False, [type(error).__name__, str(error)]])
 
     def progress(self, client: bytes, steps: list[ChangeStep]) -> bool:
-        """Say what is waited for; nothing: only that we go on. False: the asker has gone."""
+        """Send the steps that a request waits for; no steps only mean that it continues. False: the client has gone."""
         return self._send(client, [None, "; ".join(map(text, steps)), details(steps)])
 
     def _send(self, client: bytes, body: list[Any]) -> bool:
