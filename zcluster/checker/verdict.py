@@ -31,6 +31,7 @@ from zcluster.checker.linearize import OutOfTime, Search, SearchResult
 from zcluster.checker.prefixes import expand_prefixes
 from zcluster.checker.revisions import Contradiction, find_contradiction
 from zcluster.checker.timeline import NEVER, before_increment
+from zcluster.text.formatting import nanoseconds_text
 
 Result = Literal["linearizable", "not_linearizable", "undecided"]
 SHRINK_S_MAX: Final = 20.0
@@ -679,21 +680,7 @@ def needs(operation: Operation) -> str:
     return "must take effect"
 
 
-def duration_text(ns: int) -> str:
-    """Format a duration with about three significant digits.
-
-    >>> duration_text(0), duration_text(12), duration_text(34_500), duration_text(2_500_000_000)
-    ('0', '12ns', '34.5µs', '2.5s')
-    """
-    if ns == 0:
-        return "0"
-    for unit, size in (("s", 1_000_000_000), ("ms", 1_000_000), ("µs", 1_000)):
-        if ns >= size:
-            return f"{ns / size:.3g}{unit}" if ns < 1000 * size else f"{ns / size:,.0f}{unit}"
-    return f"{ns}ns"
-
-
 def span_text(operation: Operation, begin: int) -> str:
     """Format the time span of an operation, relative to `begin`."""
-    end = duration_text(operation.returned - begin) if operation.returned is not None else "…"
-    return f"{duration_text(operation.call - begin)} – {end}"
+    end = nanoseconds_text(operation.returned - begin) if operation.returned is not None else "…"
+    return f"{nanoseconds_text(operation.call - begin)} – {end}"

@@ -150,15 +150,6 @@ class Share(_FloatType):
 SHARE: Final = Share()
 
 
-def seconds_text(seconds: float) -> str:
-    """One figure after the point below ten minutes, then minutes.
-
-    >>> seconds_text(0.44), seconds_text(75.2), seconds_text(3600)
-    ('0.4s', '75.2s', '60m')
-    """
-    return f"{seconds:.1f}s" if seconds < 600 else f"{seconds / 60:.0f}m"
-
-
 # -- processes --------------------------------------------------------------------------------------------------------
 def complete_selector(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Words that a selector may be, as far as they are known here."""

@@ -7,8 +7,9 @@ from typing import Any
 import click
 
 from zcluster.cli.app import App, pass_app
-from zcluster.cli.arguments import DURATION, SHARE, complete_selector, seconds_text
+from zcluster.cli.arguments import DURATION, SHARE, complete_selector
 from zcluster.cli.main import verb
+from zcluster.text.formatting import seconds_text
 
 selector_argument = click.argument(
     "selectors", nargs=-1, required=True, metavar="SELECTOR...", shell_complete=complete_selector

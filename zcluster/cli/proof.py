@@ -16,12 +16,12 @@ import click
 
 from zcluster.cli.app import CHECK_FAILED, DEGRADED, UNDECIDED, App, check_reader, pass_app, styled
 from zcluster.cli.app import INTERRUPTED as EXIT_INTERRUPTED
-from zcluster.cli.arguments import DURATION, STREAM, seconds_text, take_output, write_text
+from zcluster.cli.arguments import DURATION, STREAM, take_output, write_text
 from zcluster.cli.main import verb
 from zcluster.cli.signals import on_termination
 from zcluster.config import ENGINES
 from zcluster.platform import allowed_processors
-from zcluster.text.formatting import plural
+from zcluster.text.formatting import plural, seconds_text
 
 if TYPE_CHECKING:
     from zcluster.chaos.run import Done

@@ -54,6 +54,29 @@ def duration_text(seconds: float) -> str:
     return f"{seconds / length:.12g}{unit}"
 
 
+def seconds_text(seconds: float) -> str:
+    """Format a measured time in tenths of a second, and from ten minutes on in minutes.
+
+    >>> seconds_text(0.44), seconds_text(75.2), seconds_text(3600)
+    ('0.4s', '75.2s', '60m')
+    """
+    return f"{seconds:.1f}s" if seconds < 600 else f"{seconds / 60:.0f}m"
+
+
+def nanoseconds_text(ns: int) -> str:
+    """Format a short time with about three significant digits.
+
+    >>> tuple(map(nanoseconds_text, (0, 12, 34_500, 2_500_000_000)))
+    ('0', '12ns', '34.5µs', '2.5s')
+    """
+    if ns == 0:
+        return "0"
+    for unit, size in (("s", 1_000_000_000), ("ms", 1_000_000), ("µs", 1_000)):
+        if ns >= size:
+            return f"{ns / size:.3g}{unit}" if ns < 1000 * size else f"{ns / size:,.0f}{unit}"
+    return f"{ns}ns"
+
+
 def count_text(count: int | None) -> str:
     return "-" if count is None else f"{count:,}"
 
