@@ -20,6 +20,7 @@ from collections import deque
 from typing import Any, Final, Literal, NamedTuple
 
 from zcluster.base import wire
+from zcluster.base.backoff import backoff
 from zcluster.base.operations import TABLE
 from zcluster.base.types import MS, NEVER, NO_REPLICA, Nanoseconds, ReplicaId
 from zcluster.base.wire import BOUND_MS_MAX
@@ -236,14 +237,14 @@ class InFlightRequest:
 
     # -- backoff ------------------------------------- ----------------------------------------------------------------
     def sent(self, now: Nanoseconds) -> None:
-        self.retry_at = now + min(SILENCE_NS << min(self._tries, 8), SILENCE_NS_MAX)
+        self.retry_at = now + backoff(SILENCE_NS, self._tries, SILENCE_NS_MAX)
         self._tries += 1
         if self._tries >= PINNED_TRIES:
             self.pinned = NO_REPLICA
 
     def refused(self, now: Nanoseconds) -> None:
         """Back off after a node's "not now". The backoff for silence starts over."""
-        self.retry_at = now + min(PAUSE_NS << min(self._refusals, 8), PAUSE_NS_MAX)
+        self.retry_at = now + backoff(PAUSE_NS, self._refusals, PAUSE_NS_MAX)
         self._refusals += 1
         if self._refusals >= PINNED_TRIES:
             self.pinned = NO_REPLICA

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from zcluster.base.backoff import backoff
 from zcluster.base.types import SECOND
 from zcluster.jobs.records import (
     ATTEMPTS_KEPT,
@@ -346,7 +347,7 @@ def _after_exception(record: JobRecord, raised: Raised, policy: Policy, now: int
     if is_last:
         return replace(record, state="failed", ended=now)
     longest = max(policy.backoff, BACKOFF_MAX) if policy.backoff_max is None else policy.backoff_max
-    pause = min(policy.backoff << min(record.failures - 1, 64), longest)
+    pause = backoff(policy.backoff, record.failures - 1, longest)
     if policy.jitter:
         chance = int.from_bytes(blake2b(b"%d %d" % (record.created, record.serial), digest_size=4).digest()) / 2**32
         pause -= int(pause * policy.jitter * chance)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import signal
 from typing import Final, NamedTuple
 
+from zcluster.base.backoff import backoff
 from zcluster.status.problems import DISK_FULL, OUT_OF_MEMORY, Failure
 
 EXIT_MEMORY: Final = 71
@@ -60,7 +61,7 @@ def delay_ms(kind: str, quick_deaths: int) -> int:
     """
     if quick_deaths == 0:
         return 0
-    return min(DELAY_MS_MAX[kind], DELAY_MS_FIRST << min(quick_deaths - 1, 16))
+    return backoff(DELAY_MS_FIRST, quick_deaths - 1, DELAY_MS_MAX[kind])
 
 
 def asks_again(kind: str, code: int | None) -> bool:

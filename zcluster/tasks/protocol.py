@@ -52,6 +52,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.base.backoff import backoff
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks.actor_records import Hosted, Placement
 from zcluster.tasks.failures import Failure
@@ -175,7 +176,7 @@ class Options(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     def backoff_after(self, retried: int) -> Nanoseconds:
         """Return the pause before the next run of a task that has been retried `retried` times."""
-        return min(self.backoff_ns << min(retried, 40), max(self.backoff_ns, BACKOFF_NS_MAX))
+        return backoff(self.backoff_ns, retried, max(self.backoff_ns, BACKOFF_NS_MAX))
 
 
 DEFAULT: Final = Options()

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from zcluster.base.backoff import backoff as exponential
 from zcluster.errors import (
     Busy,
     Closed,
@@ -124,7 +125,7 @@ def backoff(conflicts: int, chance: float, left_s: float) -> float:
     """
     if left_s < LAST_TRY_S:
         raise Busy("other clients kept changing these keys in etcd; nothing was changed, try again or allow more time")
-    return chance * min(BACKOFF_S * 2.0 ** min(conflicts, 20), BACKOFF_S_MAX, left_s / 10)
+    return chance * exponential(BACKOFF_S, conflicts, min(BACKOFF_S_MAX, left_s / 10))
 
 
 class Attempts:

@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zcluster.base.backoff import backoff
 from zcluster.streams.groups.layout import Holder, Position, encode
 from zcluster.streams.records import Page, Record
 
@@ -144,7 +145,7 @@ class Partition:
 
 def backoff_s(failures: int) -> float:
     """The pause after this many failures in a row."""
-    return min(BACKOFF_S * (1 << min(failures, 16)), BACKOFF_S_MAX)
+    return backoff(BACKOFF_S, failures, BACKOFF_S_MAX)
 
 
 def pause_s(position: Position) -> float:

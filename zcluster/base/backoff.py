@@ -1,0 +1,18 @@
+"""Exponential back-off: the pause before another attempt."""
+
+from __future__ import annotations
+
+from typing import Final, TypeVar
+
+Duration = TypeVar("Duration", int, float)
+_DOUBLINGS_MAX: Final = 64
+"""More than any limit needs. It keeps the arithmetic small after very many failures."""
+
+
+def backoff(first: Duration, doublings: int, limit: Duration) -> Duration:
+    """Return `first`, doubled so many times, but at most `limit`.
+
+    >>> [backoff(50, failures, 300) for failures in range(5)]
+    [50, 100, 200, 300, 300]
+    """
+    return min(first * (1 << min(doublings, _DOUBLINGS_MAX)), limit)
