@@ -39,6 +39,7 @@ from zcluster.tasks.worker.inbox import Task
 from zcluster.tasks.worker.limits import MEMORY_POLL_NS, over_memory, timed_out
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
 from zcluster.tasks.worker.runners import LEAVE_NS, cluster_environment
+from zcluster.transport.reactor import Reactor
 
 NAME: Final = "jobs"
 """Stands where a worker's name would."""
@@ -158,7 +159,7 @@ class OwnProcesses:
         self._plan = plan
         self._pending: deque[_Run] = deque()
         self._processes: list[_Process] = []
-        self._reactor = zygote.Reactor()
+        self._reactor = Reactor(fork_safe=True)
         self._wakeup: Wakeup | None = None
         self._thread = threading.Thread(target=self._run, name="zcluster-jobs-processes", daemon=True)
         self._memory_at: Nanoseconds = 0
@@ -170,7 +171,7 @@ class OwnProcesses:
         self._pending += runs
         if self._wakeup is None:
             self._wakeup = Wakeup()
-            self._reactor.add(self._wakeup.fd, self._wakeup.clear)
+            self._reactor.watch(self._wakeup.fd, self._wakeup.clear)
             self._thread.start()
         self._wake()
         return [run.future for run in runs]
@@ -213,7 +214,7 @@ class OwnProcesses:
                 deadline = now
             if self._is_closing and not self._processes:
                 return
-            self._reactor.wait((deadline - now) / SECOND)
+            self._reactor.wait_until(deadline)
 
     def _hand_out(self, now: Nanoseconds) -> None:
         """Give the pending runs to processes, and start as many more as they need."""
@@ -263,11 +264,11 @@ class OwnProcesses:
 
     def _watch(self, process: _Process, descriptor: int, handle: Callable[[_Process], None]) -> None:
         process.watched.add(descriptor)
-        self._reactor.add(descriptor, partial(handle, process))
+        self._reactor.watch(descriptor, partial(handle, process))
 
     def _unwatch(self, process: _Process, descriptor: int) -> None:
         process.watched.discard(descriptor)
-        self._reactor.remove(descriptor)
+        self._reactor.unwatch(descriptor)
 
     def _tend(self, process: _Process, now: Nanoseconds) -> Nanoseconds:
         """Send a process its requests, or end it if it is not needed. Return when to look at it again."""

@@ -7,7 +7,8 @@
     liveness    proof that another process has exited
     marks       the same across PID namespaces
     limits      staying within the system's limits on open files and threads
-    waiting     how an event loop sleeps and is woken
+    reactor     the core of an event loop: descriptors and processes, with their handlers
+    waiting     spinning briefly before a loop sleeps
 
 This package does not interpret messages: consensus supplies its decoder, and the bodies of client requests are opaque.
 

@@ -11,13 +11,14 @@ import pytest
 
 from tests.polling import until
 from tests.unit.tasks.test_dispatcher import LONG, A, Bench
-from zcluster import events, platform
+from zcluster import events
 from zcluster.admin import directory
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput
 from zcluster.tasks.balancing import check_policy
 from zcluster.tasks.router.placement import Placement
 from zcluster.tasks.router.user_policy import ANSWER_S, UserPolicy
+from zcluster.transport.reactor import Reactor
 
 POLICIES = """
 import json, os, time
@@ -50,15 +51,15 @@ class Router(Bench):
         super().__init__(queue_max=1000)
         spec = directory.create("c", make_settings(balance=policy))
         self.spec = msgspec.structs.replace(spec, balance_paths=(str(place),))
-        self.epoll = platform.open_poller()
-        self.policy = UserPolicy(self.spec, self.d, self.epoll)
+        self.reactor = Reactor()
+        self.policy = UserPolicy(self.spec, self.d, self.reactor)
         self.client()
         self.worker(1)
         self.worker(2)
 
     def reply(self) -> None:
         """Wait for the next message from the policy's process, and act on it."""
-        assert self.epoll.poll(60)
+        assert self.reactor.wait(60)
         self.policy.turn(is_tick=False)
         self.take()
 
@@ -91,7 +92,7 @@ def start(place: Path) -> Iterator[Start]:
     yield start
     for router in routers:
         router.policy.close()
-        router.epoll.close()
+        router.reactor.close()
 
 
 def test_choice_is_final_and_sees_all_workers(start: Start, place: Path) -> None:

@@ -153,7 +153,7 @@ def test_other_program_waits_until_a_runner_has_ended_its_batch(worker: Worker, 
     worker._runners.feed()
     assert list(worker._inbox.tasks) == [p.TaskId(7, 3)]
     rp.send(found._runner_end, rp.encode(rp.BatchResults(batch.number, True, False, [])), None)
-    worker.on_runner_event(found)
+    worker._on_runner_event(found)
     worker._runners.feed()
     assert not worker._inbox.tasks
     progress.close()

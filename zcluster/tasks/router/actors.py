@@ -129,10 +129,10 @@ class Actors:
         registry.outdated &= unstored
 
     def _update_watches(self) -> None:
-        deaths, wanted = self._backend.deaths, self._registry.watched()
+        reactor, wanted = self._backend.reactor, self._registry.watched()
         for process in self._watches.keys() - wanted:
             watch = self._watches.pop(process)
-            deaths.unwatch(watch)
+            reactor.unwatch_process(watch)
             watch.close()
         for process in wanted - self._watches.keys():
             watch = self._watches[process] = marks.watch(
@@ -141,7 +141,7 @@ class Actors:
             if watch.dead:
                 self._on_death(process)
             else:
-                deaths.watch(watch, partial(self._on_death, process))
+                reactor.watch_process(watch, partial(self._on_death, process))
 
     def close(self) -> None:
         for watch in self._watches.values():

@@ -130,7 +130,7 @@ class Backend(PeerSocket):
             else:
                 self.dispatcher.expect(name, record.running(), now)
                 self._expected[name] = watch
-                self.deaths.watch(watch, partial(self._expected_died, name))
+                self.reactor.watch_process(watch, partial(self._expected_died, name))
             record.close()
 
     def _expected_died(self, name: str) -> None:
@@ -140,7 +140,7 @@ class Backend(PeerSocket):
     def _unwatch_expected(self, name: str) -> None:
         watch = self._expected.pop(name, None)
         if watch is not None:
-            self.deaths.unwatch(watch)
+            self.reactor.unwatch_process(watch)
             watch.close()
 
     def _report(self, identity: bytes, report: p.Report) -> None:
@@ -156,7 +156,7 @@ class Backend(PeerSocket):
             self._last_key += 1
             peer = WorkerPeer(self._last_key, report.name, ProcessId(report.pid, report.ticks), watch, record)
             self.peers[peer.key] = peer
-            self.deaths.watch(watch, partial(self._died, peer))
+            self.reactor.watch_process(watch, partial(self._died, peer))
         if peer.identity == identity:
             return  # the worker was asked twice; the tasks that this report lacks are on their way to it
         self._by_identity.pop(peer.identity, None)
@@ -251,7 +251,7 @@ class Backend(PeerSocket):
     # -- liveness -----------------------------------------------------------------------------------------------------
     def _died(self, peer: WorkerPeer) -> None:
         now = time.monotonic_ns()
-        self.deaths.unwatch(peer.watch)
+        self.reactor.unwatch_process(peer.watch)
         self.peers.pop(peer.key, None)
         self.dispatcher.worker_leaving(peer.key, peer.running(), now)
         self._verdicts.append(_PendingVerdict(now + self.VERDICT_NS, peer))

@@ -157,7 +157,7 @@ class Frontend(PeerSocket):
                 watch.close()
                 return
             peer = self._peers[hello.client] = ClientPeer(hello.client, watch)
-            self.deaths.watch(watch, lambda: self._gone(peer))
+            self.reactor.watch_process(watch, lambda: self._gone(peer))
         self._by_identity.pop(peer.identity, None)
         peer.identity = identity
         self._by_identity[identity] = peer
@@ -166,7 +166,7 @@ class Frontend(PeerSocket):
         self._send_waiting(peer)
 
     def _gone(self, peer: ClientPeer) -> None:
-        self.deaths.unwatch(peer.watch)
+        self.reactor.unwatch_process(peer.watch)
         peer.watch.close()
         self._by_identity.pop(peer.identity, None)
         self._peers.pop(peer.id, None)
@@ -210,7 +210,7 @@ class Frontend(PeerSocket):
     def tick(self, now: Nanoseconds) -> None:
         """Retry unsent messages, and drop clients that have disconnected without BYE. Called once a second."""
         self.reporter.measure_rate(now)
-        self.deaths.check()
+        self.reactor.check_processes()
         shared_files.sweep(self.spec.directory, self.spec.socket_directory, self._peers)
         for peer in list(self._peers.values()):
             self._send_waiting(peer)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import gc
 import random
-import select
 import signal
 import sys
 import time
@@ -32,12 +31,12 @@ from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.frontend import Frontend
 from zcluster.tasks.router.policy import make_policy
-from zcluster.tasks.router.sockets import Common, Deaths
+from zcluster.tasks.router.sockets import Common
 from zcluster.transport import marks
 from zcluster.transport.limits import Admission, raise_open_files
 from zcluster.transport.liveness import exit_with_owner
+from zcluster.transport.reactor import Reactor
 from zcluster.transport.sockets import Security, serve_authentication
-from zcluster.transport.waiting import AdaptiveSpin
 
 if TYPE_CHECKING:
     from zcluster.tasks.router.user_policy import UserPolicy
@@ -79,17 +78,15 @@ class Router:
         )
         self._spec = spec
         self._stopping = False
-        self._spin = AdaptiveSpin()
         self._next_tick = time.monotonic_ns() + TICK_NS
         self._spare_memory = SpareMemory()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         security = Security.load(spec)
         self._authentication = serve_authentication(self._context, security)
-        self._poller = platform.open_poller()
+        self._reactor = Reactor()
         self._wakeup = Wakeup()
-        self._deaths = Deaths(self._poller)
         incarnation = random.SystemRandom().getrandbits(63)
-        common = Common(spec, self._context, security, self.dispatcher, self._deaths, incarnation)
+        common = Common(spec, self._context, security, self.dispatcher, self._reactor, incarnation)
         self._workers = Backend(common)
         self._actors = Actors(self._workers)
         self._clients = Frontend(common, self._workers, self._actors)
@@ -97,11 +94,10 @@ class Router:
         if built_in != settings.balance:
             from zcluster.tasks.router import user_policy
 
-            self._user_policy = user_policy.UserPolicy(spec, self.dispatcher, self._poller)
+            self._user_policy = user_policy.UserPolicy(spec, self.dispatcher, self._reactor)
             self._clients.reporter.describe_policy = self._user_policy.describe
         self._admission = Admission(spec.path, "router")
-        for descriptor in (self._wakeup.fd, self._workers.fd, self._clients.fd):
-            self._poller.register(descriptor, select.POLLIN)
+        self._reactor.watch(self._wakeup.fd, self._wakeup.clear)
 
     def stop(self) -> None:
         """End the loop. Safe to call from a signal handler."""
@@ -112,28 +108,17 @@ class Router:
         clients, workers = self._clients, self._workers
         while not self._stopping:
             if not (clients.unread or workers.unread):
-                for fd, _ in self._wait():
-                    if fd == clients.fd:
-                        clients.unread = True
-                    elif fd == workers.fd:
-                        workers.unread = True
-                    elif fd == self._wakeup.fd:
-                        self._wakeup.clear()
-                    else:
-                        self._deaths.handle(fd)
+                self._wait()
             self.turn()
         self.close()
 
-    def _wait(self) -> list[tuple[int, int]]:
+    def _wait(self) -> None:
         """Wait for an event or the next deadline. With at most one busy worker, spin briefly to cut latency."""
         now, dispatcher = time.monotonic_ns(), self.dispatcher
         until = min(self._next_tick, dispatcher.next_deadline(), dispatcher.next_poll(), self._workers.next_verdict())
         until = min(until, self._actors.due)
-        if until <= now:
-            return []
-        if len(dispatcher.placement.occupied) <= 1:
-            return self._spin.poll(self._poller, until - now, now)
-        return self._poller.poll((until - now) / 1e9)
+        if until > now:
+            self._reactor.wait_until(until, spin=len(dispatcher.placement.occupied) <= 1)
 
     def turn(self) -> None:
         """Receive, decide, send."""
@@ -179,7 +164,7 @@ class Router:
         if self._authentication is not None:
             self._authentication.stop()
         self._context.term()
-        self._poller.close()
+        self._reactor.close()
         self._wakeup.close()
 
 

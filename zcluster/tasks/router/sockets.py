@@ -5,20 +5,17 @@ Malformed messages are dropped and counted. Sending never blocks.
 
 from __future__ import annotations
 
-import select
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import repeat
 from typing import Final, cast
 
 import zmq
 
-from zcluster import platform
 from zcluster.config import ClusterSpec, command
 from zcluster.tasks import protocol as p
 from zcluster.tasks.router.dispatcher import Dispatcher
-from zcluster.transport.liveness import ProcessWatch
+from zcluster.transport.reactor import Reactor
 from zcluster.transport.sockets import (
     SHARED_BYTES,
     Security,
@@ -35,38 +32,6 @@ NO_BUFFERS: Final = repeat(None)
 Message = list[bytes]
 
 
-class Deaths:
-    """Watches pidfds in a poller, and calls back when a process has died."""
-
-    def __init__(self, poller: platform.Poller) -> None:
-        self._poller = poller
-        self._callbacks: dict[int, Callable[[], None]] = {}
-        self._without_descriptor: dict[ProcessWatch, Callable[[], None]] = {}
-
-    def watch(self, process: ProcessWatch, callback: Callable[[], None]) -> None:
-        if process.fd >= 0:
-            self._callbacks[process.fd] = callback
-            self._poller.register(process.fd, select.POLLIN)
-        else:
-            self._without_descriptor[process] = callback
-
-    def check(self) -> None:
-        """Check the processes that have no descriptor, such as those of other containers. Called once a second."""
-        for process in [process for process in self._without_descriptor if process.check()]:
-            self._without_descriptor.pop(process)()
-
-    def unwatch(self, process: ProcessWatch) -> None:
-        self._without_descriptor.pop(process, None)
-        if process.fd >= 0 and self._callbacks.pop(process.fd, None) is not None:
-            self._poller.unregister(process.fd)
-
-    def handle(self, descriptor: int) -> None:
-        """Handle a readable descriptor. Descriptors other than watched pidfds are ignored."""
-        callback = self._callbacks.get(descriptor)
-        if callback is not None:
-            callback()
-
-
 @dataclass(frozen=True, slots=True)
 class Common:
     """The objects that frontend and backend share. `incarnation` distinguishes this router process from others."""
@@ -75,7 +40,7 @@ class Common:
     context: zmq.Context[zmq.Socket[bytes]]
     security: Security | None
     dispatcher: Dispatcher
-    deaths: Deaths
+    reactor: Reactor
     incarnation: int
 
 
@@ -90,7 +55,7 @@ class PeerSocket(ABC):
     def __init__(self, role: str, common: Common) -> None:
         self.spec = common.spec
         self.dispatcher = common.dispatcher
-        self.deaths = common.deaths
+        self.reactor = common.reactor
         self.unread = True
         self.dropped_garbage = 0
         self._sent = False  # since the last `check_unread`; a send may consume the descriptor's edge
@@ -103,7 +68,10 @@ class PeerSocket(ABC):
             security=common.security,
             message_bytes_max=p.MESSAGE_BYTES_MAX,
         )
-        self.fd = cast(int, self._socket.get(zmq.FD))
+        self.reactor.watch(cast(int, self._socket.get(zmq.FD)), self._mark_unread)
+
+    def _mark_unread(self) -> None:
+        self.unread = True
 
     @abstractmethod
     def handle(self, identity: bytes, message: Message) -> None:

@@ -12,13 +12,12 @@ Both are shown in the status. Events and the log get the first failure, and then
 from __future__ import annotations
 
 import re
-import select
 import sys
 import time
 from contextlib import suppress
 from typing import Any, Final
 
-from zcluster import events, platform
+from zcluster import events
 from zcluster.base.types import SECOND, Nanoseconds
 from zcluster.config import FALLBACK_BALANCE, ClusterSpec
 from zcluster.tasks.balancing import IMPORT_S, TEXT_MAX, PolicyProcess, Question, Reply, TaskInfo, WorkerInfo
@@ -26,16 +25,17 @@ from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.placement import Placement
 from zcluster.tasks.router.task import Task, Worker
 from zcluster.text.escaping import escape
+from zcluster.transport.reactor import Reactor
 
 ANSWER_S: Final = 5
 REPORT_NS: Final = 60 * SECOND
 
 
 class UserPolicy:
-    """The `Placement.chooser` of a cluster with `balance="module:function"`. Its replies wake `poller`."""
+    """The `Placement.chooser` of a cluster with `balance="module:function"`. Its replies wake `reactor`."""
 
-    def __init__(self, spec: ClusterSpec, dispatcher: Dispatcher, poller: platform.Poller) -> None:
-        self._spec, self._dispatcher, self._poller = spec, dispatcher, poller
+    def __init__(self, spec: ClusterSpec, dispatcher: Dispatcher, reactor: Reactor) -> None:
+        self._spec, self._dispatcher, self._reactor = spec, dispatcher, reactor
         self._process: PolicyProcess | None = None
         self._imported = False
         self._seconds_left: int | None = IMPORT_S  # for the reply that is due; None if there is none
@@ -52,7 +52,7 @@ class UserPolicy:
             self._give_up(Reply(error=f"its process cannot be started: {error}"))
             return
         self._process.socket.setblocking(False)
-        poller.register(self._process.socket.fileno(), select.POLLIN)
+        reactor.watch(self._process.socket.fileno(), lambda: None)  # every `turn` reads the socket
         dispatcher.placement.chooser = self
 
     def choose(self, task: Task, expected_ns: Nanoseconds) -> Worker | None:
@@ -152,7 +152,7 @@ class UserPolicy:
 
     def close(self) -> None:
         if self._process is not None:
-            self._poller.unregister(self._process.socket.fileno())
+            self._reactor.unwatch(self._process.socket.fileno())
             self._process.close()
             self._process = None
 

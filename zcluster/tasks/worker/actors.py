@@ -30,7 +30,8 @@ from zcluster.tasks.worker.inbox import Task
 from zcluster.tasks.worker.outbox import Frames, Outbox
 from zcluster.tasks.worker.output import OutputRelay
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess, describe_exit
-from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, EventLoop, Runners
+from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, Runners
+from zcluster.transport.reactor import Reactor
 
 EXCEPTION_BYTES_MAX: Final = 1 << 20
 """Of a larger exception of a constructor, only the text is reported."""
@@ -69,7 +70,7 @@ class Actors:
         runners: Runners,
         relay: OutputRelay,
         outbox: Outbox,
-        loop: EventLoop,
+        reactor: Reactor,
         send: Callable[[Frames], None],
     ) -> None:
         self.kill_at: Nanoseconds = NEVER
@@ -78,7 +79,7 @@ class Actors:
         self._runners = runners
         self._relay = relay
         self._outbox = outbox
-        self._loop = loop
+        self._reactor = reactor
         self._send = send
         self._incarnations: dict[tuple[str, int], _Incarnation] = {}
         self._stopping = False
@@ -117,7 +118,7 @@ class Actors:
             incarnation.record = RunningTask.in_memory(self._worker)
             runner = incarnation.runner = self._runners.launch(definitions[context.program], incarnation.record)
             for descriptor in runner.descriptors:
-                self._loop.watch(descriptor, partial(self._on_event, incarnation, runner))
+                self._reactor.watch(descriptor, partial(self._on_event, incarnation, runner))
             runner.output.client, runner.output.mode = recipe.task.id.client, context.options.output
             runner.give([Task(recipe.task, recipe.buffers)], {context.key: context}, definitions)
         except (OSError, ValueError) as error:
@@ -136,14 +137,14 @@ class Actors:
             if runner.parent is None:
                 runner.give_up()
             else:
-                self._loop.watch(runner.parent, partial(self._give_up, incarnation, runner))
+                self._reactor.watch(runner.parent, partial(self._give_up, incarnation, runner))
         if runner.constructed and before.phase == a.CONSTRUCTING:
             incarnation.report = msgspec.structs.replace(incarnation.report, phase=a.SERVING)
         if output := runner.output.read(partial=bool(finished) or runner.exit_code is not None):
             self._relay.forward(runner.output, output, None)
             self._outbox.flush()  # the replies to calls take a shorter way, and should not be far ahead
         while runner.output.hung_up:
-            self._loop.unwatch(runner.output.hung_up[-1])
+            self._reactor.unwatch(runner.output.hung_up[-1])
             os.close(runner.output.hung_up.pop())
         for task in finished:
             self._on_finished(incarnation, runner, task.result)
@@ -180,7 +181,7 @@ class Actors:
     def _release(self, incarnation: _Incarnation) -> None:
         if incarnation.runner is not None:
             for descriptor in incarnation.runner.descriptors:
-                self._loop.unwatch(descriptor)
+                self._reactor.unwatch(descriptor)
             incarnation.runner.close()
         if incarnation.record is not None:
             incarnation.record.close()

@@ -120,9 +120,9 @@ class _Server(zygote.Forker):
         self._sigchld_handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
     def run(self) -> None:
-        self._reactor.add(self._listener.fileno(), self._accept)
+        self._reactor.watch(self._listener.fileno(), self._accept)
         for descriptor in (self._owner, self._stop.fd):
-            self._reactor.add(descriptor, self._exit)
+            self._reactor.watch(descriptor, self._exit)
         while True:
             self._reactor.wait(zygote.IDLE_S)
 
@@ -130,11 +130,11 @@ class _Server(zygote.Forker):
         template = peers.accept(self._listener)
         if template is not None:
             self._templates.add(template)
-            self._reactor.add(template.fileno(), partial(self._request, template))
+            self._reactor.watch(template.fileno(), partial(self._request, template))
 
     def _request(self, template: socket.socket) -> None:
         if not self._fork_runner(template):
-            self._reactor.remove(template.fileno())
+            self._reactor.unwatch(template.fileno())
             self._templates.remove(template)
             template.close()
 

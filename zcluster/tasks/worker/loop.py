@@ -11,12 +11,11 @@ example); 78 if the router refuses the worker.
 from __future__ import annotations
 
 import os
-import select
 import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import repeat
 from types import FrameType
@@ -25,7 +24,6 @@ from typing import Final, NoReturn, cast
 import msgspec
 import zmq
 
-from zcluster import platform
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import WORKER, ClusterSpec, load_spec
 from zcluster.platform import Wakeup
@@ -44,6 +42,7 @@ from zcluster.tasks.worker.runner_process import Ending, Finished, RunnerProcess
 from zcluster.tasks.worker.runners import FAILED_STARTS_MAX, Runners
 from zcluster.transport import marks
 from zcluster.transport.liveness import exit_with_owner, start_ticks
+from zcluster.transport.reactor import Reactor
 from zcluster.transport.sockets import (
     SHARED_BYTES,
     Security,
@@ -75,15 +74,16 @@ class Worker:
         self.spec = spec
         self.name = name
         self._record = record
-        self._poller = platform.open_poller()
-        self._handlers: dict[int, Callable[[], None]] = {}  # by descriptor
+        self._reactor = Reactor()
         self._inbox = inbox = Inbox()
         self._outbox = outbox = Outbox(self._send)
         self._relay = OutputRelay(name, inbox, outbox)
-        self._runners = runners = Runners(spec, name, record, inbox, outbox, self, zygote_connection)
+        self._runners = runners = Runners(
+            spec, name, record, inbox, outbox, self._reactor, self._on_runner_event, zygote_connection
+        )
         self._limits = Limits(spec.settings.worker_memory_bytes, record, inbox, outbox, runners)
         self._loans = Loans(name, record, inbox, outbox, runners, self._relay)
-        self._actors = Actors(name, ActorFiles(spec.path), runners, self._relay, outbox, self, self._send)
+        self._actors = Actors(name, ActorFiles(spec.path), runners, self._relay, outbox, self._reactor, self._send)
         self._failed_starts = 0
         self._poll_progress_at: Nanoseconds = NEVER
         self._connected = False
@@ -103,16 +103,8 @@ class Worker:
             message_bytes_max=p.MESSAGE_BYTES_MAX,
             probe=True,
         )
-        self.watch(cast(int, self._socket.get(zmq.FD)), self._receive)
-        self.watch(self._wakeup.fd, self._wakeup.clear)
-
-    def watch(self, descriptor: int, on_readable: Callable[[], None]) -> None:
-        self._handlers[descriptor] = on_readable
-        self._poller.register(descriptor, select.POLLIN)
-
-    def unwatch(self, descriptor: int) -> None:
-        del self._handlers[descriptor]
-        self._poller.unregister(descriptor)
+        self._reactor.watch(cast(int, self._socket.get(zmq.FD)), self._receive)
+        self._reactor.watch(self._wakeup.fd, self._wakeup.clear)
 
     # -- the loop -----------------------------------------------------------------------------------------------------
     def run(self) -> int:
@@ -128,12 +120,8 @@ class Worker:
         if self._sent and is_readable(self._socket):
             self._receive()
         else:
-            left_ns = deadline - time.monotonic_ns()
             self._sent = False
-            for descriptor, _ in self._poller.poll(max(0.0, left_ns / 1e9) if deadline < NEVER else None):
-                handler = self._handlers.get(descriptor)
-                if handler is not None:
-                    handler()
+            self._reactor.wait_until(deadline)
         if self._stop_signals_handled != self._stop_signals:
             self._begin_stop()
         runners = self._runners
@@ -274,7 +262,7 @@ class Worker:
             pass  # the router has already exited
 
     # -- the runners --------------------------------------------------------------------------------------------------
-    def on_runner_event(self, runner: RunnerProcess) -> None:
+    def _on_runner_event(self, runner: RunnerProcess) -> None:
         """Handle whatever a runner has sent: its start, results, output, or its exit."""
         if runner.closed:
             return
@@ -294,7 +282,7 @@ class Worker:
             self._record.clear()  # its results are in the outbox, so none of its tasks will run twice
         hung_up = runner.output.hung_up
         while hung_up:
-            self.unwatch(hung_up[-1])
+            self._reactor.unwatch(hung_up[-1])
             os.close(hung_up.pop())
         if runner.exit_code is None and runner.failed_to_start():
             runner.exit_code = 0
@@ -310,13 +298,13 @@ class Worker:
         if runner.parent is None:
             runner.give_up()
         else:
-            self.watch(runner.parent, lambda: self._on_parent_exit(runner))
+            self._reactor.watch(runner.parent, lambda: self._on_parent_exit(runner))
 
     def _on_parent_exit(self, runner: RunnerProcess) -> None:
         """Give up a runner whose exit can no longer be reported, because its parent has died."""
         if not runner.closed:
             runner.give_up()
-            self.on_runner_event(runner)
+            self._on_runner_event(runner)
 
     def _forward(self, runner: RunnerProcess, finished: list[Finished]) -> None:
         """Put a runner's output, failures and results into the outbox, in this order."""

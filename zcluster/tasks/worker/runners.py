@@ -14,7 +14,7 @@ import sys
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from typing import Final, Protocol
+from typing import Final
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import ClusterSpec, command
@@ -24,6 +24,7 @@ from zcluster.tasks.worker import zygote
 from zcluster.tasks.worker.inbox import Inbox, Task
 from zcluster.tasks.worker.outbox import Outbox
 from zcluster.tasks.worker.runner_process import RunnerProcess
+from zcluster.transport.reactor import Reactor
 
 RUNNERS_MAX: Final = 32
 """With this many runners, a worker ends the least recently used idle one before it starts another. It never ends one
@@ -34,16 +35,6 @@ SHARED_KEPT_NS: Final = 60_000 * MS
 """How long the runner of a shared program (`protocol.SHARED`) is kept after its last client has gone."""
 LEAVE_NS: Final = 2_000 * MS
 """Time for the last task and the clean-up of a runner whose program has gone. Until then there is no limit."""
-
-
-class EventLoop(Protocol):
-    """The part of the worker's loop that `Runners` needs."""
-
-    def watch(self, descriptor: int, on_readable: Callable[[], None]) -> None: ...
-
-    def unwatch(self, descriptor: int) -> None: ...
-
-    def on_runner_event(self, runner: RunnerProcess) -> None: ...
 
 
 class Runners:
@@ -63,7 +54,8 @@ class Runners:
         record: RunningTask,
         inbox: Inbox,
         outbox: Outbox,
-        loop: EventLoop,
+        reactor: Reactor,
+        on_event: Callable[[RunnerProcess], None],
         zygote_connection: socket.socket | None,
     ) -> None:
         self.active: OrderedDict[bytes, RunnerProcess] = OrderedDict()
@@ -75,13 +67,14 @@ class Runners:
         self._record = record
         self._inbox = inbox
         self._outbox = outbox
-        self._loop = loop
+        self._reactor = reactor
+        self._on_event = on_event
         self._unused: dict[RunnerProcess, Nanoseconds] = {}  # of shared programs without a client -> when dismissed
         self._retiring: dict[int, bytes] = {}  # client -> the program whose runners it waits for
         self._zygote_path = zygote.socket_path(spec, worker)
         self._zygote = zygote_connection
         if zygote_connection is not None:
-            loop.watch(zygote_connection.fileno(), self.disconnect_zygote)
+            reactor.watch(zygote_connection.fileno(), self.disconnect_zygote)
 
     def all(self) -> list[RunnerProcess]:
         return [*self.active.values(), *self.leaving]
@@ -166,7 +159,7 @@ class Runners:
             return
         self.active[program.key] = runner
         for descriptor in runner.descriptors:
-            self._loop.watch(descriptor, lambda: self._loop.on_runner_event(runner))
+            self._reactor.watch(descriptor, lambda: self._on_event(runner))
 
     def launch(self, program: p.Definition, record: RunningTask) -> RunnerProcess:
         """Ask the zygote or a fork server for a runner, which the caller must watch and close. Raises: OSError."""
@@ -182,7 +175,7 @@ class Runners:
     def _connect_zygote(self) -> socket.socket:
         if self._zygote is None:
             self._zygote = zygote.connect(self._zygote_path)
-            self._loop.watch(self._zygote.fileno(), self.disconnect_zygote)
+            self._reactor.watch(self._zygote.fileno(), self.disconnect_zygote)
         return self._zygote
 
     def _request(self, parent: socket.socket, program: p.Definition, record: RunningTask) -> RunnerProcess:
@@ -197,7 +190,7 @@ class Runners:
     def disconnect_zygote(self) -> None:
         """Close the connection to a zygote that has exited. A runner that it had yet to fork `failed_to_start`."""
         if self._zygote is not None:
-            self._loop.unwatch(self._zygote.fileno())
+            self._reactor.unwatch(self._zygote.fileno())
             self._zygote.close()
             self._zygote = None
 
@@ -266,7 +259,7 @@ class Runners:
             self._record.clear()
             self._record.set_runner(0)
         for descriptor in runner.descriptors:
-            self._loop.unwatch(descriptor)
+            self._reactor.unwatch(descriptor)
         runner.close()
         self._report_retired()
 

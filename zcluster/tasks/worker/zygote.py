@@ -50,6 +50,7 @@ from zcluster.tasks.protocol import FORKED, PROTOCOL, Definition
 from zcluster.tasks.worker import runner
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.transport.limits import restore_open_files
+from zcluster.transport.reactor import Reactor
 
 IDLE_S: Final = 60.0
 TEMPLATE_IDLE_S: Final = 5.0
@@ -144,31 +145,6 @@ def _reap(pid: int) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-class Reactor:
-    """Waits for descriptors and calls their handlers. Uses poll, because forked children would share an epoll."""
-
-    def __init__(self) -> None:
-        self._poll = select.poll()
-        self._handlers: dict[int, Callable[[], None]] = {}
-
-    def add(self, descriptor: int, handler: Callable[[], None], events: int = select.POLLIN) -> None:
-        self._handlers[descriptor] = handler
-        self._poll.register(descriptor, events)
-
-    def remove(self, descriptor: int) -> None:
-        if self._handlers.pop(descriptor, None) is not None:
-            self._poll.unregister(descriptor)
-
-    def wait(self, timeout_s: float) -> bool:
-        """Handle the next events. Returns: False if there were none within the timeout."""
-        events = self._poll.poll(max(0.0, timeout_s) * 1000)
-        for descriptor, _ in events:
-            handler = self._handlers.get(descriptor)
-            if handler is not None:
-                handler()
-        return bool(events)
-
-
 # -- the zygote --------------------------------------------------------------------------------------------------------
 class _TemplateProcess:
     """The zygote's handle of a program's template.
@@ -195,10 +171,10 @@ class Zygote:
 
     def __init__(self, listener: socket.socket) -> None:
         self._listener = listener
-        self._reactor = Reactor()
+        self._reactor = Reactor(fork_safe=True)
         self._workers: dict[int, socket.socket] = {}
         self._templates: dict[bytes, _TemplateProcess] = {}
-        self._reactor.add(listener.fileno(), self._accept)
+        self._reactor.watch(listener.fileno(), self._accept)
 
     def run(self) -> None:
         idle_since = time.monotonic()
@@ -216,7 +192,7 @@ class Zygote:
         if worker is None:
             return
         self._workers[worker.fileno()] = worker
-        self._reactor.add(worker.fileno(), lambda: self._request(worker))
+        self._reactor.watch(worker.fileno(), lambda: self._request(worker))
 
     def _request(self, worker: socket.socket) -> None:
         try:
@@ -224,7 +200,7 @@ class Zygote:
         except OSError:
             received = None
         if received is None:
-            self._reactor.remove(worker.fileno())
+            self._reactor.unwatch(worker.fileno())
             del self._workers[worker.fileno()]
             worker.close()
             return
@@ -240,7 +216,7 @@ class Zygote:
 
     def _fork(self, key: bytes, template: _TemplateProcess) -> None:
         template.pid, template.pidfd = fork_child(lambda: self._become(template))
-        self._reactor.add(template.pidfd, lambda: self._on_exit(key, template))
+        self._reactor.watch(template.pidfd, lambda: self._on_exit(key, template))
 
     def _become(self, template: _TemplateProcess) -> None:
         """Run the template, in the child."""
@@ -258,7 +234,7 @@ class Zygote:
         Template(template.template_end, program, template.left_out if template.imports else None).run()
 
     def _on_exit(self, key: bytes, template: _TemplateProcess) -> None:
-        self._reactor.remove(template.pidfd)
+        self._reactor.unwatch(template.pidfd)
         os.close(template.pidfd)
         code = _reap(template.pid)
         unread = select.poll()
@@ -286,7 +262,7 @@ class Forker(ABC):
     """Forks runners, and reports their exits to their workers."""
 
     def __init__(self) -> None:
-        self._reactor = Reactor()
+        self._reactor = Reactor(fork_safe=True)
         self._runners: dict[socket.socket, int] = {}  # the runner's connection -> its pid, or 0 once it is reaped
 
     @abstractmethod
@@ -322,8 +298,8 @@ class Forker(ABC):
                 os.close(file)
         self._runners[end] = pid
         # With this event mask, poll reports only that the worker has closed its end.
-        self._reactor.add(end.fileno(), lambda: self._on_worker_gone(pid, end), select.POLLHUP)
-        self._reactor.add(pidfd, lambda: self._on_exit(pid, pidfd, end))
+        self._reactor.watch(end.fileno(), lambda: self._on_worker_gone(pid, end), select.POLLHUP)
+        self._reactor.watch(pidfd, lambda: self._on_exit(pid, pidfd, end))
         return True
 
     def _kill_runners(self) -> None:
@@ -336,25 +312,25 @@ class Forker(ABC):
 
     def _on_worker_gone(self, pid: int, end: socket.socket) -> None:
         """Kill a runner whose worker has closed the connection or died."""
-        self._reactor.remove(end.fileno())
+        self._reactor.unwatch(end.fileno())
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)  # it may not lead its group yet
 
     def _on_exit(self, pid: int, pidfd: int, end: socket.socket) -> None:
-        self._reactor.remove(pidfd)
+        self._reactor.unwatch(pidfd)
         os.close(pidfd)
         self._runners[end] = 0
         self._report_exit(end, rp.NOTICE + rp.encode(rp.Exited(_reap(pid))))
 
     def _report_exit(self, end: socket.socket, message: bytes) -> None:
         """Send the exit notice as soon as the worker has room for it, then close the connection."""
-        self._reactor.remove(end.fileno())
+        self._reactor.unwatch(end.fileno())
         try:
             end.send(message, socket.MSG_DONTWAIT)
         except BlockingIOError:
-            self._reactor.add(end.fileno(), lambda: self._report_exit(end, message), select.POLLOUT)
+            self._reactor.watch(end.fileno(), lambda: self._report_exit(end, message), select.POLLOUT)
             return
         except OSError:
             pass  # the worker is gone
@@ -401,13 +377,13 @@ class Template(Forker):
 
     def run(self) -> None:
         if self._fork_address:
-            self._reactor.add(self._connection.fileno(), self._forward_request)
+            self._reactor.watch(self._connection.fileno(), self._forward_request)
         else:
             self._import_modules()
             gc.collect()
             gc.freeze()  # so that garbage collection in a runner does not touch, and thereby copy, shared pages
             platform.signal_at_parent_death(0)  # from now on, the end of the connection tells
-            self._reactor.add(self._connection.fileno(), self._request)
+            self._reactor.watch(self._connection.fileno(), self._request)
         while self._reactor.wait(TEMPLATE_IDLE_S) or self._runners or self._fork_server is not None:
             pass
         sys.exit(EXIT_IDLE)
@@ -447,7 +423,7 @@ class Template(Forker):
         try:
             if self._fork_server is None:
                 self._fork_server = peers.connect(self._fork_address)
-                self._reactor.add(self._fork_server.fileno(), self._fork_server_gone)
+                self._reactor.watch(self._fork_server.fileno(), self._fork_server_gone)
             request_runner(self._fork_server, request, descriptors)
         except OSError as error:
             _report_no_runner(
@@ -459,7 +435,7 @@ class Template(Forker):
 
     def _fork_server_gone(self) -> None:
         assert self._fork_server is not None
-        self._reactor.remove(self._fork_server.fileno())
+        self._reactor.unwatch(self._fork_server.fileno())
         self._fork_server.close()
         self._fork_server = None
 

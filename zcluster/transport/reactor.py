@@ -1,0 +1,96 @@
+"""The event loop's core for the router, workers, zygotes and job runners: wait for descriptors and call their handlers.
+
+A process keeps its own deadlines, and passes the nearest one to `wait_until`. Only one thread may use a reactor.
+"""
+
+from __future__ import annotations
+
+import select
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from zcluster import platform
+from zcluster.base.types import NEVER, SECOND, Nanoseconds
+from zcluster.transport.waiting import AdaptiveSpin
+
+if TYPE_CHECKING:
+    from zcluster.transport.liveness import ProcessWatch
+
+Handler = Callable[[], object]
+
+
+class _ForkSafePoller:
+    """A `platform.Poller` on poll(2). It has no state in the kernel, whereas forked children would share an epoll."""
+
+    def __init__(self) -> None:
+        self._poll = select.poll()
+        self.register, self.modify, self.unregister = self._poll.register, self._poll.modify, self._poll.unregister
+
+    def poll(self, timeout_s: float | None, events_max: int = -1, /) -> list[tuple[int, int]]:
+        return self._poll.poll(None if timeout_s is None else timeout_s * 1000)
+
+    def fileno(self) -> int:
+        raise NotImplementedError("poll(2) has no descriptor")
+
+    def close(self) -> None:
+        """There is nothing to release."""
+
+
+class Reactor:
+    """Calls a handler when its descriptor is ready, or when its process has exited.
+
+    Args:
+        fork_safe: the process forks children that go on without exec. Waiting then costs more with each descriptor.
+    """
+
+    def __init__(self, *, fork_safe: bool = False) -> None:
+        self._poller: platform.Poller = _ForkSafePoller() if fork_safe else platform.open_poller()
+        self._handlers: dict[int, Handler] = {}
+        self._without_descriptor: dict[ProcessWatch, Handler] = {}
+        self._spin = AdaptiveSpin()
+
+    def watch(self, descriptor: int, handler: Handler, events: int = select.POLLIN) -> None:
+        self._handlers[descriptor] = handler
+        self._poller.register(descriptor, events)
+
+    def unwatch(self, descriptor: int) -> None:
+        """Stop watching a descriptor, if it is watched. Call this before closing it."""
+        if self._handlers.pop(descriptor, None) is not None:
+            self._poller.unregister(descriptor)
+
+    def watch_process(self, process: ProcessWatch, on_exit: Handler) -> None:
+        if process.fd >= 0:
+            self.watch(process.fd, on_exit)
+        else:
+            self._without_descriptor[process] = on_exit
+
+    def unwatch_process(self, process: ProcessWatch) -> None:
+        self._without_descriptor.pop(process, None)
+        self.unwatch(process.fd)
+
+    def check_processes(self) -> None:
+        """Check the watched processes that have no descriptor, such as those of other containers."""
+        for process in [process for process in self._without_descriptor if process.check()]:
+            self._without_descriptor.pop(process)()
+
+    def wait(self, timeout_s: float | None) -> bool:
+        """Handle the next events. Returns: False if there were none within the timeout."""
+        return self._handle(self._poller.poll(None if timeout_s is None else max(0.0, timeout_s)))
+
+    def wait_until(self, deadline: Nanoseconds, *, spin: bool = False) -> bool:
+        """Like `wait`, up to a monotonic time or NEVER. With `spin`, poll briefly before sleeping, to cut latency."""
+        now = time.monotonic_ns()
+        if spin and now < deadline < NEVER:
+            return self._handle(self._spin.poll(self._poller, deadline - now, now))
+        return self._handle(self._poller.poll(max(0, deadline - now) / SECOND if deadline < NEVER else None))
+
+    def _handle(self, events: list[tuple[int, int]]) -> bool:
+        for descriptor, _ in events:
+            handler = self._handlers.get(descriptor)  # an earlier handler may have removed it
+            if handler is not None:
+                handler()
+        return bool(events)
+
+    def close(self) -> None:
+        self._poller.close()
