@@ -11,7 +11,7 @@ from tests.polling import until
 from tests.reference_page import assert_documented
 from zcluster.bench import balancing
 from zcluster.bench.loops import Load
-from zcluster.cli.status import plain
+from zcluster.cli.status import status_text
 from zcluster.config import make_settings
 
 
@@ -31,7 +31,7 @@ def test_policy_places_tasks_until_its_file_is_gone(tmp_path: Path, monkeypatch:
         cluster.kill("router")
         assert client.submit(abs, -1).result(60) == 1
         until(lambda: cluster.status()["state"] == "healthy")
-        shown = plain(cluster.status())
+        shown = status_text(cluster.describe())
         assert "Balance: mine:last is out of service, and least_loaded places all tasks: there is no module" in shown
         assert shown.endswith("restart router")
 

@@ -13,7 +13,10 @@ import pytest
 
 from tests.unit.cli.conftest import a_node, a_status
 from zcluster.errors import InvalidInput, NotRunning, NotSupported
-from zcluster.text.notebook import Live, StatusReport, client_form, cluster_form, future_form, status_form
+from zcluster.status.notebook import StatusReport, cluster_form, status_form
+from zcluster.status.plain import plain
+from zcluster.status.records import Down
+from zcluster.text.notebook import Live, client_form, future_form
 
 EVIL = '<img src=x onerror="alert(1)">&amp;'
 TAGS = {"div", "b", "i", "span", "code", "pre", "table", "tr", "th", "td"}
@@ -49,7 +52,7 @@ def gone() -> dict[str, Any]:
     "form",
     [
         status_form(a_status(cluster=EVIL, problems=[EVIL], fix=[EVIL])),
-        status_form(a_status(nodes=[a_node("n1", state="down", down_text=EVIL)], leader=EVIL)),
+        status_form(a_status(nodes=[a_node("n1", down=Down(text=EVIL))], leader=EVIL)),
         client_form(EVIL, EVIL, {"name": EVIL}, closed=True),
         future_form("pending", EVIL, "", None),
         future_form("raised", "", "", ValueError(EVIL)),
@@ -63,8 +66,8 @@ def test_text_of_users_stays_text(form: str) -> None:
 
 
 def test_status_is_a_dict_that_a_notebook_draws() -> None:
-    found = StatusReport(a_status())
-    assert json.loads(json.dumps(found)) == a_status()
+    found = StatusReport.of(a_status())
+    assert json.loads(json.dumps(found)) == plain(a_status())
     text = Page(found._repr_html_()).text
     assert "healthy · n3 leads · raft, term 2" in text
     assert Page(status_form(a_status(state="stopped", leader=None))).text.endswith("stopped · 3 nodes · raft, term 2")

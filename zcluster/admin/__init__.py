@@ -5,9 +5,8 @@ Each file uses those above it only:
     directory    a cluster's directory: create, change safely, list, remove
     selectors    pure: the words by which people name processes
     access       one cluster as it can be reached: its processes, its supervisor, its replicas
-    faults       faults in the network among the replicas: who is told what
-    job_problems pure: why jobs do not run, and what helps
-    report       the status as one dictionary: what is wrong, and what helps
+    faults       faults in the network among the replicas: the orders for each node
+    report       build a `status.records.Status` from the replies of the processes
     operations   look at a cluster, choose among its nodes, wait for it, let another node lead
     inspect      a close look at replicas: one node's files, the router's tasks, whether all states are equal
     backup       everything that a running cluster had acknowledged, in one file

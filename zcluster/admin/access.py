@@ -28,6 +28,7 @@ from zcluster.base import wire
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Error, NoQuorum, NotRunning, Timeout
 from zcluster.status.problems import ChangeStep, ClusterStatus, text
+from zcluster.status.replies import NodeReply, RouterReply, SupervisorReply
 from zcluster.system import deployments, fence, guests, run_files
 from zcluster.system import process as system
 from zcluster.system.ask import Connections, ask, ask_status
@@ -260,6 +261,10 @@ class Control:
             if time.monotonic() >= give_up:
                 raise Timeout(f"the supervisor of {spec.name!r} did not answer {verb!r} within {timeout:g} s")
 
+    def status(self) -> SupervisorReply:
+        """Ask the supervisor for its processes. Raises: NotRunning, Timeout."""
+        return SupervisorReply.read(self.call("status"))
+
     def _status_for_guest(self, timeout: float) -> dict[str, Any]:
         """Ask for the status without starting or replacing a supervisor. Raises: NotRunning, NoPermission, Timeout."""
         spec, give_up = load_spec(self.directory), time.monotonic() + timeout
@@ -359,6 +364,18 @@ class Seen(NamedTuple):
     start_ticks: int = 0
 
 
+class Replies(NamedTuple):
+    """The statuses of the replicas that answered, by name, and of the router if it answered."""
+
+    nodes: dict[str, NodeReply]
+    router: RouterReply | None = None
+
+    @classmethod
+    def read(cls, sent: Mapping[str, Mapping[str, Any]]) -> Replies:
+        nodes = {name: NodeReply.read(reply) for name, reply in sent.items() if name != "router"}
+        return cls(nodes, RouterReply.read(sent["router"]) if "router" in sent else None)
+
+
 class Access:
     """Read access to the cluster in `directory`. Raises: NotRunning (there is none), FormatTooNew, InvalidInput."""
 
@@ -435,13 +452,13 @@ class Access:
                 found[node.name] = Seen("paused" if stat.paused else "up", identity.pid, identity.start_ticks)
         return found
 
-    def ask_status(self, names: Iterable[str]) -> dict[str, dict[str, Any]]:
+    def ask_status(self, names: Iterable[str]) -> Replies:
         """Query the status of the replicas and the router. Does not wait for a process that dies meanwhile."""
-        return ask_status(self.spec, names, timeout_s=ANSWER_S, still=self.control.survivors())
+        return Replies.read(ask_status(self.spec, names, timeout_s=ANSWER_S, still=self.control.survivors()))
 
     def leader_name(self) -> str | None:
         """The running node that leads in the highest term, asked afresh; None when there is none right now."""
-        name, _ = find_leader(self.spec, self.ask_status(self.answering()))
+        name, _ = find_leader(self.spec, self.ask_status(self.answering()).nodes)
         return name if name is not None and self.identity(name) is not None else None
 
     def wait_leader_name(self, timeout: float) -> str:
@@ -474,18 +491,18 @@ class Access:
                 connections.pump(give_up - time.monotonic())
 
 
-def find_leader(spec: ClusterSpec, answers: Mapping[str, dict[str, Any]]) -> tuple[str | None, int]:
+def find_leader(spec: ClusterSpec, replies: Mapping[str, NodeReply]) -> tuple[str | None, int]:
     """Return (name, term) of the leader in the highest term for which any node knows a leader.
 
     Returns None if that leader is not among the responses: it is dead, paused, or does not know it leads yet.
     """
-    claims = [(a["term"], a["leader"]) for n, a in answers.items() if n != "router" and a.get("leader")]
+    claims = [(reply.term, reply.leader) for reply in replies.values() if reply.leader]
     if not claims:
         return None, 0
     term, replica_id = max(claims)
     name = spec.node_name(replica_id)
-    itself = answers.get(name) if name is not None else None
-    leads = itself is not None and itself.get("role") == "leader" and itself["term"] == term
+    itself = replies.get(name) if name is not None else None
+    leads = itself is not None and itself.role == "leader" and itself.term == term
     return (name if leads else None), term
 
 

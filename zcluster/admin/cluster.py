@@ -24,7 +24,9 @@ from zcluster.admin.operations import Progress, look, resolve, transfer, wait_he
 from zcluster.base import wire
 from zcluster.config import make_settings
 from zcluster.errors import InvalidInput, NoQuorum, NotSupported, Timeout
+from zcluster.status.plain import Json, plain
 from zcluster.status.problems import ChangeStep, text
+from zcluster.status.records import Status
 from zcluster.system import guests, run_files
 from zcluster.system import process as system
 from zcluster.system.ask import ask
@@ -63,9 +65,9 @@ class Cluster(Access):
         return f"<{type(self).__name__} {self.name!r} in {self.directory}>"
 
     def _repr_html_(self) -> str:
-        from zcluster.text.notebook import cluster_form
+        from zcluster.status.notebook import cluster_form
 
-        return cluster_form(self.status, self.name)
+        return cluster_form(self.describe, self.name)
 
     # -- looking ------------------------------------------------------------------------------------------------------
     @property
@@ -97,9 +99,13 @@ class Cluster(Access):
 
     def status(self) -> dict[str, Any]:
         """Return the object that `zcluster status --json` prints. Starts a new supervisor if the old one has died."""
-        from zcluster.text.notebook import StatusReport
+        from zcluster.status.notebook import StatusReport
 
-        return StatusReport(look(self, measured=True, jobs=True))
+        return StatusReport.of(self.describe())
+
+    def describe(self) -> Status:
+        """Return `status` as a typed record, for zcluster's own tools. Its attributes may change between releases."""
+        return look(self, measured=True, jobs=True)
 
     def live(self, every: float = 1.0) -> Live:
         """Show the status in a notebook and refresh it, until the cluster is gone or you call `stop()` on the result.
@@ -108,10 +114,11 @@ class Cluster(Access):
             every: seconds between refreshes.
         Raises: NotSupported (not in a notebook).
         """
-        from zcluster.text.notebook import Live, status_form
+        from zcluster.status.notebook import status_form
+        from zcluster.text.notebook import Live
 
         directory = self.directory  # not `self`: a LocalCluster ends when its program has dropped it
-        return Live(str(directory), lambda: status_form(Cluster(directory).status()), every)
+        return Live(str(directory), lambda: status_form(Cluster(directory).describe()), every)
 
     def events(self, count: int | None = None) -> list[dict[str, Any]]:
         """Return the last `count` events (default: all that are kept), oldest first. See `zcluster.events`."""
@@ -265,7 +272,7 @@ class Cluster(Access):
             self.control.call("restart", targets=[name], timeout_s=timeout, timeout=timeout + 10)
             if name in self.nodes:
                 self._wait_restarted(name)
-                if look(self, measured=False)["quorum"]:
+                if look(self, measured=False).quorum:
                     self.wait_leader(30)
             progress(name, time.monotonic() - began)
         return names
@@ -277,9 +284,9 @@ class Cluster(Access):
         while time.monotonic() < give_up:
             with suppress(Timeout):
                 return self.wait(node, timeout=RESTART_LOOK_S)
-            for found in look(self, measured=False)["nodes"]:
-                if found["name"] == node and found["failure"] and not found.get("disk_full"):
-                    raise Timeout(f"{node} failed to restart: {found['failure']}. {see}")
+            for found in look(self, measured=False).nodes:
+                if found.name == node and found.failure and not found.disk_full:
+                    raise Timeout(f"{node} failed to restart: {found.failure}. {see}")
         raise Timeout(f"{node} did not answer within {RESTART_S:g} s. {see}")
 
     def scale(
@@ -389,7 +396,8 @@ class Cluster(Access):
         """
         from zcluster.admin.inspect import verify
 
-        return verify(self, timeout)
+        verification: Json = plain(verify(self, timeout))
+        return verification
 
     def connect(self) -> Client:
         """Return a new client of this cluster."""
@@ -426,7 +434,8 @@ class Cluster(Access):
             check_data: if False, wait only for the processes, and accept a cluster whose data is lost or refused.
         Raises: Timeout; Degraded as soon as it is certain that the cluster will not recover by itself.
         """
-        return wait_healthy(self, timeout, progress, check_data=check_data)
+        status: Json = plain(wait_healthy(self, timeout, progress, check_data=check_data))
+        return status
 
 
 def _check_direction(direction: str) -> None:

@@ -141,8 +141,8 @@ def _undeploy_stopped(directory: Path, modules: Sequence[str]) -> list[str]:
 
 def _require_current_release(cluster: Cluster) -> None:
     """Check that the workers can run jobs, and replace a supervisor that cannot deploy. Raises: NotSupported."""
-    answers = cluster.ask_status(cluster.answering())
-    old = [name for name, answer in answers.items() if answer.get("cluster_version_known", 1) < JOBS_VERSION]
+    answers = cluster.ask_status(cluster.answering()).nodes
+    old = [name for name, answer in answers.items() if answer.cluster_version_known < JOBS_VERSION]
     if old:
         raise NotSupported(
             f"an older zcluster, which cannot run jobs, is still running on {', '.join(sorted(old))}; "

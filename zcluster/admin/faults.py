@@ -1,13 +1,13 @@
-"""Faults in the network among the replicas of a running cluster: who is told what.
+"""Faults in the network among the replicas of a running cluster: the orders that put them in force.
 
     partition, isolate  ->  links to cut  ->  an order for each end that can be told
     slow, flaky         ->  an order for the node itself, about all of its peers
 
-A *link* is (from, to), names of nodes: one direction. Both of its ends keep a cut, so one of them is enough if the
-other is paused and cannot be told. A node that is down needs none: it starts with a whole network, and what the others
-held against it ends with its process. Every rule carries its end, so it expires without a command.
+A *link* is one direction between two nodes: (from, to). Both of its ends enforce a cut, so one is enough if the other
+is paused. A node that is down gets no order: it starts without faults, and the other nodes' rules against it end with
+its process. Every rule carries its deadline, so it expires without a command.
 
-Clients still reach every node. What a rule does to messages is the replica's business (`transport.faults`).
+Clients still reach every node. `transport.faults` applies the rules to messages, and `status.network` reports them.
 """
 
 from __future__ import annotations
@@ -22,13 +22,12 @@ from zcluster.base import wire
 from zcluster.base.types import MS, NEVER
 from zcluster.config import ClusterSpec
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
-from zcluster.status.problems import ClusterStatus, Fix, Problem, text
+from zcluster.status.network import Link, Network, explain_network
+from zcluster.status.problems import ClusterStatus, Fix, text
 from zcluster.system.ask import ask
-from zcluster.transport.faults import DELAY_MAX, KINDS, Direction, Kind, Order, Rule
+from zcluster.transport.faults import DELAY_MAX, KINDS, Direction, Order, Rule
 
-Link = tuple[str, str]
 OneOrBoth = Literal["in", "out", "both"]
-_Fact = TypeVar("_Fact")
 ErrorT = TypeVar("ErrorT", bound=Error)
 DIRECTIONS: Final = ("in", "out", "both")
 ANSWER_S: Final = 2.0
@@ -44,7 +43,7 @@ def links_of_partition(
     Args:
         nodes: all nodes; those on no side form one of their own.
         bridge: connected to all nodes.
-        direction: of two sides, cut only what the first one sends (out) or receives (in).
+        direction: of two sides, cut only the first one's outgoing or incoming links.
     Raises: InvalidInput.
 
     >>> sorted(links_of_partition(["n1", "n2", "n3"], [["n1"], ["n2", "n3"]], direction="out"))
@@ -78,7 +77,7 @@ def links_of_partition(
 
 
 def links_of_isolation(nodes: Sequence[str], names: Collection[str], direction: OneOrBoth = "both") -> frozenset[Link]:
-    """All links of each of `names`: what it sends (out), what it hears (in), or both.
+    """Return the outgoing links of each of `names`, the incoming ones, or both.
 
     >>> sorted(links_of_isolation(["n1", "n2", "n3"], ["n3"], "in"))
     [('n1', 'n3'), ('n2', 'n3')]
@@ -91,12 +90,12 @@ def links_of_isolation(nodes: Sequence[str], names: Collection[str], direction: 
     )
 
 
-# -- telling them -----------------------------------------------------------------------------------------------------
+# -- giving orders ----------------------------------------------------------------------------------------------------
 class NetworkFaults:
-    """Puts faults into the network of one cluster, and takes them out.
+    """Injects faults into the network of one cluster, and removes them.
 
     Args:
-        look: what each node's replica is right now.
+        look: returns the current process of each node's replica.
     """
 
     def __init__(self, spec: ClusterSpec, look: Callable[[], Mapping[str, Seen]]) -> None:
@@ -130,12 +129,12 @@ class NetworkFaults:
         self._check_kept(live, told, "silent")
         untold = [n for n in self.names if n not in told and n not in down and any(n in link for link in live)]
         cuts = [list(link) for link in live]
-        said = [text(p) for p in find_problems({"cuts": cuts, "slow": {}, "flaky": {}}, self.names)]
+        said = [text(problem) for problem in explain_network(Network(cuts=live), self.names)]
         self._record("partition", cuts=cuts, text=said, seconds=seconds)
         return {"cuts": cuts, "untold": untold, "down": down, "seconds": seconds}
 
     def _cuts_of(self, name: str, links: Iterable[Link], seen: Mapping[str, Seen], until: int) -> tuple[Rule, ...]:
-        """The part of a cut that one end keeps, against each peer for as long as that one's process lives."""
+        """Return the rules by which one node enforces a cut. Each rule ends with the process of its peer."""
         rules = []
         for a, b in links:
             if name in (a, b):
@@ -147,7 +146,7 @@ class NetworkFaults:
         return tuple(rules)
 
     def slow(self, names: Sequence[str], ms: float, seconds: float | None = None) -> dict[str, Any]:
-        """Everything that these nodes send to and hear from their peers comes `ms` later; 0: no more."""
+        """Delay the messages between these nodes and their peers by `ms`. A delay of 0 ends the fault."""
         if not 0 <= ms <= DELAY_MAX / MS:
             raise InvalidInput(f"the delay must be from 0 to {DELAY_MAX // MS:,} ms, not {ms:,.10g} ms")
         until = _until(seconds)
@@ -159,7 +158,7 @@ class NetworkFaults:
     def flaky(
         self, names: Sequence[str], loss: float, duplicate: float = 0.0, seconds: float | None = None
     ) -> dict[str, Any]:
-        """Of what these nodes send to and hear from their peers, a share is lost, another comes twice; 0: none."""
+        """Drop and duplicate fractions of the messages between these nodes and their peers. Zeros end the fault."""
         for share, what in ((loss, "loss"), (duplicate, "duplicate")):
             if not 0 <= share <= 1:
                 raise InvalidInput(f"{what} must be a fraction from 0 to 1 (5% is 0.05), not {share:g}")
@@ -186,7 +185,7 @@ class NetworkFaults:
         return {"healed": up}
 
     def _record(self, event: str, nodes: Sequence[str] = (), **facts: Any) -> None:
-        """That it was done; one node alone is who the event is about."""
+        """Record the event. If it concerns a single node, that node is its subject."""
         if nodes:
             facts["nodes"] = list(nodes)
         events.record(self._spec.path, event, nodes[0] if len(nodes) == 1 else None, **facts)
@@ -211,7 +210,7 @@ class NetworkFaults:
         return kind(f"{what}: {text(why, self._command)}").because(why)
 
     def _tell_each(self, names: Sequence[str], order: Order) -> None:
-        """Nodes that alone keep the rule: all must be there. Raises: Conflict, Timeout."""
+        """Give an order that no peer enforces, so every named node must answer. Raises: Conflict, Timeout."""
         self.check_peers()
         if not names:
             raise InvalidInput("no node was given")
@@ -225,7 +224,7 @@ class NetworkFaults:
             raise self._refusal(Timeout, f"no answer within {ANSWER_S:g} s", why)
 
     def _tell(self, orders: Mapping[str, Order]) -> list[str]:
-        """Returns: who did not answer. Raises: InvalidInput, what a node does not understand."""
+        """Send the orders. Returns: the nodes that did not answer. Raises: InvalidInput, if a node refuses."""
         bodies = {name: wire.encode(order) for name, order in orders.items()}
         answers = ask(self._spec, bodies, wire.FAULTS, bodies, timeout_s=ANSWER_S)
         for name, (kind, body) in answers.items():
@@ -239,109 +238,9 @@ def _both_ways(rule: Rule) -> tuple[Rule, Rule]:
 
 
 def _until(seconds: float | None) -> int:
-    """The moment, on the clock that all processes of this boot share."""
+    """Return the deadline on the monotonic clock, which all processes of this boot share."""
     if seconds is None:
         return NEVER
     if not 0 < seconds <= SECONDS_MAX:
         raise InvalidInput(f"a network fault must last more than 0 s and at most a day, not {seconds:g} s")
     return time.monotonic_ns() + int(seconds * 1e9)
-
-
-# -- what is in force -------------------------------------------------------------------------------------------------
-def describe(names: Sequence[str], faults: Mapping[str, Sequence[Mapping[str, Any]]]) -> dict[str, Any]:
-    """The network as the nodes' own rules make it.
-
-    Args:
-        faults: what each node's status says of its rules.
-    Returns:
-        {"cuts": [[from, to]...], "slow": {node: ms}, "flaky": {node: {"loss", "duplicate"}}, "seconds_left"}: until
-        the last of them ends; None: there is none, or one that only `heal` ends.
-    """
-    cuts: set[Link] = set()
-    slow: dict[str, float] = {}
-    flaky: dict[str, dict[str, float]] = {}
-    left: list[float | None] = []
-    for name in names:
-        for rule in faults.get(name, ()):
-            kind: Kind = rule["kind"]
-            left.append(rule["seconds_left"])
-            if kind == "cut":
-                peers = [rule["peer"]] if rule["peer"] is not None else [n for n in names if n != name]
-                cuts |= {(name, peer) if rule["direction"] == "out" else (peer, name) for peer in peers}
-            elif kind == "slow":
-                slow[name] = max(slow.get(name, 0.0), rule["delay_ms"])
-            else:
-                flaky[name] = {"loss": rule["loss"], "duplicate": rule["duplicate"]}
-    longest = None if None in left else max((x for x in left if x is not None), default=None)
-    return {"cuts": [list(link) for link in sorted(cuts)], "slow": slow, "flaky": flaky, "seconds_left": longest}
-
-
-def in_touch(names: Collection[str], cuts: Iterable[Sequence[str]], of: Collection[str] | None = None) -> int:
-    """The largest number of `names` that one of them (or one of `of`) reaches both ways, itself included.
-
-    >>> cuts = [["n1", "n2"], ["n1", "n3"]]
-    >>> in_touch(["n1", "n2", "n3"], cuts), in_touch(["n1", "n2", "n3"], cuts, ["n1"])
-    (2, 1)
-    """
-    severed = {frozenset(link) for link in cuts}
-    centres = names if of is None else of
-    return max((sum(a == b or frozenset((a, b)) not in severed for b in names) for a in centres), default=0)
-
-
-def find_problems(network: Mapping[str, Any], names: Sequence[str]) -> list[Problem]:
-    """Describe the cut, slow and flaky links. Nodes with the same fault share one problem.
-
-    >>> cuts = [["n1", "n2"], ["n2", "n1"], ["n3", "n1"]]
-    >>> for problem in find_problems({"cuts": cuts, "slow": {"n2": 50}, "flaky": {}}, ["n1", "n2", "n3"]):
-    ...     print(text(problem))
-    n1 | n2 cut off from each other
-    n1 cannot receive from n3
-    n2 slow: 50 ms each way
-    """
-    cuts = {(a, b) for a, b in network["cuts"]}
-    two_way = [(a, b) for i, a in enumerate(names) for b in names[i + 1 :] if {(a, b), (b, a)} <= cuts]
-    found = []
-    if two_way:
-        involved = [name for name in names if any(name in pair for pair in two_way)]
-        sides = _sides(involved, {frozenset(pair) for pair in two_way})
-        for group in [sides] if sides is not None else [[[a], [b]] for a, b in two_way]:
-            found.append(Problem("network_cut", tuple(name for side in group for name in side), {"sides": group}))
-    deaf = {b: tuple(a for a, listener in sorted(cuts) if listener == b and (b, a) not in cuts) for b in names}
-    found += [Problem("network_deaf", tuple(who), {"unheard": unheard}) for unheard, who in _alike(deaf) if unheard]
-    found += [Problem("network_slow", tuple(who), {"delay_ms": ms}) for ms, who in _alike(network["slow"])]
-    shares = {name: (share["loss"], share["duplicate"]) for name, share in network["flaky"].items()}
-    for (loss, duplicate), who in _alike(shares):
-        facts = {"loss": loss, "duplicate": duplicate, "reason": _shares_text(loss, duplicate)}
-        found.append(Problem("network_flaky", tuple(who), facts))
-    return found
-
-
-def _shares_text(loss: float, duplicate: float) -> str:
-    """How flaky something is, for people.
-
-    >>> _shares_text(0.05, 0.02), _shares_text(0, 0.02)
-    ('5% lost, 2% twice', '2% twice')
-    """
-    return ", ".join(f"{100 * share:g}% {what}" for share, what in ((loss, "lost"), (duplicate, "twice")) if share)
-
-
-def _alike(facts: Mapping[str, _Fact]) -> list[tuple[_Fact, list[str]]]:
-    """Group the nodes that share a fact, in name order."""
-    found: dict[_Fact, list[str]] = {}
-    for name, fact in facts.items():
-        found.setdefault(fact, []).append(name)
-    return list(found.items())
-
-
-def _sides(names: Sequence[str], severed: Collection[frozenset[str]]) -> list[list[str]] | None:
-    """The sides of a partition, if cutting exactly between them gives `severed`; None if there are no such sides."""
-    sides: list[list[str]] = []
-    for name in names:
-        for side in sides:
-            if frozenset((name, side[0])) not in severed:
-                side.append(name)
-                break
-        else:
-            sides.append([name])
-    between = {frozenset((a, b)) for s in sides for t in sides if s is not t for a in s for b in t}
-    return sides if len(sides) > 1 and between == set(severed) else None

@@ -1,12 +1,11 @@
-"""A close look at replicas: everything that is known of one, what the router knows, and whether all states are equal.
+"""Inspect one replica, query the router, and verify that the states of all replicas are equal.
 
-Files are only read: nothing is locked, repaired, cut or renamed, so this may be done to a node that runs, hangs or has
-failed, and to what a crash has left. The log itself is read from end to end only while the node is down, for then
-no process can be asked; of one that runs, its own answer counts.
+Files are only read, never locked, repaired or renamed, so the node may be running, hung or crashed. The whole log is
+read only while the node is down. A running node reports its own indexes.
 
-States are compared at one index: a mark goes through the log, and every replica digests its state where the mark is
-applied. One that was writing a checkpoint at that moment made no digest: then another mark is tried.
-The state names the checksum of each stream segment, so each node then reads its own files against its state.
+States are compared at one index: a mark goes through the log, and every replica digests its state when it applies the
+mark. A replica that is writing a checkpoint then makes no digest, so another mark is sent. The state holds the checksum
+of each stream segment, so each node then checks its own files against its state.
 """
 
 from __future__ import annotations
@@ -14,34 +13,47 @@ from __future__ import annotations
 import os
 import secrets
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from zcluster import config
 from zcluster.admin import report
 from zcluster.admin.access import Access, ask_leader
 from zcluster.admin.operations import look
-from zcluster.admin.report import odd_ones, tell_difference
 from zcluster.base import wire
 from zcluster.base.types import Index
-from zcluster.config import command
+from zcluster.config import ClusterSpec, command
 from zcluster.errors import Degraded, Error
+from zcluster.status.digests import odd_ones
+from zcluster.status.inspection import (
+    CheckpointFile,
+    DataFiles,
+    Follower,
+    Inspection,
+    LogFiles,
+    Members,
+    StoredSegments,
+    Verification,
+    Vote,
+)
+from zcluster.status.replies import FileCheck, NodeReply, RouterReply, Task
 from zcluster.storage.backup_file import Progress
 from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints
 from zcluster.storage.checkpoint import verify as verify_checkpoint
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, FileDirectory, read_whole
-from zcluster.storage.record import cluster_digest
+from zcluster.storage.record import WalState, cluster_digest
 from zcluster.storage.recover import CHECKPOINTS, WAL, Replay, assemble, newest_state
 from zcluster.storage.wal import parse_segment_name, read_segments, read_watermark
 from zcluster.system.ask import ask
 from zcluster.tasks.queries import CancelTask, GetAccounts, ListTasks, Query, ask_router
 
-Map = dict[str, Any]
 SET_ASIDE: Final = ".damaged"
 ANSWER_S: Final = 1.0
-"""How long the router is waited for: it may be starting."""
+"""The time limit for the router's answer. The router may be starting."""
 PROBLEMS_MAX: Final = 10
 
 
@@ -49,95 +61,97 @@ def _silent(done: int, size: int) -> None:
     pass
 
 
-def inspect(access: Access, name: str, progress: Progress = _silent) -> Map:
-    """Returns: the node's row of `Cluster.status`, and `members` (names of voters and learners), `vote` (term and name,
-    or None), `followers` (of a leader), `workers`, `log`, `checkpoints`, `files` (stream segments), `set_aside`
-    (damaged files that were kept), `unreadable` (what could not be read, in words).
-
-    Raises: InvalidInput (no such node), NotRunning (no such cluster).
-    """
+def inspect(access: Access, name: str, progress: Progress = _silent) -> Inspection:
+    """Describe one node from its status and its files. Raises: InvalidInput (no such node), NotRunning."""
     spec = access.spec
     replica_id = spec.replica_id(name)
     status = look(access, measured=True)
-    found: Map = dict(next(node for node in status["nodes"] if node["name"] == name))
-    names = {str(node.replica_id): node.name for node in spec.nodes}
-    followers = [
-        {"name": names.get(other, f"replica {other}"), "match_index": index, "voter": int(other) in found["voters"]}
-        for other, index in sorted((found.get("match_index") or {}).items(), key=lambda item: int(item[0]))
-        if int(other) != replica_id
-    ]
-    files = read_files(spec.data_directory(name), spec.cluster_id, whole=found["state"] == "down", progress=progress)
-    if found["state"] == "up" and found["responsive"]:
-        files["files"] |= found.get("files", {})
-        files["log"] |= {key: found[key] for key in ("first_index", "last_index")}
-    vote = files.pop("hard_state")
-    if vote is not None:
-        found["incarnation"] = found.get("incarnation") or vote["incarnation"]
-        found["term"] = found["term"] or vote["term"]
-        voted_for = names.get(str(vote["voted_for"])) if vote["voted_for"] else None
-        vote = {"term": vote["term"], "for": voted_for}
-    members = {
-        part: [names.get(str(i), f"replica {i}") for i in found.get(part, ())] for part in ("voters", "learners")
-    }
-    return {
-        **found,
-        "members": members,
-        "vote": vote,
-        "followers": followers,
-        **files,
-        "workers": [worker for worker in status["workers"] if worker["node"] == name],
-        "leader_name": found.get("leader_name") or status["leader"],
-        "engine": status["engine"],
-        "durability": status["durability"],
-        "directory": str(spec.data_directory(name)),
-    }
+    node = next(node for node in status.nodes if node.name == name)
+    reply, directory = node.reply, spec.data_directory(name)
+    data, hard_state = read_files(directory, spec.cluster_id, whole=node.state == "down", progress=progress)
+    if reply is not None and node.state == "up":
+        data.files = reply.files or data.files
+        data.log.first_index, data.log.last_index = reply.first_index, reply.last_index
+    members, followers = _describe_members(spec, replica_id, reply) if reply is not None else (Members([], []), [])
+    inspection = Inspection(
+        node=node,
+        members=members,
+        vote=None,
+        followers=followers,
+        data=data,
+        workers=[worker for worker in status.workers if worker.node == name],
+        leader_name=(reply.leader_name if reply is not None else None) or status.leader,
+        engine=status.engine,
+        durability=status.durability,
+        directory=str(directory),
+    )
+    if hard_state is not None:
+        node.term = node.term or hard_state.term
+        inspection.incarnation = hard_state.incarnation
+        inspection.vote = Vote(hard_state.term, spec.node_name(hard_state.voted_for))
+    if reply is not None and reply.incarnation:
+        inspection.incarnation = reply.incarnation
+    return inspection
 
 
-def read_files(directory: Path, cluster_id: str, *, whole: bool, progress: Progress = _silent) -> Map:
-    """Describe the contents of a node's data directory.
+def _describe_members(spec: ClusterSpec, replica_id: int, reply: NodeReply) -> tuple[Members, list[Follower]]:
+    """Return the members that a replica knows, and its followers if it leads."""
+
+    def name_of(replica: int) -> str:
+        return spec.node_name(replica) or f"replica {replica}"
+
+    matched = sorted((int(other), index) for other, index in reply.match_index.items() if int(other) != replica_id)
+    followers = [Follower(name_of(other), index, other in reply.voters) for other, index in matched]
+    return Members(list(map(name_of, reply.voters)), list(map(name_of, reply.learners))), followers
+
+
+def read_files(
+    directory: Path, cluster_id: str, *, whole: bool, progress: Progress = _silent
+) -> tuple[DataFiles, WalState | None]:
+    """Describe a node's data directory, and return its stored term and vote if they can be read.
 
     Args:
-        whole: read the log, the checkpoints and their files from end to end too; only while the node is down.
-        progress: of reading those files.
-    Returns: `log`, `checkpoints` (newest first; `sound` None: not looked at), `files`,
-        `hard_state` (None: not readable), `set_aside`, `unreadable`.
+        whole: also read the log, the checkpoints and their files from end to end; only while the node is down.
+        progress: called while those files are read.
     """
-    found: Map = {
-        "log": {"segments": 0, "bytes": report.directory_bytes(str(directory / WAL))},
-        "checkpoints": [],
-        "files": {"count": 0, "bytes": 0},
-        "hard_state": None,
-        "set_aside": [],
-        "unreadable": [],
-    }
+    data, hard_state = DataFiles(log=LogFiles(bytes=report.directory_bytes(str(directory / WAL)))), None
     if not (directory / "identity.json").exists():
-        found["unreadable"].append(f"there is no data in {directory}")
-        return found
-    steps = [(CHECKPOINTS, _read_checkpoints), (WAL, _read_log if whole else _read_proof)]
-    for part, read in steps:
-        try:
-            found["set_aside"] += sorted(n for n in os.listdir(directory / part) if n.endswith(SET_ASIDE))
-            read(directory / part, cluster_id, found, whole)
-        except FileNotFoundError as error:
-            found["unreadable"].append(f"{error.filename} is missing, or has just been replaced")
-        except (Error, OSError) as error:
-            found["unreadable"].append(str(error))
+        data.unreadable.append(f"there is no data in {directory}")
+        return data, None
+    with _noting_errors(data):
+        data.set_aside += _set_aside(directory / CHECKPOINTS)
+        _read_checkpoints(directory / CHECKPOINTS, cluster_id, data, whole)
+    with _noting_errors(data):
+        data.set_aside += _set_aside(directory / WAL)
+        hard_state = (_read_log if whole else _read_vote)(directory / WAL, cluster_id, data)
+    with _noting_errors(data):
+        _read_owned_files(directory, data, whole, progress)
+    return data, hard_state
+
+
+@contextmanager
+def _noting_errors(data: DataFiles) -> Iterator[None]:
     try:
-        _read_owned_files(directory, found, whole, progress)
+        yield
+    except FileNotFoundError as error:
+        data.unreadable.append(f"{error.filename} is missing, or has just been replaced")
     except (Error, OSError) as error:
-        found["unreadable"].append(str(error))
-    return found
+        data.unreadable.append(str(error))
 
 
-def _read_owned_files(directory: Path, description: Map, whole: bool, progress: Progress) -> None:
+def _set_aside(directory: Path) -> list[str]:
+    return sorted(name for name in os.listdir(directory) if name.endswith(SET_ASIDE))
+
+
+def _read_owned_files(directory: Path, data: DataFiles, whole: bool, progress: Progress) -> None:
     """Count the files that services own. If `whole`, read those that the newest intact checkpoint names."""
     disk = PosixDisk()
     owned = FileDirectory(disk, directory)
     if owned.exists():
         stored = owned.stored()
-        description["files"] = {"count": len(stored), "bytes": sum(file.size_bytes for file in stored)}
-        description["set_aside"] += sorted(name for name in os.listdir(directory / FILES) if name.endswith(SET_ASIDE))
-    intact = [one["index"] for one in description["checkpoints"] if one["sound"]]
+        data.files = StoredSegments(len(stored), sum(file.size_bytes for file in stored))
+        data.set_aside += _set_aside(directory / FILES)
+    intact = [one.index for one in data.checkpoints if one.sound]
     if not whole or not intact:
         return
     newest = next(info for info in list_checkpoints(disk, directory / CHECKPOINTS) if info.index == intact[0])
@@ -152,22 +166,18 @@ def _read_owned_files(directory: Path, description: Map, whole: bool, progress: 
             problems.append(str(error))
         done += file.size_bytes
         progress(done, size_bytes)
-    description["files"]["damaged"] = len(problems)
-    description["unreadable"] += problems[:PROBLEMS_MAX]
+    data.files.damaged = len(problems)
+    data.unreadable += problems[:PROBLEMS_MAX]
 
 
-def _read_proof(wal: Path, cluster_id: str, found: Map, whole: bool) -> None:
-    """The vote alone: it is in a small file of its own."""
-    found["log"]["segments"] = sum(parse_segment_name(name) is not None for name in os.listdir(wal))
+def _read_vote(wal: Path, cluster_id: str, data: DataFiles) -> WalState | None:
+    """Count the log's segments, and read the vote from the small file that holds a copy of it."""
+    data.log.segments = sum(parse_segment_name(name) is not None for name in os.listdir(wal))
     proof = read_watermark(PosixDisk(), wal, cluster_digest(cluster_id))
-    found["hard_state"] = _hard_state(proof.state) if proof is not None else None
+    return proof.state if proof is not None else None
 
 
-def _hard_state(state: Any) -> Map:
-    return {"term": state.term, "voted_for": state.voted_for, "incarnation": state.incarnation}
-
-
-def _read_checkpoints(directory: Path, cluster_id: str, found: Map, whole: bool) -> None:
+def _read_checkpoints(directory: Path, cluster_id: str, data: DataFiles, whole: bool) -> None:
     disk = PosixDisk()
     for info in list_checkpoints(disk, directory):
         sound = None
@@ -176,41 +186,32 @@ def _read_checkpoints(directory: Path, cluster_id: str, found: Map, whole: bool)
                 sound = verify_checkpoint(disk, info.path, cluster_id).index == info.index
             except Error as error:
                 sound = False
-                found["unreadable"].append(str(error))
+                data.unreadable.append(str(error))
         age_s = max(0.0, time.time() - info.path.stat().st_mtime)
-        found["checkpoints"].append(
-            {
-                "index": info.index,
-                "term": info.epoch,
-                "bytes": info.size,
-                "age_seconds": round(age_s, 1),
-                "sound": sound,
-            }
-        )
+        data.checkpoints.append(CheckpointFile(info.index, info.epoch, info.size, round(age_s, 1), sound))
 
 
-def _read_log(wal: Path, cluster_id: str, found: Map, whole: bool) -> None:
-    """As recovery would find it, which also changes what has to be changed; see `storage.recover`."""
+def _read_log(wal: Path, cluster_id: str, data: DataFiles) -> WalState | None:
+    """Read the log as `storage.recover` does, but repair nothing."""
     disk, digest = PosixDisk(), cluster_digest(cluster_id)
     segments, proof = read_segments(disk, wal, digest), read_watermark(disk, wal, digest)
-    found["log"]["segments"] = len(segments)
+    data.log.segments = len(segments)
     if segments and segments[-1].blank and segments[-1].id > (proof.segment_id if proof is not None else 0):
         segments.pop()  # it was never begun
-    covered = max((c["index"] for c in found["checkpoints"] if c["sound"]), default=0)
+    covered = max((c.index for c in data.checkpoints if c.sound), default=0)
     chain = assemble(segments, covered, wal, proof)
     replay = Replay()
     for kept in chain.kept:
         replay.read(disk, kept)
-    state = newest_state(segments, proof)
-    found["hard_state"] = _hard_state(state) if state is not None else None
-    found["log"]["first_index"] = min(replay.entries, default=covered + 1)
-    found["log"]["last_index"] = max(replay.entries, default=covered)
-    found["log"]["clean_stop"] = replay.clean if chain.kept else None
+    data.log.first_index = min(replay.entries, default=covered + 1)
+    data.log.last_index = max(replay.entries, default=covered)
+    data.log.clean_stop = replay.clean if chain.kept else None
     if chain.damage is not None:
-        found["unreadable"].append(str(chain.damage))
+        data.unreadable.append(str(chain.damage))
+    return newest_state(segments, proof)
 
 
-def tasks(access: Access, count: int) -> Map:
+def tasks(access: Access, count: int) -> RouterReply:
     """Return the router's status, with each worker's running task and the first `count` queued tasks.
 
     Raises: Degraded (the router does not answer).
@@ -218,7 +219,7 @@ def tasks(access: Access, count: int) -> Map:
     return _ask_router(access, ListTasks(count))
 
 
-def work(access: Access) -> Map:
+def work(access: Access) -> RouterReply:
     """Return the router's status, with each worker's running task and the busiest `functions`.
 
     An older router does not report `functions`. Raises: Degraded (the router does not answer).
@@ -226,26 +227,25 @@ def work(access: Access) -> Map:
     return _ask_router(access, ListTasks(1), GetAccounts())
 
 
-def cancel_task(access: Access, task_id: int) -> Map | None:
-    """Cancel a task, whether it waits or runs. Returns: what it was, as in `tasks`; None: there is no such task.
+def cancel_task(access: Access, task_id: int) -> Task | None:
+    """Cancel a task, whether it waits or runs. Returns: the task, or None if there is no such task.
 
     Raises: Degraded (the router does not answer).
     """
-    cancelled: Map | None = _ask_router(access, CancelTask(task_id)).get("cancelled")
-    return cancelled
+    return _ask_router(access, CancelTask(task_id)).cancelled
 
 
-def _ask_router(access: Access, *queries: Query) -> Map:
+def _ask_router(access: Access, *queries: Query) -> RouterReply:
     spec = access.spec
-    # Its socket takes a question while it starts, so one that has just died costs the time of its restart only.
+    # The socket accepts a request while the router starts, so a router that has just died only delays the answer.
     answer = ask_router(partial(ask, spec, timeout_s=ANSWER_S), *queries)
     if answer is None:
         raise Degraded(f"the router of {spec.name!r} does not answer; see: {command(spec.path)} status")
-    return answer
+    return RouterReply.read(answer)
 
 
 def revision(access: Access, node: str) -> int | None:
-    """How many writes have changed the data so far, as this node has applied them; None: it does not answer."""
+    """Return the number of writes that this node has applied to the data, or None if it does not answer."""
     question = wire.encode([wire.EVENTUAL, 0, [[wire.OP_INDEX]]])
     kind, body = ask(access.spec, [node], wire.READ, question, timeout_s=ANSWER_S).get(node, (0, b""))
     return int(wire.decode(body)[0][1]) if kind == wire.RESULT else None
@@ -256,42 +256,56 @@ PAUSE_S: Final = 0.2
 POLL_S: Final = 0.1
 
 
-def verify(cluster: Access, timeout: float, progress: Progress = _silent) -> dict[str, Any]:
+def verify(cluster: Access, timeout: float, progress: Progress = _silent) -> Verification:
     """See `Cluster.verify`. Nodes that are down, silent or too far behind are left out, and named."""
-    verdict = _compare_states(cluster, timeout)
-    checks, unfinished = _check_files(cluster, list(verdict["digests"]), timeout, progress)
-    return verdict | {
-        "missing": verdict["missing"] + unfinished,
-        "files": {name: check for name, check in sorted(checks.items()) if check["files"]},
-        "intact": not any(check["unrepaired"] or check["lost"] for check in checks.values()),
-    }
+    index, digests = _collect_digests(cluster, timeout)
+    odd = odd_ones(digests) if digests else []
+    if odd:
+        report.record_difference(cluster.directory, index, odd, digests)
+    missing = [name for name in cluster.staying if name not in digests]
+    checks, unfinished = _check_files(cluster, list(digests), timeout, progress)
+    return Verification(
+        index=index,
+        equal=not odd,
+        digests=digests,
+        odd=odd,
+        missing=missing + unfinished,
+        files={name: check for name, check in sorted(checks.items()) if check.files},
+        intact=not any(check.unrepaired or check.lost for check in checks.values()),
+    )
 
 
-def _check_files(cluster: Access, nodes: list[str], timeout: float, progress: Progress) -> tuple[Map, list[str]]:
+def _check_files(
+    cluster: Access, nodes: list[str], timeout: float, progress: Progress
+) -> tuple[dict[str, FileCheck], list[str]]:
     """Have each node read its files and repair the damaged ones, until nothing has changed for `timeout` seconds.
 
-    Returns: a `node.files.checks.Check` for each node that knows the request, and the nodes that did not finish.
+    Returns: the result of each node that knows the request, and the nodes that did not finish.
     """
     question, still = wire.encode([secrets.randbits(63)]), cluster.still_answering()
-    checks: Map = {}
+    checks: dict[str, FileCheck] = {}
     unfinished = list(nodes)
     give_up = time.monotonic() + timeout
     while nodes and (left_s := give_up - time.monotonic()) > 0:
         answers = ask(cluster.spec, nodes, wire.CHECK_FILES, question, timeout_s=left_s, still=still)
-        latest = {name: wire.decode(body) for name, (kind, body) in answers.items() if kind == wire.RESULT}
+        latest = {
+            name: FileCheck.read(wire.decode(body)) for name, (kind, body) in answers.items() if kind == wire.RESULT
+        }
         if any(check != checks.get(name) for name, check in latest.items()):
             give_up = time.monotonic() + timeout
         checks |= latest
-        reading = [name for name, check in latest.items() if check["checked"] < check["files"]]
+        reading = [name for name, check in latest.items() if check.checked < check.files]
         unfinished = [name for name in unfinished if name in reading or name not in answers]
-        nodes = [name for name, check in latest.items() if name in reading or check["unrepaired"]]
+        nodes = [name for name, check in latest.items() if name in reading or check.unrepaired]
         if nodes:
-            progress(*(sum(check[part] for check in checks.values()) for part in ("checked_bytes", "size_bytes")))
+            done_bytes = sum(check.checked_bytes for check in checks.values())
+            progress(done_bytes, sum(check.size_bytes for check in checks.values()))
             time.sleep(POLL_S)
     return checks, unfinished
 
 
-def _compare_states(cluster: Access, timeout: float) -> dict[str, Any]:
+def _collect_digests(cluster: Access, timeout: float) -> tuple[Index, dict[str, str]]:
+    """Return the index of a new mark, and the digest of each node that has made one there."""
     give_up = time.monotonic() + timeout
     while True:
         index = _mark(cluster, give_up)
@@ -303,16 +317,7 @@ def _compare_states(cluster: Access, timeout: float) -> dict[str, Any]:
         digests = {name: digest for name, digest in sorted(found.items()) if digest is not None}
         busy = len(found) > len(digests)
         if not busy or time.monotonic() + PAUSE_S >= give_up:
-            odd = odd_ones(digests) if digests else []
-            if odd:
-                tell_difference(cluster.directory, index, odd, digests)
-            return {
-                "index": index,
-                "equal": not odd,
-                "digests": digests,
-                "odd": odd,
-                "missing": [name for name in cluster.staying if name not in digests],
-            }
+            return index, digests
         time.sleep(PAUSE_S)
 
 

@@ -31,6 +31,7 @@ from zcluster.admin.operations import Progress, look
 from zcluster.api import find_directory
 from zcluster.config import ClusterSpec, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NoPermission, NotRunning
+from zcluster.status.records import FORMAT
 from zcluster.system import guests, run_files
 from zcluster.system import process as system
 from zcluster.system.cleanup import end_processes
@@ -91,13 +92,14 @@ def up(
 
 def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
     """Let everything run again that was killed, stopped, paused or cut off. Returns: the names, by what was done."""
-    supervisor = cluster.control.call("status")
-    processes, job_runners = supervisor["processes"], supervisor.get("job_runners", [])
-    down = [p["name"] for p in processes if p["kind"] == "replica" and p["state"] in ("down", "failed")]
-    paused = [p["name"] for p in (*processes, *job_runners) if p["paused"]]
+    supervisor = cluster.control.status()
+    processes, job_runners = supervisor.processes, supervisor.job_runners
+    paused_runners = [runner.name for runner in job_runners if runner.paused]
+    down = [p.name for p in processes if p.kind == "replica" and p.state in ("down", "failed")]
+    paused = [p.name for p in processes if p.paused] + paused_runners
     of_paused_nodes = {worker for name in paused for worker in cluster.spec.worker_names(name)}
-    cluster.resume(",".join(["all", "router", *(p["name"] for p in job_runners if p["paused"])]))
-    if any(node.get("faults") for node in look(cluster, measured=False)["nodes"]):
+    cluster.resume(",".join(["all", "router", *paused_runners]))
+    if any(reply.faults for reply in look(cluster, measured=False).replies.values()):
         cluster.heal()
     cluster.start("all")
     return {"started": down, "resumed": [name for name in paused if name not in of_paused_nodes]}
@@ -119,7 +121,7 @@ def up_report(status: dict[str, Any], *, seconds: float, found: bool, created: b
         "directory",
     )
     return {
-        "format": report.FORMAT,
+        "format": FORMAT,
         "ready": True,
         "seconds": round(seconds, 3),
         "already_running": found,

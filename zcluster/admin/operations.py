@@ -8,22 +8,28 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from zcluster import config, events
 from zcluster.admin import report, selectors
-from zcluster.admin.access import Access, find_leader, listening
-from zcluster.admin.report import tell_difference
+from zcluster.admin.access import Access, Replies, find_leader, listening
 from zcluster.base import wire
 from zcluster.config import LEAVING, ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning, Timeout
-from zcluster.status.problems import ChangeStep, ClusterStatus, Fix, text
+from zcluster.status import overview
+from zcluster.status.judge import judge_processes
+from zcluster.status.problems import ChangeStep, Fix, text
+from zcluster.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
+from zcluster.status.replies import ChildProcess, RouterReply
 from zcluster.system import guests, run_files
 from zcluster.system.ask import Connections, ask
 from zcluster.system.deployments import JOBS
 from zcluster.system.run_files import has_room
+
+if TYPE_CHECKING:
+    from zcluster.jobs.info import QueueInfo
 
 LOOK_HEALTHY_S: Final = 0.5
 VERSION_S: Final = 5.0
@@ -38,49 +44,46 @@ GIVE_UP_DEATHS: Final = 6
 """A process that has died this often right after its start will not make the cluster ready: say so early."""
 
 Progress = Callable[[str, dict[str, Any]], None]
-"""Called with a step towards readiness, once each: "nodes", "leader", "workers", and what is known then."""
+"""Called with a step towards readiness, once each: "nodes", "leader", "workers", and the facts known by then."""
 
 
-def look(access: Access, *, measured: bool, jobs: bool = False) -> dict[str, Any]:
+def look(access: Access, *, measured: bool, jobs: bool = False) -> Status:
     """Return the cluster's status.
 
     Args:
-        measured: include the processor time and memory of each process.
+        measured: include the age, processor time and memory of each process.
         jobs: include the queues of jobs, which are read from the store, and the actors.
     """
     spec = load_spec(access.directory)
     try:
-        supervisor = access.control.call("status")
+        supervisor = access.control.status()
     except NotRunning:
-        return report.describe(spec, None, {})
-    able = [
-        p["name"] for p in supervisor["processes"] if p["kind"] != "worker" and p["state"] == "up" and not p["paused"]
-    ]
-    answers = access.ask_status(able)
-    job_queues = _job_queues(spec, find_leader(spec, answers)[0]) if jobs else None
-    found = report.describe(spec, supervisor, answers, measured=measured, job_queues=job_queues)
-    if guests.is_unseen_by(spec.path, "supervisor"):
-        _drop_measurements(access, found)
+        return report.describe(spec, None, Replies({}))
+    able = [p.name for p in supervisor.processes if p.kind != "worker" and p.state == "up" and not p.paused]
+    replies = access.ask_status(able)
+    job_queues = _job_queues(spec, find_leader(spec, replies.nodes)[0]) if jobs else None
+    status = report.describe(spec, supervisor, replies, job_queues)
+    if measured:
+        _measure(access, status)
     if jobs and (spec.path / "run" / "actors").exists():  # a cluster without actors needs none of their imports
-        from zcluster import overview
-
-        found["actors"] = overview.actors(spec.path)
-    verified = found["verified"]
-    if verified is not None and not verified["equal"]:
-        tell_difference(access.directory, verified["index"], verified["odd"])
-    return found
+        status.actors = overview.actors(spec.path)
+    if status.verified is not None and not status.verified.equal:
+        report.record_difference(access.directory, status.verified.index, status.verified.odd)
+    return status
 
 
-def _drop_measurements(access: Access, status: dict[str, Any]) -> None:
-    """Correct a status that was made in another container, where its pids belong to other processes."""
-    for process in (*status["nodes"], *status["workers"], *status["routers"]):
-        if process["pid"] is not None:
-            identity = access.identity(process["name"])
-            process["uptime_seconds"] = round(identity.age_seconds, 1) if identity is not None else 0.0
-            process |= {name: 0 for name in ("cpu_seconds", "cpu_percent", "rss_bytes") if name in process}
+def _measure(access: Access, status: Status) -> None:
+    """Set the usage of each live process. From another container, where pids mean other processes, only its age."""
+    is_visible = not guests.is_unseen_by(access.directory, "supervisor")
+    processes: list[NodeStatus | ProcessStatus] = [*status.nodes, *status.workers, *status.routers]
+    for process in processes:
+        if process.pid is not None and is_visible:
+            process.usage = report.measure(process.pid)
+        elif process.pid is not None and (identity := access.identity(process.name)) is not None:
+            process.usage = Usage(uptime_seconds=round(identity.age_seconds, 1))
 
 
-def _job_queues(spec: ClusterSpec, leader: str | None) -> list[dict[str, Any]] | None:
+def _job_queues(spec: ClusterSpec, leader: str | None) -> list[QueueInfo] | None:
     """Describe the queues of jobs, or return None if the store does not answer.
 
     One request finds out whether there are any, so a cluster without jobs needs no client and none of its imports.
@@ -97,13 +100,12 @@ def _job_queues(spec: ClusterSpec, leader: str | None) -> list[dict[str, Any]] |
     return None
 
 
-def _read_job_queues(spec: ClusterSpec) -> list[dict[str, Any]] | None:
-    from zcluster import overview
+def _read_job_queues(spec: ClusterSpec) -> list[QueueInfo] | None:
     from zcluster.api import Client
 
     try:
         with Client(spec) as client:
-            return overview.queues(client, JOBS_S)
+            return client.jobs.queues(timeout=JOBS_S)
     except Error:
         return None
 
@@ -118,12 +120,12 @@ class Steps:
         self._todo = ["nodes", "leader", "workers"]
 
     def advance(self, connections: Connections) -> bool:
-        """Returns: whether everything seems to be there."""
+        """Report the steps that the announcements show. Returns: whether all steps are reached."""
         spec, announced = self._spec, connections.announced
         nodes = [n.name for n in spec.nodes]
         leader, term = max(((ld, t) for ld, t in announced.values() if ld), key=lambda c: c[1], default=(0, 0))
         name = spec.node_name(leader)
-        workers = {w["name"] for w in (connections.router or {}).get("workers", ())}
+        workers = {worker.name for worker in RouterReply.read(connections.router or {}).workers}
         wanted = {w for n in nodes for w in spec.worker_names(n)}
         reached = {
             "nodes": len(announced) == len(nodes),
@@ -134,10 +136,10 @@ class Steps:
             self._report(name, term)
         return all(reached.values())
 
-    def finish(self, status: dict[str, Any]) -> None:
+    def finish(self, status: Status) -> None:
         """Report the steps that were not announced before the cluster became ready."""
         while self._todo:
-            self._report(status["leader"], status["term"])
+            self._report(status.leader, status.term)
 
     def _report(self, leader: str | None, term: int) -> None:
         now = time.monotonic()
@@ -153,30 +155,30 @@ class Steps:
         self._last = now
 
 
-def check_hopeless(spec: ClusterSpec, status: dict[str, Any], processes: list[dict[str, Any]]) -> None:
+def check_hopeless(spec: ClusterSpec, status: Status, processes: list[ChildProcess]) -> None:
     """Raises: Degraded, when a replica refuses to start or a process dies again and again."""
     failed = [
-        f"{n['name']}: {n['failure']}"
-        for n in status["nodes"]
-        if n["failure"] and n["phase"] != LEAVING and not (n.get("disk_full") and has_room(spec.path))  # about to start
+        f"{n.name}: {n.failure}"
+        for n in status.nodes
+        if n.failure and n.phase != LEAVING and not (n.disk_full and has_room(spec.path))  # about to start
     ]
     if failed:
         why = f"{'; '.join(failed)}. See: {config.command(spec.path)} logs"
-        raise Degraded(why).because(ClusterStatus.read(status))
+        raise Degraded(why).because(status.summary)
     _check_crashing(spec, processes)
 
 
-def _check_crashing(spec: ClusterSpec, processes: list[dict[str, Any]]) -> None:
+def _check_crashing(spec: ClusterSpec, processes: list[ChildProcess]) -> None:
     """Raises: Degraded, if one of the processes dies again and again."""
     for process in processes:
-        if process["quick_deaths"] >= GIVE_UP_DEATHS:
-            log = spec.path / "logs" / f"{process['name']}.log"
+        if process.quick_deaths >= GIVE_UP_DEATHS:
+            log = spec.path / "logs" / f"{process.name}.log"
             last_words = run_files.log_tail(log, 5) or f"(empty; if the disk is full: {config.program()} doctor)"
-            raise Degraded(f"{process['name']} keeps crashing ({process['exit']}); the end of {log}:\n{last_words}")
+            raise Degraded(f"{process.name} keeps crashing ({process.exit}); the end of {log}:\n{last_words}")
 
 
 def wait_started(access: Access, timeout: float) -> None:
-    """Of a new cluster: as `wait_healthy`; of a single node its own word is enough, and that of the router."""
+    """Wait until a new cluster is healthy. With a single node, its announcement and the router's are proof enough."""
     wait_healthy(access, timeout, None, measured=False, heard=len(access.spec.nodes) == 1)
 
 
@@ -188,8 +190,11 @@ def wait_healthy(
     measured: bool = True,
     heard: bool = False,
     check_data: bool = False,
-) -> dict[str, Any]:
-    """See `Cluster.wait_healthy`, and `look` for `measured`. `heard`: what was announced is not looked at again."""
+) -> Status | None:
+    """See `Cluster.wait_healthy`, and `look` for `measured`.
+
+    With `heard`, return None as soon as the processes have announced that they are ready, without asking for a status.
+    """
     spec = access.spec
     give_up = time.monotonic() + timeout
     look_at = time.monotonic() + LOOK_HEALTHY_S
@@ -201,20 +206,20 @@ def wait_healthy(
             if not (seems_ready := steps.advance(connections)) and now < min(look_at, give_up):
                 continue
             if seems_ready and heard:
-                return {}
+                return None
             status = look(access, measured=measured)
-            only_data = status["state"] == report.DEGRADED and report.judge_processes(status) == report.HEALTHY
-            if status["state"] == report.HEALTHY or (only_data and not check_data):
+            only_data = status.state == DEGRADED and judge_processes(status) == HEALTHY
+            if status.state == HEALTHY or (only_data and not check_data):
                 _wait_version(access, min(give_up, now + VERSION_S))
                 steps.finish(status)
                 return status
-            check_hopeless(access.spec, status, access.control.call("status")["processes"])
+            check_hopeless(access.spec, status, access.control.status().processes)
             if now >= give_up:
-                judged = ClusterStatus.read(status)
+                judged = status.summary
                 why = text(judged, config.command(access.directory))
                 raise Timeout(f"{spec.name!r} is not ready after {timeout:g} s: {why}").because(judged)
             look_at = time.monotonic() + LOOK_HEALTHY_S
-            if seems_ready:  # what was announced is outdated: hear it again
+            if seems_ready:  # the announcements are outdated: wait for new ones
                 connections.announced.clear()
                 connections.router = None
 
@@ -225,16 +230,16 @@ def wait_workers(access: Access, give_up: float, on_steps: Callable[[tuple[Chang
     Raises: Timeout, at the monotonic time `give_up`; Degraded, if a worker keeps crashing.
     """
     while True:
-        processes, spec = access.control.call("status")["processes"], access.spec
-        running = [p["name"] for p in processes if p["kind"] == "replica" and not (p["down_reason"] or p["paused"])]
+        processes, spec = access.control.status().processes, access.spec
+        running = [p.name for p in processes if p.kind == "replica" and not (p.down_reason or p.paused)]
         wanted = {name for node in running for name in spec.worker_names(node)}
-        router = access.ask_status(["router"]).get("router") if wanted else None
-        registered = {worker["pid"] for worker in (router or {}).get("workers", ())}
-        missing = [p for p in processes if p["name"] in wanted and p["pid"] not in registered and not p["paused"]]
+        router = access.ask_status(["router"]).router if wanted else None
+        registered = {worker.pid for worker in router.workers} if router is not None else set()
+        missing = [p for p in processes if p.name in wanted and p.pid not in registered and not p.paused]
         if not missing:
             return
         _check_crashing(spec, missing)
-        step = ChangeStep("silent", tuple(p["name"] for p in missing) if router else ("router",))
+        step = ChangeStep("silent", tuple(p.name for p in missing) if router else ("router",))
         if time.monotonic() >= give_up:
             see = f"See: {config.command(spec.path)} status"
             raise Timeout(f"the workers are not ready yet ({text(step)}); the change continues. {see}")
@@ -244,19 +249,21 @@ def wait_workers(access: Access, give_up: float, on_steps: Callable[[tuple[Chang
 
 
 def _wait_version(access: Access, give_up: float) -> None:
-    """Until the cluster version that all nodes know is in force, a moment after the leader has heard the last of them.
-    A value that is written before would not keep the revision that its `put` returned."""
+    """Wait until the highest cluster version that all nodes know is in force, just after the leader has heard them all.
+
+    A value that is written earlier would not keep the revision that its `put` returned.
+    """
     nodes = [node.name for node in access.spec.nodes if node.phase != LEAVING]
     while time.monotonic() < give_up:
-        answers = access.ask_status(nodes).values()
-        known = min((answer.get("cluster_version_known", 1) for answer in answers), default=1)
-        if len(answers) < len(nodes) or any(answer.get("cluster_version", 1) >= known for answer in answers):
+        replies = access.ask_status(nodes).nodes.values()
+        known = min((reply.cluster_version_known for reply in replies), default=1)
+        if len(replies) < len(nodes) or any(reply.cluster_version >= known for reply in replies):
             return
         time.sleep(VERSION_LOOK_S)
 
 
 def resolve(access: Access, selector: str, *, chooser: random.Random | None = None) -> list[str]:
-    """Names that a selector stands for; see `Cluster.resolve`."""
+    """Return the names that a selector matches; see `Cluster.resolve`."""
 
     def leading() -> str:
         leader = access.leader_name()
@@ -277,20 +284,20 @@ def resolve(access: Access, selector: str, *, chooser: random.Random | None = No
 
 def _leaderless(access: Access) -> NoQuorum:
     """Build the error for a missing leader. The fix depends on whether nodes are down, paused or cut off."""
-    status, role = ClusterStatus.read(look(access, measured=False)), access.spec.leader_word
-    if not status.fixes:  # nothing is wrong but that
+    status, role = look(access, measured=False).summary, access.spec.leader_word
+    if not status.fixes:  # the missing leader is the only problem
         status = msgspec.structs.replace(status, problems=(), fixes=(Fix("wait", ("--for", role)),))
     details = text(status, config.command(access.directory)).removeprefix(". ")
     return NoQuorum(f"no {role} right now. {details}").because(status)
 
 
 def transfer(access: Access, selector: str, timeout: float) -> str:
-    """See `Cluster.transfer`. `selector`: a node; of several the first that does not lead already."""
+    """See `Cluster.transfer`. If the selector matches several nodes, the first is the target."""
     give_up = time.monotonic() + timeout
     try:
         target = resolve(access, selector)[0]
     except NoQuorum:
-        if ClusterStatus.read(look(access, measured=False)).fixes:
+        if look(access, measured=False).summary.fixes:
             raise
         access.wait_leader_name(timeout)  # all nodes are well, so an election is under way
         target = resolve(access, selector)[0]
@@ -325,7 +332,7 @@ def _until_it_leads(access: Access, target: str, replica_id: int, give_up: float
 
 
 def _ask(access: Access, leader: str, replica_id: int) -> None:
-    """A leader that has changed meanwhile, or is busy, is asked again later."""
+    """Ask the leader to hand over. The caller asks again if the leader has changed or is busy."""
     body = wire.encode([replica_id])
     kind, answer = ask(access.spec, [leader], wire.TRANSFER, body, timeout_s=TRANSFER_ASK_S).get(leader, (0, b""))
     if kind == wire.FAILED:

@@ -40,7 +40,7 @@ from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
 from zcluster.node.backup import Rebuilt, SeedState, file_directories, rebuild
 from zcluster.node.start import open_node_store
-from zcluster.status.problems import ClusterStatus, text
+from zcluster.status.problems import text
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.files import FILES, file_name
 from zcluster.system import guests
@@ -129,7 +129,7 @@ def force_new(
 def _refuse_running(cluster: Cluster) -> None:
     if cluster.running:
         command = config.command(cluster.directory)
-        fixes = ClusterStatus.read(cluster.status()).fixes
+        fixes = cluster.describe().fix_details
         helps = "; ".join(text(fix, command) for fix in fixes if fix.verb != "recover")
         first = (
             f"if a majority of its nodes can be brought back, nothing is lost: {helps}. Otherwise, stop"

@@ -33,7 +33,7 @@ from zcluster.checker.history import parse_history
 from zcluster.checker.verdict import Verdict, check_record
 from zcluster.client.requests import Strong
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
-from zcluster.status.problems import ClusterStatus, text
+from zcluster.status.problems import text
 from zcluster.system import run_files
 
 if TYPE_CHECKING:
@@ -227,7 +227,7 @@ class Chaos:
 
     def _check_healthy(self) -> None:
         give_up = time.monotonic() + SETTLES_S
-        while (status := ClusterStatus.read(self.cluster.status())).state != "healthy":
+        while (status := self.cluster.describe().summary).state != "healthy":
             codes = {problem.code for problem in status.problems}
             if not codes or codes - PASSING or time.monotonic() >= give_up:
                 why = text(status, config.command(self.cluster.directory))

@@ -6,20 +6,18 @@ model  3fa1c09b27de  serve:Model  running  n1.w1   41207  0/3       2h   1.2G
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import click
 
-from zcluster import overview
 from zcluster.cli.app import App, pass_app
 from zcluster.cli.data import not_found
 from zcluster.cli.main import LITERAL, VerbGroup
-from zcluster.status.problems import age_text
+from zcluster.status import overview
+from zcluster.status.plain import plain
+from zcluster.status.records import ActorStatus
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import plain_table, plural, shorten, size_text
-
-Map = Mapping[str, Any]
+from zcluster.text.formatting import age_text, plain_table, plural, shorten, size_text
 
 HEADER: Final = ("NAME", "ID", "CLASS", "STATE", "WORKER", "PID", "RESTARTS", "AGE", "MEMORY")
 CELL_CHARACTERS_MAX: Final = 60
@@ -37,35 +35,33 @@ def actors(ctx: click.Context, app: App, ended: bool) -> None:
         return
     cluster = app.running_cluster()
     described = overview.actors(cluster.directory, ended=ended)
-    app.emit({"actors": described})
+    app.emit({"actors": plain(described)})
     if not described:
         app.show('No actors. A program creates one with: client.options(name="model").actor(Model)')
         return
     notes = [
-        escape(f"{_label(actor)}: {shorten(actor['cause'], CAUSE_CHARACTERS_MAX)}")
-        for actor in described
-        if actor["cause"]
+        escape(f"{_label(actor)}: {shorten(actor.cause, CAUSE_CHARACTERS_MAX)}") for actor in described if actor.cause
     ]
-    if cluster.spec.settings.workers == 0 and any(actor["state"] != "dead" for actor in described):
+    if cluster.spec.settings.workers == 0 and any(actor.state != "dead" for actor in described):
         notes.append(f"Actors need a worker, and the cluster has none; add some: {app.command} scale --workers 1")
     app.show("\n".join([*plain_table(HEADER, [_row(actor) for actor in described]), *([""] if notes else []), *notes]))
 
 
-def _label(actor: Map) -> str:
-    return f"{actor['name'] or actor['id']} {'ended' if actor['state'] in ('ending', 'dead') else 'lost its process'}"
+def _label(actor: ActorStatus) -> str:
+    return f"{actor.name or actor.id} {'ended' if actor.state in ('ending', 'dead') else 'lost its process'}"
 
 
-def _row(actor: Map) -> list[str]:
+def _row(actor: ActorStatus) -> list[str]:
     return [
-        shorten(actor["name"] or "-", CELL_CHARACTERS_MAX),
-        actor["id"],
-        shorten(actor["class"], CELL_CHARACTERS_MAX),
-        actor["state"],
-        actor["worker"] or "-",
-        str(actor["pid"] or "-"),
-        f"{actor['restarts']}/{actor['restarts_max']}",
-        age_text(actor["age_seconds"]),
-        size_text(actor["rss_bytes"]),
+        shorten(actor.name or "-", CELL_CHARACTERS_MAX),
+        actor.id,
+        shorten(actor.class_name, CELL_CHARACTERS_MAX),
+        actor.state,
+        actor.worker or "-",
+        str(actor.pid or "-"),
+        f"{actor.restarts}/{actor.restarts_max}",
+        age_text(actor.age_seconds),
+        size_text(actor.rss_bytes),
     ]
 
 

@@ -406,8 +406,8 @@ def scale(app: App, nodes: int | None, workers: int | None, timeout: float | Non
 
 def _confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: int | None) -> None:
     """Name the actors whose workers are about to be removed, and ask on a terminal. Raises: click.Abort."""
-    from zcluster import overview
     from zcluster.config import make_settings
+    from zcluster.status import overview
     from zcluster.text.escaping import escape
 
     settings = cluster.spec.settings
@@ -415,10 +415,10 @@ def _confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: i
         nodes=settings.nodes if nodes is None else nodes, workers=settings.workers if workers is None else workers
     )
     staying = {None, *(f"n{node + 1}.w{index + 1}" for node in range(kept.nodes) for index in range(kept.workers))}
-    evicted = [actor for actor in overview.actors(cluster.directory) if actor["worker"] not in staying]
+    evicted = [actor for actor in overview.actors(cluster.directory) if actor.worker not in staying]
     for actor in evicted:
-        fate = "is constructed again on another worker" if actor["restarts_max"] else "ends, since it has no restarts"
-        app.say(escape(f"the actor {actor['name'] or actor['id']} on {actor['worker']} {fate}"))
+        fate = "is constructed again on another worker" if actor.restarts_max else "ends, since it has no restarts"
+        app.say(escape(f"the actor {actor.name or actor.id} on {actor.worker} {fate}"))
     if evicted:
         app.confirm(f"Lose the state of {plural(len(evicted), 'actor')}?")
 

@@ -155,11 +155,11 @@ def get(app: App, key: str, consistency: str, meta: bool, timeout: float) -> Non
 
 def _why_late(app: App, late: Timeout) -> Error:
     """Explain a read's timeout from the cluster's status, which the client lacks. Returns: NoQuorum, or `late`."""
-    from zcluster.admin.report import NO_QUORUM
     from zcluster.errors import Error, NoQuorum
+    from zcluster.status.records import NO_QUORUM
 
     try:
-        state = app.cluster().status()["state"]
+        state = app.cluster().describe().state
     except Error:
         return late
     return NoQuorum(f"there is no quorum: {late}") if state == NO_QUORUM else late

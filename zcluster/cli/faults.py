@@ -122,10 +122,10 @@ def partition(
         done = cluster.isolate(isolate, direction=direction, seconds=seconds)
     else:
         done = cluster.partition(*sides, bridge=bridge, direction=direction, seconds=seconds)
-    from zcluster.admin.faults import find_problems
+    from zcluster.status.network import Network, explain_network
     from zcluster.status.problems import text
 
-    for problem in find_problems({"cuts": done["cuts"], "slow": {}, "flaky": {}}, list(cluster.nodes)):
+    for problem in explain_network(Network(cuts=[(a, b) for a, b in done["cuts"]]), list(cluster.nodes)):
         app.say(text(problem))
     if done["down"]:
         app.say(f"down, and fully connected once started: {' '.join(done['down'])}")

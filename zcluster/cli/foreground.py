@@ -80,7 +80,7 @@ def _supervise(cluster: Cluster) -> str:
     with suppress(Error):  # it is stopping at this moment: the next check knows more
         cluster.control.ensure().close()
         if all(condition == "down" for condition in cluster.conditions().values()):
-            failures = [node.get("failure") for node in cluster.status()["nodes"]]
+            failures = [node.failure for node in cluster.describe().nodes]
             if all(failures):  # nodes that `kill` or `stop` has ended have none: they wait for `start`
                 return f"every node has failed ({failures[0]})"
     return ""

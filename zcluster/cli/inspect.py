@@ -8,25 +8,26 @@ Consensus term 2 · leader n1 · voted for n1 in term 2 · commit 18,204 · appl
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from zcluster.cli.app import CHECK_FAILED, DEGRADED, App, pass_app
 from zcluster.cli.arguments import DURATION, complete_selector
 from zcluster.cli.main import verb
-from zcluster.status.problems import age_text
+from zcluster.status.inspection import CheckpointFile, Follower, Inspection, StoredSegments
+from zcluster.status.plain import plain
+from zcluster.status.replies import FaultRule, FileCheck, NodeReply, SegmentFiles
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import count_text, plain_table, plural, size_text
+from zcluster.text.formatting import age_text, count_text, plain_table, plural, size_text
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
     from zcluster.events import Event
 
-Map = Mapping[str, Any]
 _LABEL_WIDTH: Final = 13
 
 
@@ -53,13 +54,13 @@ def inspect(app: App, node: str, count: int) -> None:
     cluster = app.cluster_with_files("read its data files")
     app.notice("   waiting for the nodes to answer …")
     name = _one_node(cluster, node)
-    found = replicas.inspect(cluster, name, partial(_show_reading, app))
+    inspection = replicas.inspect(cluster, name, partial(_show_reading, app))
     app.clear_transient()
     events = _events_of(cluster, name, count)
     lines = recent(log_files(cluster, [name]), count)
-    app.emit({"cluster": cluster.name, **found, "events": events, "lines": [line._asdict() for line in lines]})
+    app.emit({"cluster": cluster.name, **plain(inspection), "events": events, "lines": plain(lines)})
     if not app.json:
-        shown = [*describe(found), *_last(found["engine"], events)]
+        shown = [*describe(inspection), *_last(inspection.engine, events)]
         shown += [
             f"{'Logs' if not i else '':<{_LABEL_WIDTH}}{line.process} | {line.text}" for i, line in enumerate(lines)
         ]
@@ -100,25 +101,24 @@ def _last(engine: str, events: list[Event]) -> list[str]:
     return [f"{'Events' if not i else '':<{_LABEL_WIDTH}}{teller.line(event)}" for i, event in enumerate(events)]
 
 
-def describe(found: Map) -> list[str]:
-    """Format the result of `admin.inspect.inspect`, one line per topic."""
-    engine = found["engine"]
-    state = words.role_word(engine, found["role"])
-    since = f"up {age_text(found.get('uptime_seconds'))}" if found["state"] == "up" else found.get("down_text")
-    subjects: dict[str, list[list[Any]]] = {
-        found["name"]: [[state, since]],
-        "Process": [_process(found)],
-        "Workers": [[f"{w['name']} pid {w['pid']}" for w in found["workers"]]],
-        "Consensus": [_consensus(found)],
-        "Members": [_members(found)],
-        "Followers": [[_follower(found, other)] for other in found["followers"]],
-        "Log": [_log(found)],
-        "Checkpoints": [[_checkpoint(engine, each)] for each in found["checkpoints"]] or [["none"]],
-        "Streams": [_files(found["files"])],
-        "Disk": [_disk(found)],
-        "Network": [[_fault(fault)] for fault in found.get("faults", ())],
-        "Damage": [[text] for text in (found.get("failure"), found.get("damage"), *found["unreadable"]) if text],
-        "Set aside": [[name] for name in found["set_aside"]],
+def describe(inspection: Inspection) -> list[str]:
+    """Format an inspection, one line per topic."""
+    node, data, engine, reply = inspection.node, inspection.data, inspection.engine, inspection.node.reply
+    since = f"up {age_text(node.usage.uptime_seconds)}" if node.usage else node.down.text if node.down else None
+    subjects: dict[str, Sequence[Sequence[str | None]]] = {
+        node.name: [[words.role_word(engine, node.role), since]],
+        "Process": [_process(inspection)],
+        "Workers": [[f"{worker.name} pid {worker.pid}" for worker in inspection.workers]],
+        "Consensus": [_consensus(inspection)],
+        "Members": [_members(inspection, reply)] if reply else [],
+        "Followers": [[_follower(reply, follower)] for follower in inspection.followers] if reply else [],
+        "Log": [_log(inspection)],
+        "Checkpoints": [[_checkpoint(engine, checkpoint)] for checkpoint in data.checkpoints] or [["none"]],
+        "Streams": [_files(data.files)],
+        "Disk": [_disk(inspection)],
+        "Network": [[_fault(fault)] for fault in reply.faults] if reply else [],
+        "Damage": [[text] for text in (node.failure, reply.damage if reply else None, *data.unreadable)],
+        "Set aside": [[name] for name in data.set_aside],
     }
     lines = []
     for subject, rows in subjects.items():
@@ -130,116 +130,110 @@ def describe(found: Map) -> list[str]:
     return lines
 
 
-def _process(found: Map) -> list[str]:
-    incarnation = found.get("incarnation")
-    parts = [f"replica {found['replica_id']}", f"incarnation {incarnation}" if incarnation else ""]
-    if found["state"] != "up":
+def _process(inspection: Inspection) -> list[str]:
+    node, usage, incarnation = inspection.node, inspection.node.usage, inspection.incarnation
+    parts = [f"replica {node.replica_id}", f"incarnation {incarnation}" if incarnation else ""]
+    if usage is None:
         return parts
-    began = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time.time() - found["uptime_seconds"]))
-    cpu = f"CPU {found['cpu_percent']:.0f}% ({found['cpu_seconds']:.1f} s)"
-    restarts = found["restarts"]
+    began = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(time.time() - usage.uptime_seconds))
     return [
-        f"pid {found['pid']}",
+        f"pid {node.pid}",
         *parts,
         f"since {began}",
-        cpu,
-        f"RSS {size_text(found['rss_bytes'])}",
-        plural(restarts, "restart"),
+        f"CPU {usage.cpu_percent:.0f}% ({usage.cpu_seconds:.1f} s)",
+        f"RSS {size_text(usage.rss_bytes)}",
+        plural(node.restarts, "restart"),
     ]
 
 
-def _consensus(found: Map) -> list[str]:
-    engine, vote = found["engine"], found["vote"]
+def _consensus(inspection: Inspection) -> list[str]:
+    node, engine, vote = inspection.node, inspection.engine, inspection.vote
     voted = ""
     if vote is not None and engine == words.PAXOS:
-        voted = f"promised {words.term_text(engine, vote['term'])}"
+        voted = f"promised {words.term_text(engine, vote.term)}"
     elif vote is not None:
-        voted = f"voted for {vote['for'] or 'no candidate'} in {words.term_phrase(engine, vote['term'])}"
-    seen = " (last seen)" if found["stale"] else ""
+        voted = f"voted for {vote.candidate or 'no candidate'} in {words.term_phrase(engine, vote.term)}"
+    seen = " (last seen)" if node.stale else ""
     return [
-        words.term_phrase(engine, found["term"]),
-        f"{words.leader_word(engine)} {found['leader_name'] or 'unknown'}",
+        words.term_phrase(engine, node.term),
+        f"{words.leader_word(engine)} {inspection.leader_name or 'unknown'}",
         voted,
-        f"commit {count_text(found['commit_index'])}{seen}",
-        f"applied {count_text(found['last_applied'])}{seen}",
-        "is being repaired from its peers" if found["repair"] else "",
+        f"commit {count_text(node.commit_index)}{seen}",
+        f"applied {count_text(node.last_applied)}{seen}",
+        "is being repaired from its peers" if node.repair else "",
     ]
 
 
-def _members(found: Map) -> list[str]:
-    if "configuration_index" not in found:
+def _members(inspection: Inspection, reply: NodeReply) -> list[str]:
+    members = inspection.members
+    return [
+        f"voters {' '.join(members.voters)}",
+        f"learners {' '.join(members.learners)}" if members.learners else "",
+        f"since entry {reply.configuration_index:,}{'' if reply.change_committed else ', not committed yet'}",
+    ]
+
+
+def _follower(leader: NodeReply, follower: Follower) -> str:
+    behind = max(0, leader.last_index - follower.match_index)
+    learner = "" if follower.voter else ", a learner"
+    return f"{follower.name}: has up to {follower.match_index:,}, {behind:,} behind{learner}"
+
+
+def _log(inspection: Inspection) -> list[str]:
+    log, entries, ended = inspection.data.log, "", ""
+    if isinstance(log.first_index, int) and isinstance(log.last_index, int):
+        is_empty = log.last_index < log.first_index
+        entries = "no entries" if is_empty else f"entries {log.first_index:,} to {log.last_index:,}"
+    if isinstance(log.clean_stop, bool):
+        ended = "stopped cleanly" if log.clean_stop else "not stopped cleanly"
+    return [entries, plural(log.segments, "segment"), size_text(log.bytes), ended]
+
+
+def _checkpoint(engine: str, checkpoint: CheckpointFile) -> str:
+    verdict = {True: ", intact", False: ", DAMAGED", None: ""}[checkpoint.sound]
+    term, age = words.term_phrase(engine, checkpoint.term), age_text(checkpoint.age_seconds)
+    return f"{checkpoint.index:,} ({term}), {size_text(checkpoint.bytes)}, {age} old{verdict}"
+
+
+def _files(files: StoredSegments | SegmentFiles) -> list[str]:
+    if isinstance(files, StoredSegments):
+        files = SegmentFiles(count=files.count, bytes=files.bytes, damaged=files.damaged or 0)
+    if not files.count and not files.fetching and not files.damaged:
         return []
-    voters, learners = (" ".join(found["members"][part]) for part in ("voters", "learners"))
-    settled = "" if found["change_committed"] else ", not committed yet"
     return [
-        f"voters {voters}",
-        f"learners {learners}" if learners else "",
-        f"since entry {found['configuration_index']:,}{settled}",
+        plural(files.count, "segment"),
+        size_text(files.bytes),
+        f"{size_text(files.unwritten_bytes)} being written" if files.unwritten_bytes else "",
+        f"fetching {files.fetching:,} ({size_text(files.fetching_bytes)})" if files.fetching else "",
+        f"{files.damaged:,} DAMAGED" if files.damaged else "",
+        f"{files.lost:,} intact on no node" if files.lost else "",
+        "the disk is nearly full" if files.disk_is_low else "",
+        files.failure or "",
     ]
 
 
-def _follower(found: Map, other: Map) -> str:
-    behind = max(0, found["last_index"] - other["match_index"])
-    learner = "" if other["voter"] else ", a learner"
-    return f"{other['name']}: has up to {other['match_index']:,}, {behind:,} behind{learner}"
-
-
-def _log(found: Map) -> list[str]:
-    log = found["log"]
-    entries = ""
-    if "last_index" in log:
-        empty = log["last_index"] < log["first_index"]
-        entries = "no entries" if empty else f"entries {log['first_index']:,} to {log['last_index']:,}"
-    ended = {True: "stopped cleanly", False: "not stopped cleanly"}.get(log.get("clean_stop"), "")
-    segments = log["segments"]
-    return [entries, plural(segments, "segment"), size_text(log["bytes"]), ended]
-
-
-def _checkpoint(engine: str, one: Map) -> str:
-    judged = {True: ", intact", False: ", DAMAGED"}.get(one["sound"], "")
-    term = words.term_phrase(engine, one["term"])
-    return f"{one['index']:,} ({term}), {size_text(one['bytes'])}, {age_text(one['age_seconds'])} old{judged}"
-
-
-def _files(files: Map) -> list[str]:
-    if not files["count"] and not files.get("fetching") and not files.get("damaged"):
-        return []
-    fetching = files.get("fetching")
+def _disk(inspection: Inspection) -> list[str]:
+    durability, reply = f"durability {inspection.durability}", inspection.node.reply
+    if reply is None:
+        return [durability, inspection.directory]
+    last_ms, max_ms = reply.last_sync_us / 1000, reply.max_sync_us / 1000
     return [
-        plural(files["count"], "segment"),
-        size_text(files["bytes"]),
-        f"{size_text(files['unwritten_bytes'])} being written" if files.get("unwritten_bytes") else "",
-        f"fetching {fetching:,} ({size_text(files['fetching_bytes'])})" if fetching else "",
-        f"{files['damaged']:,} DAMAGED" if files.get("damaged") else "",
-        f"{files['lost']:,} intact on no node" if files.get("lost") else "",
-        "the disk is nearly full" if files.get("disk_is_low") else "",
-        files.get("failure") or "",
+        durability,
+        f"{reply.syncs:,} syncs: the last took {last_ms:.1f} ms, the longest {max_ms:.1f} ms",
+        f"{size_text(reply.unsynced_bytes)} not synced" if reply.unsynced_bytes else "",
+        inspection.directory,
     ]
 
 
-def _disk(found: Map) -> list[str]:
-    parts = [f"durability {found['durability']}", found["directory"]]
-    if "syncs" not in found:
-        return parts
-    last_ms, max_ms = found["last_sync_us"] / 1000, found["max_sync_us"] / 1000
-    return [
-        parts[0],
-        f"{found['syncs']:,} syncs: the last took {last_ms:.1f} ms, the longest {max_ms:.1f} ms",
-        f"{size_text(found['unsynced_bytes'])} not synced" if found["unsynced_bytes"] else "",
-        parts[1],
-    ]
-
-
-def _fault(fault: Map) -> str:
-    """One rule of `node.status.describe_faults`."""
+def _fault(fault: FaultRule) -> str:
     details = [
-        f"{fault['delay_ms']:g} ms" if fault["delay_ms"] else "",
-        f"{fault['loss']:.0%} lost" if fault["loss"] else "",
-        f"{fault['duplicate']:.0%} twice" if fault["duplicate"] else "",
-        f"{fault['seconds_left']:.0f}s left" if fault["seconds_left"] is not None else "",
+        f"{fault.delay_ms:g} ms" if fault.delay_ms else "",
+        f"{fault.loss:.0%} lost" if fault.loss else "",
+        f"{fault.duplicate:.0%} twice" if fault.duplicate else "",
+        f"{fault.seconds_left:.0f}s left" if fault.seconds_left is not None else "",
     ]
-    whom = f"{fault['direction']}, {fault['peer'] or 'all peers'}"
-    return " · ".join([f"{fault['kind']} ({whom})", *(text for text in details if text)])
+    whom = f"{fault.direction}, {fault.peer or 'all peers'}"
+    return " · ".join([f"{fault.kind} ({whom})", *(text for text in details if text)])
 
 
 # -- verify -----------------------------------------------------------------------------------------------------------
@@ -264,21 +258,23 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
     cluster = app.running_cluster()
     began = time.monotonic()
     app.transient("   comparing …")
-    found = verify_cluster(cluster, timeout, partial(_show_reading, app))
+    verification = verify_cluster(cluster, timeout, partial(_show_reading, app))
     seconds = time.monotonic() - began
     app.clear_transient()
-    missing = found["missing"]
-    app.outcome = CHECK_FAILED if not (found["equal"] and found["intact"]) else DEGRADED if missing else 0
-    app.emit({"cluster": cluster.name, **found, "seconds": round(seconds, 3)})
-    rows = [[name, digest, "DIFFERS" if name in found["odd"] else ""] for name, digest in found["digests"].items()]
-    rows += [[name, "-", "not compared"] for name in missing if name not in found["digests"]]
-    app.show("\n".join(plain_table(("NODE", f"STATE AT ENTRY {found['index']:,}", ""), rows)))
-    for name, check in found["files"].items():
+    missing = verification.missing
+    app.outcome = CHECK_FAILED if not (verification.equal and verification.intact) else DEGRADED if missing else 0
+    app.emit({"cluster": cluster.name, **plain(verification), "seconds": round(seconds, 3)})
+    rows = [
+        [name, digest, "DIFFERS" if name in verification.odd else ""] for name, digest in verification.digests.items()
+    ]
+    rows += [[name, "-", "not compared"] for name in missing if name not in verification.digests]
+    app.show("\n".join(plain_table(("NODE", f"STATE AT ENTRY {verification.index:,}", ""), rows)))
+    for name, check in verification.files.items():
         app.show(f"{name}: {_check_text(check)}")
-    if not found["equal"]:
-        app.error(f"the states differ: {' '.join(found['odd'])}; see: {app.command} verify --help")
+    if not verification.equal:
+        app.error(f"the states differ: {' '.join(verification.odd)}; see: {app.command} verify --help")
         ctx.exit(app.outcome)
-    if not found["intact"]:
+    if not verification.intact:
         app.error(
             "some stream segments could not be repaired; start the nodes that are down, put the files back from a "
             "copy, restore a backup, or trim the streams past them"
@@ -290,11 +286,8 @@ def verify(ctx: click.Context, app: App, timeout: float) -> None:
     app.step(plural(len(rows), "equal state"), "", seconds)
 
 
-def _check_text(check: Map) -> str:
-    """Describe a `node.files.checks.Check`."""
-    text = (
-        f"read {check['checked']:,} of {plural(check['files'], 'stream segment')}, {size_text(check['checked_bytes'])}"
-    )
-    if bad := check["unrepaired"] + check["lost"]:
-        return f"{text}; {bad:,} DAMAGED: {' '.join(check['names'])}{' …' if bad > len(check['names']) else ''}"
-    return f"{text}; {check['damaged']:,} damaged and repaired" if check["damaged"] else f"{text}; intact"
+def _check_text(check: FileCheck) -> str:
+    text = f"read {check.checked:,} of {plural(check.files, 'stream segment')}, {size_text(check.checked_bytes)}"
+    if bad := check.unrepaired + check.lost:
+        return f"{text}; {bad:,} DAMAGED: {' '.join(check.names)}{' …' if bad > len(check.names) else ''}"
+    return f"{text}; {check.damaged:,} damaged and repaired" if check.damaged else f"{text}; intact"

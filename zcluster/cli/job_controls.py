@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zcluster import overview
 from zcluster.cli.app import NOT_FOUND, App, pass_app
 from zcluster.cli.arguments import DURATION, time_text
 from zcluster.cli.main import LITERAL, verb
-from zcluster.status.problems import age_text
+from zcluster.status import overview
+from zcluster.status.plain import plain
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import plain_table, plural, shorten
+from zcluster.text.formatting import age_text, plain_table, plural, shorten
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -142,7 +142,7 @@ def schedule(
     with app.connect() as client:
         jobs = client.jobs.options(queue=queue, priority=priority)
         info = jobs.schedule(name, function, *args, **timing, **kwargs)
-        app.emit(overview.plain(info))
+        app.emit(plain(info))
         app.say(escape(f"Scheduled {name}; its next run is at {moment_text(info.next_at)}"))
         if not is_deployed(client, info.queue, function):
             app.say(escape(f"It makes no job while no job runner has {function}; see: {app.command} jobs"))
@@ -172,7 +172,7 @@ def schedules(app: App, queue: str | None) -> None:
     """List the stored schedules. `jobs` also shows those that functions declare."""
     with app.connect("the schedules") as client:
         infos = client.jobs.schedules(queue)
-    app.emit({"schedules": overview.plain(infos)})
+    app.emit({"schedules": plain(infos)})
     rows = [
         [
             *(info.name, info.queue, info.function, info.schedule, info.timezone or "-", moment_text(info.next_at)),

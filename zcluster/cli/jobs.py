@@ -13,13 +13,12 @@ import json
 import shlex
 import time
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from zcluster import overview
 from zcluster.cli.app import NOT_SWAPPED, TASK_RAISED, VERSION, App, json_line, pass_app
 from zcluster.cli.arguments import DURATION, MOMENT
 from zcluster.cli.deploy import deploy, run, undeploy
@@ -36,15 +35,17 @@ from zcluster.cli.job_controls import (
 )
 from zcluster.cli.main import LITERAL, VerbGroup
 from zcluster.cli.status import job_lines
+from zcluster.status import overview
+from zcluster.status.plain import plain
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import count_text, plain_table, shorten
 
 if TYPE_CHECKING:
     from zcluster.jobs.client import Job
-    from zcluster.jobs.info import JobInfo
+    from zcluster.jobs.info import JobInfo, QueueInfo
     from zcluster.jobs.records import State
+    from zcluster.status.replies import JobRunner
 
-Map = Mapping[str, Any]
 
 NOTE_CHARACTERS_MAX: Final = 100
 VALUE_CHARACTERS_MAX: Final = 2_000
@@ -59,67 +60,67 @@ def jobs(ctx: click.Context, app: App) -> None:
     if ctx.invoked_subcommand is not None:
         return
     from zcluster.errors import NoQuorum
-    from zcluster.status.problems import ClusterStatus, text
+    from zcluster.status.problems import text
 
     cluster = app.running_cluster()
-    status = cluster.status()
-    if status["job_queues"] is None and status["quorum"]:  # an election is under way, or a node is starting
+    status = cluster.describe()
+    if status.job_queues is None and status.quorum:  # an election is under way, or a node is starting
         cluster.wait_leader()
-        status = cluster.status()
-    if status["job_queues"] is None:
-        judged = ClusterStatus.read(status)
+        status = cluster.describe()
+    if status.job_queues is None:
+        judged = status.summary
         raise NoQuorum(f"the jobs cannot be read: {text(judged, app.command) or 'no answer'}").because(judged)
     fields = ("cluster", "job_runners", "problems", "problem_details", "fix", "fix_details")
-    app.emit({"queues": status["job_queues"]} | {field: status[field] for field in fields})
-    advice = [f"Fix: {text(fix, app.command)}" for fix in ClusterStatus.read(status).fixes]
+    app.emit(plain({"queues": status.job_queues} | {field: getattr(status, field) for field in fields}))
+    advice = [f"Fix: {text(fix, app.command)}" for fix in status.summary.fixes]
     sections = [
-        _queue_table(status["job_queues"]),
-        _runner_table(status["job_runners"]),
-        _schedule_table(status["job_queues"]),
+        _queue_table(status.job_queues),
+        _runner_table(status.job_runners),
+        _schedule_table(status.job_queues),
         [escape(line) for line in job_lines(status) + advice],
     ]
     nothing = f"No jobs. Mark functions with @zcluster.job, then: {app.command} jobs deploy MODULE"
     app.show("\n\n".join("\n".join(lines) for lines in sections if lines) or nothing)
 
 
-def _queue_table(queues: Sequence[Map]) -> list[str]:
+def _queue_table(queues: Sequence[QueueInfo]) -> list[str]:
     rows = [
         [
-            queue["name"],
-            *(count_text(queue["counts"][state]) for state in overview.JOB_STATES),
-            str(len(queue["runners"])),
+            queue.name,
+            *(count_text(queue.counts[state]) for state in overview.JOB_STATES),
+            str(len(queue.runners)),
         ]
         for queue in queues
     ]
     header = ["QUEUE", *(state.upper() for state in overview.JOB_STATES), "RUNNERS"]
-    estimated = [queue["name"] for queue in queues if not queue["exact"] and not queue["runners"]]
+    estimated = [queue.name for queue in queues if not queue.exact and not queue.runners]
     notes = [escape(f"The counts of {name} are estimates until a job runner serves it") for name in estimated]
     return plain_table(header, rows) + notes if rows else []
 
 
-def _runner_table(runners: Sequence[Map]) -> list[str]:
+def _runner_table(runners: Sequence[JobRunner]) -> list[str]:
     rows = [
         [
-            runner["module"] or "-",
-            "paused" if runner["paused"] else runner["state"],
-            str(runner["pid"] or "-"),
-            relative_text(runner["deployed_ms"] / 1000) if runner["deployed_ms"] else "-",
-            str(runner["restarts"]),
-            runner["directory"] or "-",
+            runner.module or "-",
+            "paused" if runner.paused else runner.state,
+            str(runner.pid or "-"),
+            relative_text(runner.deployed_ms / 1000) if runner.deployed_ms else "-",
+            str(runner.restarts),
+            runner.directory or "-",
         ]
         for runner in runners
     ]
     return plain_table(["MODULE", "STATE", "PID", "DEPLOYED", "RESTARTS", "DIRECTORY"], rows) if rows else []
 
 
-def _schedule_table(queues: Sequence[Map]) -> list[str]:
+def _schedule_table(queues: Sequence[QueueInfo]) -> list[str]:
     rows = [
         [
-            *(schedule["function"], schedule["schedule"], schedule["timezone"] or "-"),
-            *(moment_text(schedule["next_at"]), schedule["name"] or "-"),
+            *(schedule.function, schedule.schedule, schedule.timezone or "-"),
+            *(moment_text(schedule.next_at), schedule.name or "-"),
         ]
         for queue in queues
-        for schedule in queue["schedules"]
+        for schedule in queue.schedules
     ]
     header = ["FUNCTION", "SCHEDULE", "TIME ZONE", "NEXT RUN", "NAME"]
     more = [f"{len(rows) - SCHEDULES_SHOWN_MAX:,} more; see `jobs schedules`"] * (len(rows) > SCHEDULES_SHOWN_MAX)
@@ -134,7 +135,7 @@ for command in (deploy, undeploy, run, *COMMANDS):
 # -- looking at jobs --------------------------------------------------------------------------------------------------
 def _job_fields(info: JobInfo) -> dict[str, Any]:
     """Return a job for --json, where `error` is reserved for the failure of the command itself."""
-    return {"last_error" if name == "error" else name: value for name, value in overview.plain(info).items()}
+    return {"last_error" if name == "error" else name: value for name, value in plain(info).items()}
 
 
 @jobs.command("list")

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,16 +21,18 @@ import click
 
 from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
-from zcluster.status.problems import ClusterStatus, age_text, text
+from zcluster.status.plain import plain
+from zcluster.status.problems import text
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import count_text, plain_table, plural, size_text, width
+from zcluster.text.formatting import age_text, count_text, plain_table, plural, size_text, width
 
 if TYPE_CHECKING:
     from rich.console import Console, Group
     from rich.text import Text
 
     from zcluster.admin.cluster import Cluster
+    from zcluster.status.records import NodeStatus, Status
 
 WATCH_S: Final = 0.5
 PIPE_COLUMNS: Final = 1000
@@ -52,21 +54,21 @@ def status(ctx: click.Context, app: App, watch: bool) -> None:
         _watch(app, cluster)
         return
     app.notice("   waiting for the nodes to answer …")
-    found = cluster.status()
+    current = cluster.describe()
     app.clear_transient()
-    app.outcome = EXIT_CODES[found["state"]]
-    app.emit(found)
+    app.outcome = EXIT_CODES[current.state]
+    app.emit(plain(current))
     if not app.json:
         if sys.stdout.isatty() or app.color:
             console = make_console(app)
-            console.print(colored(found, console.width, app.command))
+            console.print(colored(current, console.width, app.command))
         else:
-            app.show(plain(found, app.command))
+            app.show(status_text(current, app.command))
     ctx.exit(app.outcome)
 
 
 def make_console(app: App) -> Console:
-    """Colours go to a terminal, or where FORCE_COLOR sends them: there no line has an end."""
+    """Return a console for a terminal, or for a pipe with FORCE_COLOR, where lines are not wrapped."""
     from rich.console import Console
 
     if app.color and not sys.stdout.isatty():
@@ -118,20 +120,19 @@ def _watch(app: App, cluster: Cluster) -> None:
     """Draw the status again and again on a terminal; elsewhere print it whenever its first line changes."""
     if sys.stdout.isatty():
         console = make_console(app)
-        draw_live(console, lambda: colored(cluster.status(), console.width, app.command), WATCH_S)
+        draw_live(console, lambda: colored(cluster.describe(), console.width, app.command), WATCH_S)
         return
     last = None
     while True:
-        found = cluster.status()
-        if headline(found) != last:
-            last = headline(found)
-            app.show(plain(found, app.command))
+        current = cluster.describe()
+        if headline(current) != last:
+            last = headline(current)
+            app.show(status_text(current, app.command))
             sys.stdout.flush()
         pause(WATCH_S)
 
 
 # -- a status as people read it ---------------------------------------------------------------------------------------
-Map = Mapping[str, Any]
 HEADER: Final = ("NODE", "ROLE", "PID", "TERM", "COMMIT", "APPLIED", "LAG", "CKPT", "DISK", "CPU", "RSS", "UP")
 EXIT_CODES: Final = {"healthy": 0, "stopped": 3, "degraded": 4, "no_quorum": 5}
 _PROBLEMS: Final = {
@@ -166,25 +167,25 @@ _ROLE_COLORS: Final = {
 }
 
 
-def headline(status: Map) -> tuple[str, str, str]:
-    """(cluster, state, the rest of the line)."""
-    nodes = [node for node in status["nodes"] if node["role"] != "draining"]
-    up = sum(node["state"] == "up" for node in nodes)
-    state = status["state"]
+def headline(status: Status) -> tuple[str, str, str]:
+    """Return (cluster, state, the rest of the first line)."""
+    nodes = [node for node in status.nodes if node.role != "draining"]
+    up = sum(node.state == "up" for node in nodes)
+    state = status.state
     if state == "stopped":
         return (
-            status["cluster"],
+            status.cluster,
             "STOPPED",
-            f"{plural(len(nodes), 'node')} · {status['engine']} · durability {status['durability']}",
+            f"{plural(len(nodes), 'node')} · {status.engine} · durability {status.durability}",
         )
-    engine, term = status["engine"], max([status["term"], *(node.get("term") or 0 for node in nodes)])
+    engine, term = status.engine, max([status.term, *(node.term or 0 for node in nodes)])
     parts = [
         f"{up}/{len(nodes)} up",
-        "quorum ok" if status.get("quorum", state != "no_quorum") else "no quorum",
-        f"{words.leader_word(engine)} {status['leader']}" if status["leader"] else f"no {words.leader_word(engine)}",
+        "quorum ok" if status.quorum else "no quorum",
+        f"{words.leader_word(engine)} {status.leader}" if status.leader else f"no {words.leader_word(engine)}",
         words.term_phrase(engine, term),
     ]
-    return status["cluster"], state.replace("_", " ").upper(), " · ".join(parts)
+    return status.cluster, state.replace("_", " ").upper(), " · ".join(parts)
 
 
 def titles(engine: str) -> list[str]:
@@ -192,50 +193,40 @@ def titles(engine: str) -> list[str]:
     return [words.term_word(engine).upper() if title == "TERM" else title for title in HEADER]
 
 
-def row(node: Map, engine: str = words.RAFT) -> list[str]:
-    """The cells of one node, in the order of HEADER."""
-    up = node["state"] == "up"
-    lag = node.get("lag")
-    cpu = node.get("cpu_percent")
+def row(node: NodeStatus, engine: str = words.RAFT) -> list[str]:
+    """Return the cells of one node, in the order of HEADER."""
+    usage, down = node.usage, node.down
     return [
-        node["name"],
-        _role(node, engine),
-        str(node["pid"] or "-"),
-        words.term_text(engine, node.get("term")),
-        count_text(node.get("commit_index")),
-        count_text(node.get("last_applied")) if not node.get("stale") else "-",
-        "-" if lag is None or node["role"] == "leader" else count_text(lag),
-        count_text(node.get("checkpoint_index")),
-        size_text(node.get("disk_bytes")),
-        f"{cpu:.0f}%" if up and cpu is not None else "-",
-        size_text(node.get("rss_bytes")) if up else "-",
-        age_text(node.get("uptime_seconds")) if up else escape(node.get("down_text") or "-"),
+        node.name,
+        f"✗ {down.code}" if down else "repairing" if node.repair else words.role_word(engine, node.role),
+        str(node.pid or "-"),
+        words.term_text(engine, node.term),
+        count_text(node.commit_index),
+        "-" if node.stale else count_text(node.last_applied),
+        "-" if node.role == "leader" else count_text(node.lag),
+        count_text(node.checkpoint_index),
+        size_text(node.disk_bytes),
+        f"{usage.cpu_percent:.0f}%" if usage else "-",
+        size_text(usage.rss_bytes) if usage else "-",
+        age_text(usage.uptime_seconds) if usage else escape(down.text if down and down.text else "-"),
     ]
 
 
-def _role(node: Map, engine: str) -> str:
-    if node["state"] == "up":
-        return "repairing" if node.get("repair") else words.role_word(engine, str(node["role"]))
-    return f"✗ {node['down_code']}"
-
-
-def footer(status: Map, command: str) -> list[str]:
+def footer(status: Status, command: str) -> list[str]:
     """Return the lines below the table: router, durability, problems and fixes. `command`: see `status.text`."""
-    if status["state"] == "stopped":
+    if status.state == "stopped":
         return _advice(status, command)
     lines = []
-    workers = status["workers"]
-    draining = [worker["name"] for worker in workers if worker.get("draining")]
-    registered = sum(worker.get("registered", True) for worker in workers if worker["name"] not in draining)
-    if status["routers"]:
+    draining = [worker.name for worker in status.workers if worker.draining]
+    if status.routers:
         figures = [
-            plural(registered, "worker") + (f" ({' '.join(draining)} draining)" if draining else ""),
-            f"{status['queued']:,} queued",
-            f"{status.get('tasks_per_s', 0):,.0f} tasks/s",
-            *([f"balance {status['balance']}"] if ":" in status.get("balance", "") else []),
+            plural(status.registered_workers, "worker") + (f" ({' '.join(draining)} draining)" if draining else ""),
+            f"{status.queued:,} queued",
+            f"{status.tasks_per_s:,.0f} tasks/s",
+            *([f"balance {status.balance}"] if ":" in status.balance else []),
         ]
         lines.append("Router: " + " · ".join(figures))
-        if status["queued"] and status.get("workers_expected") == 0:
+        if status.queued and status.workers_expected == 0:
             lines.append(f"Workers: none, so the queued tasks wait; add some: {command} scale --workers 1")
     else:
         lines.append("Router: ✗ restarting")
@@ -244,82 +235,79 @@ def footer(status: Map, command: str) -> list[str]:
     lines += job_lines(status)
     lines += quorum_lines(status)
     lines += network_lines(status)
-    durability = str(status.get("durability", "fsync"))
+    durability = status.durability
     if durability != "fsync":
         window = f"the last {durability.partition(':')[2]} of" if durability.startswith("interval") else "recent"
         lines.append(f"Durability: {durability}: a power failure may lose {window} writes; a process crash loses none")
-    if status.get("change"):
-        change = status["change"]
-        lines.append(f"Change: to {plural(change['nodes'], 'node')} · {change['text']}")
-    failures = [f"{node['name']} {node['failure']}" for node in status["nodes"] if node.get("failure")]
+    if change := status.change:
+        lines.append(f"Change: to {plural(change.nodes, 'node')} · {change.text}")
+    failures = [f"{node.name} {node.failure}" for node in status.nodes if node.failure]
     lines += [f"Failed: {failure}" for failure in failures]
-    problems = ClusterStatus.read(status).problems
+    problems = status.problem_details
     told = [p for p in problems if p.code in _PROBLEMS and (p.code != "workers_missing" or p.facts.get("reason"))]
     lines += [f"{_PROBLEMS[problem.code]}: {text(problem)}" for problem in told]
-    verified = status.get("verified")
-    if verified is not None and verified["equal"]:
-        lines.append(f"Verified: equal states of {' '.join(verified['nodes'])} at entry {verified['index']:,}")
+    verified = status.verified
+    if verified is not None and verified.equal:
+        lines.append(f"Verified: equal states of {' '.join(verified.nodes)} at entry {verified.index:,}")
     return lines + _advice(status, command)
 
 
-def _actor_summary(status: Map) -> list[str]:
-    states = Counter(actor["state"] for actor in status.get("actors", ()))
+def _actor_summary(status: Status) -> list[str]:
+    states = Counter(actor.state for actor in status.actors)
     return ["Actors: " + " · ".join(f"{count:,} {state}" for state, count in sorted(states.items()))] if states else []
 
 
-def _job_summary(status: Map) -> list[str]:
-    queues = status.get("job_queues")
+def _job_summary(status: Status) -> list[str]:
+    queues = status.job_queues
     if not queues:
         return []
-    counts = [
-        f"{sum(queue['counts'][state] for queue in queues):,} {state}" for state in ("waiting", "running", "failed")
-    ]
-    runners = {runner["id"] for queue in queues for runner in queue["runners"]}
+    counts = [f"{sum(queue.counts[state] for queue in queues):,} {state}" for state in ("waiting", "running", "failed")]
+    runners = {runner.id for queue in queues for runner in queue.runners}
     return ["Jobs: " + " · ".join([*counts, plural(len(runners), "job runner")])]
 
 
-def job_lines(status: Map) -> list[str]:
+def job_lines(status: Status) -> list[str]:
     """Describe the problems that keep jobs from running."""
-    return [f"Jobs: {text(p)}" for p in ClusterStatus.read(status).problems if p.code.startswith("job")]
+    return [f"Jobs: {text(p)}" for p in status.problem_details if p.code.startswith("job")]
 
 
-def quorum_lines(status: Map) -> list[str]:
+def quorum_lines(status: Status) -> list[str]:
     """Describe how many failures the quorums tolerate, unless they are majorities."""
-    if not status["accept_quorum"]:
+    if not status.accept_quorum:
         return []
-    found = status["quorums"]
-    write = f"a write needs {found['write']} of {found['voters']} nodes ({found['write_may_be_down']} may be down)"
-    return [f"Quorums: {write}, a new proposer {found['leader']} ({found['leader_may_be_down']} may be down)"]
+    quorums = status.quorums
+    write = f"a write needs {quorums.write} of {quorums.voters} nodes ({quorums.write_may_be_down} may be down)"
+    return [f"Quorums: {write}, a new proposer {quorums.leader} ({quorums.leader_may_be_down} may be down)"]
 
 
-def network_lines(status: Map) -> list[str]:
+def network_lines(status: Status) -> list[str]:
     """Describe the injected network faults."""
-    broken = [problem for problem in ClusterStatus.read(status).problems if problem.code.startswith("network_")]
-    left = status["network"]["seconds_left"] if broken else None
+    broken = [problem for problem in status.problem_details if problem.code.startswith("network_")]
+    left = status.network.seconds_left if broken else None
     ends = f" ({left:.0f}s left)" if left is not None else ""
     return [f"Network: {text(problem)}{ends}" for problem in broken]
 
 
-def _advice(status: Map, command: str) -> list[str]:
-    return [f"Fix: {text(fix, command)}" for fix in ClusterStatus.read(status).fixes]
+def _advice(status: Status, command: str) -> list[str]:
+    return [f"Fix: {text(fix, command)}" for fix in status.fix_details]
 
 
-def table_rows(status: Map) -> list[list[str]]:
-    return [] if status["state"] == "stopped" else [row(node, status["engine"]) for node in status["nodes"]]
+def table_rows(status: Status) -> list[list[str]]:
+    return [] if status.state == "stopped" else [row(node, status.engine) for node in status.nodes]
 
 
-def plain(status: Map, command: str = "zcluster") -> str:
-    """Without any colour or animation: for pipes and files."""
+def status_text(status: Status, command: str = "zcluster") -> str:
+    """Return the status without colour, for pipes and files."""
     cluster, state, rest = headline(status)
     lines = [f"{cluster}   {state} {rest}"]
     rows = table_rows(status)
     if rows:
-        lines += plain_table(titles(status["engine"]), rows)
+        lines += plain_table(titles(status.engine), rows)
     return "\n".join(map(escape, lines + footer(status, command)))
 
 
 def fitting(rows: list[list[str]], columns: int, engine: str = words.RAFT) -> list[int]:
-    """Which columns of HEADER to show so that a row takes at most `columns` characters; the least telling go first."""
+    """Choose the columns of HEADER that fit in `columns` characters. The least useful ones are dropped first."""
     chosen = list(range(len(HEADER)))
     widths = [max(width(row[i]) for row in (titles(engine), *rows)) for i in chosen]
     for title in _EXPENDABLE:
@@ -329,23 +317,23 @@ def fitting(rows: list[list[str]], columns: int, engine: str = words.RAFT) -> li
     return chosen
 
 
-def colored(status: Map, columns: int, command: str = "zcluster") -> Group:
-    """Like `plain`, in colour and fitted to the terminal's width."""
+def colored(status: Status, columns: int, command: str = "zcluster") -> Group:
+    """Like `status_text`, in colour and fitted to the terminal's width."""
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
 
     cluster, state, rest = headline(status)
-    color = _COLORS[status["state"]]
+    color = _COLORS[status.state]
     parts: list[Any] = [Text.assemble((escape(cluster), "bold"), "   ", (state, f"bold {color}"), " ", rest)]
     rows = table_rows(status)
     if rows:
         table = Table(box=None, show_edge=False, pad_edge=False, padding=(0, 2, 0, 0), header_style="dim")
-        chosen = fitting(rows, columns, status["engine"])
+        chosen = fitting(rows, columns, status.engine)
         for i in chosen:
-            table.add_column(titles(status["engine"])[i], no_wrap=True)
-        for node, cells in zip(status["nodes"], rows, strict=True):
-            style = _ROLE_COLORS.get(node["role"], "") if node["state"] == "up" else "red"
+            table.add_column(titles(status.engine)[i], no_wrap=True)
+        for node, cells in zip(status.nodes, rows, strict=True):
+            style = _ROLE_COLORS.get(node.role, "") if node.state == "up" else "red"
             table.add_row(*[Text(cells[i], style=style if HEADER[i] == "ROLE" else "") for i in chosen])
         parts.append(table)
     return Group(*parts, *map(labelled, footer(status, command)))

@@ -14,7 +14,7 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -24,20 +24,22 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 import click
 
-from zcluster import overview
 from zcluster.cli.app import INTERRUPTED, VERSION, App, close_when_unread, json_line, pass_app
 from zcluster.cli.arguments import DURATION, parse_duration, parse_moment, parse_size
 from zcluster.cli.data import line_text, not_found, timeout_option, value_bytes, value_fields, value_text
 from zcluster.cli.main import LITERAL, VerbGroup
+from zcluster.status import overview
+from zcluster.status.plain import plain
 from zcluster.text.escaping import escape, escape_lines
 from zcluster.text.formatting import count_text, plain_table, plural, shorten, size_text
 
 if TYPE_CHECKING:
     from zcluster.api import Client
+    from zcluster.status.records import StreamStatus
     from zcluster.streams.blocking import Reader, Stream
+    from zcluster.streams.groups.info import GroupInfo
     from zcluster.streams.records import Record, StreamInfo
 
-Map = Mapping[str, Any]
 Position = int | datetime | Literal["start", "end"]
 
 CHUNK_BYTES: Final = 256 << 10
@@ -104,11 +106,11 @@ def streams(ctx: click.Context, app: App) -> None:
         return
     with app.connect() as client:
         described = overview.streams(client, timeout=10)
-    app.emit({"streams": described})
+    app.emit({"streams": plain(described)})
     if not described:
         app.show(f"No streams. The first append creates one: {app.command} streams append STREAM VALUE")
         return
-    groups = [group for stream in described for group in stream["groups"]]
+    groups = [group for stream in described for group in stream.groups]
     sections = [
         plain_table(["STREAM", "FIRST", "NEXT", "RECORDS", "SIZE", "RETENTION"], [_stream_row(s) for s in described]),
         plain_table(["STREAM", "GROUP", "OFFSET", "LAG", "PARTITIONS", "MEMBERS"], [_group_row(g) for g in groups])
@@ -119,25 +121,25 @@ def streams(ctx: click.Context, app: App) -> None:
     app.show("\n\n".join("\n".join(lines) for lines in sections if lines))
 
 
-def _stream_row(stream: Map) -> list[str]:
-    counts = [count_text(stream[field]) for field in ("first", "end", "records")]
-    return [stream["name"], *counts, size_text(stream["size_bytes"]), overview.retention_text(stream)]
+def _stream_row(stream: StreamStatus) -> list[str]:
+    counts = map(count_text, (stream.info.first, stream.info.end, stream.records))
+    return [stream.info.name, *counts, size_text(stream.info.size_bytes), overview.retention_text(stream.info)]
 
 
-def _group_row(group: Map) -> list[str]:
-    counts = [group["offset"], group["lag"], len(group["partitions"]), len(group["members"])]
-    return [group["stream"], group["name"], *map(count_text, counts)]
+def _group_row(group: GroupInfo) -> list[str]:
+    counts = [group.offset, group.lag, len(group.partitions), len(group.members)]
+    return [group.stream, group.name, *map(count_text, counts)]
 
 
-def _group_problems(group: Map, command: str) -> Iterator[str]:
-    subject = f"group {group['name']} of {group['stream']}"
-    if group["compacted"]:
+def _group_problems(group: GroupInfo, command: str) -> Iterator[str]:
+    subject = f"group {group.name} of {group.stream}"
+    if group.compacted:
         yield f"Compacted: retention has removed records that {subject} has not read"
-        yield f"Fix: to go on without them: {command} streams skip-lost {shlex.join([group['stream'], group['name']])}"
-    for record in group["blocked"]:
-        times, error = plural(record["attempts"], "time"), shorten(record["error"], ERROR_CHARACTERS_MAX)
-        yield f"Blocked: {subject} has failed {times} at offset {record['offset']}: {error}"
-        read = f"{command} streams read {shlex.quote(group['stream'])} --from {record['offset']} --limit 1"
+        yield f"Fix: to go on without them: {command} streams skip-lost {shlex.join([group.stream, group.name])}"
+    for record in group.blocked:
+        times, error = plural(record.attempts, "time"), shorten(record.error, ERROR_CHARACTERS_MAX)
+        yield f"Blocked: {subject} has failed {times} at offset {record.offset}: {error}"
+        read = f"{command} streams read {shlex.quote(group.stream)} --from {record.offset} --limit 1"
         yield f"Fix: correct the consumer, or give its group dead_letters=; see the record: {read}"
 
 
@@ -425,8 +427,8 @@ def configure(app: App, name: str, max_age: str | None, max_bytes: str | None, u
             except ValueError as error:
                 raise click.UsageError(f"--{field.replace('_', '-')}: {error}, or none") from None
     with app.connect() as client:
-        described = client.stream(name).configure(**change)._asdict()
-    app.emit(described)
+        described = client.stream(name).configure(**change)
+    app.emit(described._asdict())
     app.show(escape(f"Retention of {name}: {overview.retention_text(described)}"))
 
 

@@ -13,7 +13,7 @@ import importlib
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, MutableMapping
 from itertools import groupby
 from pathlib import Path
 from types import ModuleType
@@ -25,13 +25,14 @@ from zcluster.cli.app import TASK_RAISED, App, pass_app
 from zcluster.cli.arguments import DURATION
 from zcluster.cli.main import LITERAL, VerbGroup, verb
 from zcluster.cli.programs import Program
-from zcluster.status.problems import age_text
+from zcluster.status.plain import plain
 from zcluster.tasks.queries import LISTED_MAX
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import plain_table, plural
+from zcluster.text.formatting import age_text, plain_table, plural
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
+    from zcluster.status.replies import RegisteredWorker, RouterReply, RunningTask, Task
 
 
 def load_function(place: str) -> Callable[..., Any]:
@@ -222,7 +223,6 @@ def run(ctx: click.Context, app: App, script: str, arguments: tuple[str, ...]) -
 
 
 # -- tasks ------------------------------------------------------------------------------------------------------------
-Map = Mapping[str, Any]
 TASK_HEADER: Final = ("WORKER", "PID", "TASK", "RUNS", "FOR", "TRY", "CLIENT", "HOLDS", "DONE")
 UNKNOWN: Final = "(unknown)"
 
@@ -248,17 +248,17 @@ def tasks(ctx: click.Context, app: App, count: int) -> None:
     """
     if ctx.invoked_subcommand is not None:
         return
-    from zcluster import overview
     from zcluster.admin import inspect as replicas
     from zcluster.cli.top import job_table
+    from zcluster.status import overview
 
     cluster = app.running_cluster("the router")
-    found = replicas.tasks(cluster, count)
-    job_functions = overview.job_functions(cluster.status().get("job_queues") or ())
-    workers = [worker | {"task": found["tasks"].get(worker["name"])} for worker in found["workers"]]
-    shown = {"cluster": cluster.name, **{k: v for k, v in found.items() if k not in ("tasks", "name")}}
-    app.emit(shown | {"workers": workers, "job_functions": job_functions})
-    app.show("\n".join(_describe_tasks(shown | {"workers": workers})))
+    router = replicas.tasks(cluster, count)
+    job_functions = overview.job_functions(cluster.describe().job_queues or ())
+    fields = {name: value for name, value in router.sent.items() if name not in ("tasks", "name")}
+    workers = [plain(worker) | {"task": router.tasks.get(worker.name)} for worker in router.workers]
+    app.emit(plain({"cluster": cluster.name, **fields, "workers": workers, "job_functions": job_functions}))
+    app.show("\n".join(_describe_tasks(router)))
     if job_functions:
         app.show("\n".join(["", *job_table(job_functions)]))
 
@@ -277,54 +277,53 @@ def cancel(app: App, ids: tuple[int, ...]) -> None:
     cluster = app.running_cluster("the router")
     found = {task_id: replicas.cancel_task(cluster, task_id) for task_id in ids}
     cancelled = [task for task in found.values() if task is not None]
-    app.emit({"cluster": cluster.name, "cancelled": cancelled})
+    app.emit({"cluster": cluster.name, "cancelled": plain(cancelled)})
     for task in cancelled:
-        app.show(f"Cancelled {task['id']}: {escape(task['function'] or UNKNOWN)}")
+        app.show(f"Cancelled {task.id}: {escape(task.function or UNKNOWN)}")
     missing = [str(task_id) for task_id, task in found.items() if task is None]
     if missing:
         raise InvalidInput(f"no task {' or '.join(missing)} is queued or running; see: {app.command} tasks")
 
 
-def _describe_tasks(found: Map) -> list[str]:
-    """The lines at the top of this file."""
-    workers, clients = found["workers"], found["clients"]
+def _describe_tasks(router: RouterReply) -> list[str]:
+    """Return the lines that this module's docstring shows."""
+    workers, clients = router.workers, router.clients
     lines = [
-        f"{found['queued']:,} queued · {found['running']:,} running · {found['done_total']:,} done "
-        f"({found['failed_total']:,} failed) · {found['tasks_per_s']:,.0f} tasks/s · " + plural(clients, "client")
+        f"{router.queued:,} queued · {router.running:,} running · {router.done_total:,} done "
+        f"({router.failed_total:,} failed) · {router.tasks_per_s:,.0f} tasks/s · " + plural(clients, "client")
     ]
     if workers:
-        lines += plain_table(TASK_HEADER, [_task_row(worker) for worker in workers])
+        lines += plain_table(TASK_HEADER, [_task_row(worker, router.tasks.get(worker.name)) for worker in workers])
     else:
         lines.append("No workers")
-    if found["queue"]:
-        lines.append(f"Next: {escape(_next(found))}")
+    if router.queue:
+        lines.append(f"Next: {escape(_next(router))}")
     return lines
 
 
-def _task_row(worker: Map) -> list[str]:
-    task = worker["task"]
+def _task_row(worker: RegisteredWorker, task: RunningTask | None) -> list[str]:
     runs = ["-"] * 5
     if task is not None:
-        seconds = task["seconds"]
+        seconds = task.seconds
         took = f"{seconds:.1f}s" if seconds < 60 else age_text(seconds)
         runs = [
             _number(task),
-            task["function"] or UNKNOWN,
+            task.function or UNKNOWN,
             took,
-            str(task["attempt"]),
-            str(task["client_pid"] or "gone"),
+            str(task.attempt),
+            str(task.client_pid or "gone"),
         ]
-    return [worker["name"], str(worker["pid"]), *runs, f"{worker['queued']:,}", f"{worker['done']:,}"]
+    return [worker.name, str(worker.pid), *runs, f"{worker.queued:,}", f"{worker.done:,}"]
 
 
-def _number(task: Map) -> str:
-    return str(task.get("id", "-"))
+def _number(task: Task) -> str:
+    return str(task.id or "-")
 
 
-def _next(found: Map) -> str:
-    """Tasks of one kind that follow each other share a place."""
-    groups = [(name, list(group)) for name, group in groupby(found["queue"], lambda task: task["function"] or UNKNOWN)]
-    more = found["queued"] - len(found["queue"])
+def _next(router: RouterReply) -> str:
+    """List the next tasks. Consecutive tasks of one function share an item."""
+    groups = [(name, list(group)) for name, group in groupby(router.queue, lambda task: task.function or UNKNOWN)]
+    more = router.queued - len(router.queue)
     listed = ", ".join(
         f"{name} ({_number(tasks[0])})" if len(tasks) == 1 else f"{name} × {len(tasks):,} (from {_number(tasks[0])})"
         for name, tasks in groups

@@ -16,25 +16,29 @@ from __future__ import annotations
 import sys
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from zcluster import overview
+import msgspec
+
 from zcluster.cli.app import App, pass_app, pause
 from zcluster.cli.main import verb
-from zcluster.cli.status import colored, draw_live, labelled, make_console, plain
-from zcluster.status.problems import age_text
+from zcluster.cli.status import colored, draw_live, labelled, make_console, status_text
+from zcluster.errors import Degraded
+from zcluster.events import Event
+from zcluster.status import overview
+from zcluster.status.plain import Record, plain
+from zcluster.status.records import JobFunction, Status
+from zcluster.status.replies import FunctionAccount, RouterReply, RunningTask
 from zcluster.text import engine_words as words
-from zcluster.text.formatting import plain_table
+from zcluster.text.formatting import age_text, plain_table
 
 if TYPE_CHECKING:
     from rich.console import Console, Group
 
     from zcluster.admin.cluster import Cluster
-    from zcluster.events import Event
 
-Map = Mapping[str, Any]
 INTERVAL_S: Final = 1.0
 EVENTS: Final = 8
 """In a frame that has no height."""
@@ -46,6 +50,32 @@ RUNNING: Final = ("WORKER", "RUNS", "FOR", "TRY", "CLIENT")
 FUNCTIONS: Final = ("FUNCTION", "WORKERS", "RUNS/S", "MEAN", "TOTAL")
 JOB_COUNTS: Final = ("waiting", "running", "done", "failed")
 UNKNOWN: Final = "(unknown)"
+
+
+class FunctionLoad(msgspec.Struct, kw_only=True):
+    """The tasks of one function. `workers`: how many workers they have kept busy since the previous frame."""
+
+    function: str | None
+    runs: int
+    seconds: float
+    mean_seconds: float | None
+    workers: float | None
+    runs_per_s: float | None
+
+
+class Activity(Record, kw_only=True):
+    """One frame. A rate is None in the first frame. `running`: by worker. `leaders`: the number of elections won."""
+
+    INLINED = ("status",)
+
+    status: Status
+    writes_per_s: float | None
+    running: dict[str, RunningTask]
+    functions: list[FunctionLoad]
+    job_functions: list[JobFunction]
+    leaders: int
+    last_leader: Event | None
+    events: list[Event]
 
 
 @verb("top")
@@ -65,19 +95,19 @@ def top(app: App) -> None:
         return
     meter.look()
     pause(INTERVAL_S)
-    found = meter.look()
-    found["events"] = found["events"][-EVENTS:]
-    app.emit(found)
+    current = meter.look()
+    current.events = current.events[-EVENTS:]
+    app.emit(plain(current))
     if app.color:
         console = make_console(app)
-        console.print(colored(found, console.width, app.command))
+        console.print(colored(current.status, console.width, app.command))
     else:
-        app.show(plain(found, app.command))
-    app.show("\n".join(activity(found)))
+        app.show(status_text(current.status, app.command))
+    app.show("\n".join(activity(current)))
 
 
 class Meter:
-    """Looks again and again, and makes rates of what has grown in between."""
+    """Samples a cluster, and computes rates from the growth of its counters between two samples."""
 
     def __init__(self, cluster: Cluster) -> None:
         from zcluster.cli.history import Follower
@@ -90,72 +120,62 @@ class Meter:
         self._note(read(cluster.directory))
         self._before: dict[str, tuple[float, float]] = {}
 
-    def look(self) -> dict[str, Any]:
-        """A status, and `writes_per_s` (None: not known yet), `running`, `functions`, `leaders`, `last_leader`,
-        `events`."""
+    def look(self) -> Activity:
         from zcluster.admin import inspect as replicas
         from zcluster.events import parse
 
-        found = self._cluster.status()
+        status = self._cluster.describe()
         self._note([event for line in self._follower.poll() if (event := parse(line.text)) is not None])
-        leader = found["leader"]
-        revision = replicas.revision(self._cluster, leader) if leader else None
-        for node in found["nodes"]:
-            if node["state"] == "up":
-                rate = self._rate(f"cpu {node['pid']}", node["cpu_seconds"])
-                node["cpu_percent"] = round(100 * rate, 1) if rate is not None else node["cpu_percent"]
-        work = self._work() if found["router"] else {}
-        return found | {
-            "writes_per_s": self._rate("writes", revision) if revision is not None else None,
-            "running": work.get("tasks", {}),
-            "functions": [self._describe_function(function) for function in work.get("functions", ())],
-            "job_functions": overview.job_functions(found.get("job_queues") or ()),
-            "leaders": len(self._leaders),
-            "last_leader": self._leaders[-1] if self._leaders else None,
-            "events": list(self._events),
-        }
+        revision = replicas.revision(self._cluster, status.leader) if status.leader else None
+        for node in status.nodes:
+            if node.usage and (rate := self._rate(f"cpu {node.pid}", node.usage.cpu_seconds)) is not None:
+                node.usage.cpu_percent = round(100 * rate, 1)
+        router = RouterReply()
+        if status.router is not None:
+            with suppress(Degraded):  # the router has just died, and is restarting
+                router = replicas.work(self._cluster)
+        return Activity(
+            status=status,
+            writes_per_s=self._rate("writes", revision) if revision is not None else None,
+            running=router.tasks,
+            functions=[self._measure_function(account) for account in router.functions],
+            job_functions=overview.job_functions(status.job_queues or ()),
+            leaders=len(self._leaders),
+            last_leader=self._leaders[-1] if self._leaders else None,
+            events=list(self._events),
+        )
 
-    def _work(self) -> dict[str, Any]:
-        """Return the router's report, or nothing if the router has just died and is restarting."""
-        from zcluster.admin import inspect as replicas
-        from zcluster.errors import Degraded
-
-        with suppress(Degraded):
-            return replicas.work(self._cluster)
-        return {}
-
-    def _describe_function(self, function: Map) -> dict[str, Any]:
-        """`workers`: how many it has kept busy since the look before."""
-        name, seconds = function["function"], function["seconds"] + function["running_seconds"]
-        return {
-            "function": name or None,
-            "runs": function["runs"],
-            "seconds": round(seconds, 3),
-            "mean_seconds": round(function["seconds"] / function["runs"], 6) if function["runs"] else None,
-            "workers": self._rate(f"seconds {name}", seconds),
-            "runs_per_s": self._rate(f"runs {name}", function["runs"]),
-        }
+    def _measure_function(self, account: FunctionAccount) -> FunctionLoad:
+        name, seconds = account.function, account.seconds + account.running_seconds
+        return FunctionLoad(
+            function=name or None,
+            runs=account.runs,
+            seconds=round(seconds, 3),
+            mean_seconds=round(account.seconds / account.runs, 6) if account.runs else None,
+            workers=self._rate(f"seconds {name}", seconds),
+            runs_per_s=self._rate(f"runs {name}", account.runs),
+        )
 
     def _note(self, events: list[Event]) -> None:
         self._events += events
         self._leaders += [event for event in events if event["event"] == "leader"]
 
     def _rate(self, name: str, value: float) -> float | None:
-        """How much `value` has grown a second since it was last given."""
+        """Return the growth of a counter per second since the previous call with this name."""
         now = time.monotonic()
         before = self._before.get(name)
         self._before[name] = (now, value)
         return max(0.0, round((value - before[1]) / (now - before[0]), 3)) if before and now > before[0] else None
 
 
-# -- what goes on, as lines -------------------------------------------------------------------------------------------
-def frame(found: Map, console: Console, command: str) -> Group:
-    """All that the terminal has room for."""
+# -- the activity as lines --------------------------------------------------------------------------------------------
+def frame(current: Activity, console: Console, command: str) -> Group:
+    """Return as much of the activity as fits on the terminal."""
     from rich.console import Group
 
-    above = Group(colored(found, console.width, command), *map(labelled, summary(found)))
+    above = Group(colored(current.status, console.width, command), *map(labelled, summary(current)))
     left = console.height - len(console.render_lines(above, pad=False))
-    return Group(above, *(_line(text, is_head) for text, is_head in fill(tables(found), told(found), left)))
+    return Group(above, *(_line(text, is_head) for text, is_head in fill(tables(current), told(current), left)))
 
 
 def _line(text: str, is_head: bool) -> Any:
@@ -165,76 +185,76 @@ def _line(text: str, is_head: bool) -> Any:
     return Text(text, style="dim" if is_head else "", no_wrap=True, overflow="ellipsis")
 
 
-def activity(found: Map) -> list[str]:
+def activity(current: Activity) -> list[str]:
     """Return the lines that `top` adds to a status, for output without a height limit."""
-    lines = [line for table in tables(found) for line in table[: ROWS + 1]]
-    return [*summary(found), *lines, *told(found)]
+    lines = [line for table in tables(current) for line in table[: ROWS + 1]]
+    return [*summary(current), *lines, *told(current)]
 
 
-def summary(found: Map) -> list[str]:
+def summary(current: Activity) -> list[str]:
     lines = []
-    if found["writes_per_s"] is not None:
-        lines.append(f"Writes: {found['writes_per_s']:,.0f}/s")
-    last = found["last_leader"]
+    if current.writes_per_s is not None:
+        lines.append(f"Writes: {current.writes_per_s:,.0f}/s")
+    last = current.last_leader
     if last is not None:
         since = time.strftime("%H:%M:%S", time.localtime(last["time_ms"] / 1000))
-        title = f"{words.leader_word(found['engine']).capitalize()}s"
-        lines.append(f"{title}: {found['leaders']:,} so far, the last one {last.get('node')} since {since}")
+        title = f"{words.leader_word(current.status.engine).capitalize()}s"
+        lines.append(f"{title}: {current.leaders:,} so far, the last one {last.get('node')} since {since}")
     return lines
 
 
-def tables(found: Map) -> list[list[str]]:
+def tables(current: Activity) -> list[list[str]]:
     """Return the tables of job functions, running tasks (longest first) and the busiest functions, if not empty."""
     running = [
         [
             name,
-            task["function"] or UNKNOWN,
-            _span(task["seconds"]),
-            str(task["attempt"]),
-            str(task["client_pid"] or "gone"),
+            task.function or UNKNOWN,
+            _span(task.seconds),
+            str(task.attempt),
+            str(task.client_pid or "gone"),
         ]
-        for name, task in sorted(found["running"].items(), key=lambda item: -item[1]["seconds"])
+        for name, task in sorted(current.running.items(), key=lambda item: -item[1].seconds)
     ]
     functions = [
         [
-            each["function"] or UNKNOWN,
-            "-" if each["workers"] is None else f"{each['workers']:.1f}",
-            "-" if each["runs_per_s"] is None else f"{each['runs_per_s']:,.1f}",
-            "-" if each["mean_seconds"] is None else _span(each["mean_seconds"]),
-            _span(each["seconds"]),
+            each.function or UNKNOWN,
+            "-" if each.workers is None else f"{each.workers:.1f}",
+            "-" if each.runs_per_s is None else f"{each.runs_per_s:,.1f}",
+            "-" if each.mean_seconds is None else _span(each.mean_seconds),
+            _span(each.seconds),
         ]
-        for each in sorted(found["functions"], key=lambda each: (-(each["workers"] or 0), -each["seconds"]))
+        for each in sorted(current.functions, key=lambda each: (-(each.workers or 0), -each.seconds))
     ]
     of_tasks = [plain_table(head, rows) for head, rows in ((RUNNING, running), (FUNCTIONS, functions)) if rows]
-    return [job_table(found["job_functions"]), *of_tasks] if found.get("job_functions") else of_tasks
+    return [job_table(current.job_functions), *of_tasks] if current.job_functions else of_tasks
 
 
-def job_table(functions: Sequence[Map]) -> list[str]:
+def job_table(functions: Sequence[JobFunction]) -> list[str]:
     """Return the table of `overview.job_functions`, those with the most unfinished and failed jobs first."""
     now = time.time()
     rows = [
         [
-            each["function"],
-            *(f"{each['counts'][state]:,}" for state in JOB_COUNTS),
-            *("-" if each[mean] is None else _span(each[mean]) for mean in ("mean_run_seconds", "mean_wait_seconds")),
-            "-" if each["oldest_due_at"] is None else _span(max(0.0, now - each["oldest_due_at"])),
+            each.function,
+            *(f"{each.counts[state]:,}" for state in JOB_COUNTS),
+            *("-" if mean is None else _span(mean) for mean in (each.mean_run_seconds, each.mean_wait_seconds)),
+            "-" if each.oldest_due_at is None else _span(max(0.0, now - each.oldest_due_at)),
         ]
-        for each in sorted(functions, key=lambda each: [-each["counts"][s] for s in ("running", "waiting", "failed")])
+        for each in sorted(functions, key=lambda each: [-each.counts[s] for s in ("running", "waiting", "failed")])
     ]
     return plain_table(("JOB FUNCTION", *map(str.upper, JOB_COUNTS), "MEAN RUN", "MEAN WAIT", "OLDEST"), rows)
 
 
-def told(found: Map) -> list[str]:
+def told(current: Activity) -> list[str]:
     from zcluster.cli.history import Teller
 
-    teller = Teller(found["engine"])
-    return [teller.line(event) for event in found["events"]]
+    teller = Teller(current.status.engine)
+    return [teller.line(event) for event in current.events]
 
 
 def fill(tables: Sequence[list[str]], events: Sequence[str], room: int) -> list[tuple[str, bool]]:
     """(line, whether it is the head of a table): as many of each as have room, the newest events.
 
-    Who needs less than an equal share leaves the rest to the others. A table without a row is left out.
+    A part that needs less than an equal share leaves the rest to the others. A table without a row is left out.
     """
     parts = [*tables, list(events)]
     left = max(0, room)
@@ -253,7 +273,7 @@ def fill(tables: Sequence[list[str]], events: Sequence[str], room: int) -> list[
 
 
 def _span(seconds: float) -> str:
-    """Of a run, or of many.
+    """Format the duration of one run or of many.
 
     >>> _span(0.00012), _span(0.0312), _span(2.04), _span(200)
     ('120us', '31ms', '2.0s', '3m')

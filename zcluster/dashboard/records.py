@@ -11,10 +11,10 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
-from zcluster import overview
 from zcluster.api import Client, connect
-from zcluster.dashboard.view import Map
 from zcluster.errors import Conflict, InvalidInput, UnknownJob
+from zcluster.status import overview
+from zcluster.status.plain import Json, plain
 from zcluster.text.escaping import escape, escape_lines
 from zcluster.text.formatting import shorten
 
@@ -62,7 +62,7 @@ class Search(NamedTuple):
         return cls(*(query[field] for field in cls._fields))
 
 
-def list_jobs(directory: Path, search: Search) -> Map:
+def list_jobs(directory: Path, search: Search) -> Json:
     """List up to JOBS_LISTED jobs that match. If there may be more, `order` says which these are.
 
     Raises: InvalidInput.
@@ -126,7 +126,7 @@ def _look_up(client: Client, jobs: Iterable[tuple[str, str]]) -> list[JobInfo]:
     return infos
 
 
-def show_job(directory: Path, queue: str, job_id: str) -> Map:
+def show_job(directory: Path, queue: str, job_id: str) -> Json:
     """Describe one job in full. Raises: UnknownJob."""
     with connect(directory) as client:
         info = client.jobs.get(job_id, queue=queue).info()
@@ -135,7 +135,7 @@ def show_job(directory: Path, queue: str, job_id: str) -> Map:
     return _summary(info) | {"facts": facts, "traceback": escape_lines(info.traceback or "")}
 
 
-def _summary(info: JobInfo) -> Map:
+def _summary(info: JobInfo) -> Json:
     """`id` and `queue` are exact, because the buttons send them back. `label` is the id as it is shown."""
     return {
         "id": info.id,
@@ -169,12 +169,11 @@ def change_queue(directory: Path, verb: str, queue: str) -> None:
         QUEUE_ACTIONS[verb](client, queue)
 
 
-def list_streams(directory: Path) -> Map:
+def list_streams(directory: Path) -> Json:
     """Describe the streams and their groups."""
     with connect(directory) as client:
         streams = overview.streams(client, ANSWER_S)
     for stream in streams:
-        stream["retention"] = overview.retention_text(stream)
-        for group in stream["groups"]:
-            group["blocked"] = [record | {"error": _text(record["error"])} for record in group["blocked"]]
-    return {"streams": streams}
+        for group in stream.groups:
+            group.blocked[:] = [record._replace(error=_text(record.error)) for record in group.blocked]
+    return {"streams": [plain(stream) | {"retention": overview.retention_text(stream.info)} for stream in streams]}

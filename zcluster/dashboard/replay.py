@@ -8,10 +8,12 @@ now was true then.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
-from zcluster.dashboard.view import Language, Map, describe_network, tell
+from zcluster.dashboard.view import Language, describe_network, tell
 from zcluster.events import Event
+from zcluster.status.network import Flaky, Network
+from zcluster.status.plain import Json
 from zcluster.text import engine_words as words
 
 _BEFORE: Final[Mapping[str, str]] = {"started": "down", "replica_started": "down", "resumed": "paused"}
@@ -26,13 +28,13 @@ class Past:
         now: as `view.describe` has it; without a cluster the events alone tell who there was.
     """
 
-    def __init__(self, events: Sequence[Event], now: Map, engine: str) -> None:
+    def __init__(self, events: Sequence[Event], now: Json, engine: str) -> None:
         self._engine = engine
         self.term: int | None = None
-        self.nodes: dict[str, Map] = {}
+        self.nodes: dict[str, Json] = {}
         self.cuts: set[tuple[str, str]] = set()
         self.slow: dict[str, float] = {}
-        self.flaky: dict[str, Any] = {}
+        self.flaky: dict[str, Flaky] = {}
         for node in now.get("nodes") or ():
             condition = "down" if node["condition"] == "down" else "follower"
             self._become(node["name"], condition, node["role"] if condition == "down" else "")
@@ -103,7 +105,7 @@ class Past:
         elif kind == "flaky":
             self.flaky = {n: share for n, share in self.flaky.items() if n not in nodes}
             if event.get("loss") or event.get("duplicate"):
-                self.flaky |= {key: {"loss": event.get("loss"), "duplicate": event.get("duplicate")} for key in nodes}
+                self.flaky |= dict.fromkeys(nodes, Flaky(event.get("loss", 0.0), event.get("duplicate", 0.0)))
         elif kind == "heal":
             self.cuts, self.slow, self.flaky = set(), {}, {}
         elif not event.get("left"):
@@ -115,10 +117,10 @@ class Past:
         self.slow.pop(name, None)
         self.flaky.pop(name, None)
 
-    def describe(self) -> Map:
+    def describe(self) -> Json:
         """As `view.describe` does, as far as it is known."""
         nodes = [self.nodes[name] for name in sorted(self.nodes, key=lambda n: (len(n), n))]
-        network = {"cuts": sorted(map(list, self.cuts)), "slow": dict(self.slow), "flaky": dict(self.flaky)}
+        network = Network(cuts=sorted(self.cuts), slow=self.slow, flaky=self.flaky)
         return {
             "leader": next((node["name"] for node in nodes if node["condition"] == "leader"), None),
             "term": words.term_phrase(self._engine, self.term) if self.term is not None else "",
@@ -133,7 +135,7 @@ def _node(event: Event) -> str:
     return name if isinstance(name, str) and name != "router" and "." not in name else ""
 
 
-def replay(events: Sequence[Event], now: Map, engine: str, language: Language) -> list[Map]:
+def replay(events: Sequence[Event], now: Json, engine: str, language: Language) -> list[Json]:
     """One step an event, the oldest first: as `view.tell`, and `then`, how things were after it."""
     past = Past(events, now, engine)
     steps = []

@@ -23,7 +23,10 @@ from zcluster import platform
 from zcluster.base import wire
 from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, load_spec
+from zcluster.status.plain import Json, plain
+from zcluster.status.replies import NodeReply, RouterReply, RunningTask, Timeline
 from zcluster.system.ask import ask
+from zcluster.tasks.failures import FailureGroup
 from zcluster.tasks.protocol import (
     DIED,
     ENDED,
@@ -38,7 +41,6 @@ from zcluster.tasks.queries import GetTimeline, ListTasks, ask_router
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape, escape_lines
 
-Map = dict[str, Any]
 Ask = Callable[..., dict[str, tuple[int, bytes]]]
 
 FRESH_S: Final = 0.1
@@ -83,9 +85,9 @@ class TaskSampler:
         self._loaned_at = 0.0
         self._lent: dict[str, list[int]] = {}  # function -> [returned, failed], of loaned tasks
         self._programs: dict[int, str] = {}
-        self._seen: Map = {}
+        self._seen: Json = {}
 
-    def look(self, after: int) -> Map:
+    def look(self, after: int) -> Json:
         """For a page that knows all bars below number `after`.
 
         Returns: {"next", "bars": [[worker, function, program, outcome, attempt, began ms, ended ms, count], ...],
@@ -102,36 +104,37 @@ class TaskSampler:
             bars = list(islice(reversed(self._bars), count))[::-1]
             return self._seen | {"next": self._number, "bars": bars}
 
-    def _look(self) -> Map:
+    def _look(self) -> Json:
         spec = load_spec(self._directory)
         answer = ask_router(partial(self._ask, spec, timeout_s=ANSWER_S), ListTasks(1), GetTimeline(self._known))
         if answer is None:
             return self._seen | {"problem": "The router does not respond; it may be starting."}
-        workers = [worker["name"] for worker in answer["workers"]]
-        running = {name: self._describe_running(task) for name, task in answer["tasks"].items()}
-        timeline = answer.get("timeline")
+        router = RouterReply.read(answer)
+        workers = [worker.name for worker in router.workers]
+        running = {name: self._describe_running(task) for name, task in router.tasks.items()}
+        timeline = router.timeline
         if timeline is None:
             why = "The router runs an older zcluster, which keeps no record of tasks: restart the cluster to see them."
             return {"problem": why, "workers": workers, "running": running, "functions": []}
-        now_ms = timeline["now"] / MS
-        for bar, cause in zip_longest(timeline["bars"], timeline.get("causes", ())):  # an older router has no causes
+        now_ms = timeline.now / MS
+        for bar, cause in zip_longest(timeline.bars, timeline.causes):  # an older router has no causes
             worker, function, program, status, attempt, began, ended, count = bar
             outcome = OUTCOMES.get(status, "failed")
             times = (round(began / MS, 2), round(ended / MS, 2))
             failure = (cause[0], escape(cause[1])) if cause else ()
             name = function and escape(function)
             self._add([worker, name, self._program(program), outcome, attempt, *times, count, *failure])
-        self._known = timeline["next"]
-        self._add_loaned(timeline["loaned"], now_ms)
+        self._known = timeline.next
+        self._add_loaned(timeline.loaned, now_ms)
         while self._bars and self._bars[0][6] < now_ms - KEPT_NS / MS:
             self._bars.popleft()
         return {
             "now_ms": now_ms,
-            "since_ms": timeline["since"] / MS,
+            "since_ms": timeline.since / MS,
             "workers": workers,
             "running": running,
             "functions": describe_functions(timeline, list(running.values()), self._lent),
-            "failures": [describe_failure(group) for group in timeline.get("failures", ())],
+            "failures": [describe_failure(group) for group in timeline.failures],
             "problem": None,
         }
 
@@ -152,12 +155,12 @@ class TaskSampler:
             self._loaned[worker] = (ended, failed)
         self._loaned_at = now_ms
 
-    def _describe_running(self, task: Map) -> Map:
+    def _describe_running(self, task: RunningTask) -> Json:
         return {
-            "function": task["function"] and escape(task["function"]),
-            "program": self._program(task["client_pid"] or 0),
-            "attempt": task["attempt"],
-            "seconds": task["seconds"],
+            "function": task.function and escape(task.function),
+            "program": self._program(task.client_pid or 0),
+            "attempt": task.attempt,
+            "seconds": task.seconds,
         }
 
     def _program(self, pid: int) -> str:
@@ -185,22 +188,23 @@ def script_name(pid: int) -> str:
     return ""
 
 
-def describe_failure(group: Map) -> Map:
-    """Prepare a `failures.FailureGroup` for the page."""
-    return group | {
-        "function": escape(group["function"]),
-        "exception": escape(group["exception"]),
-        "traceback": escape_lines(group["traceback"]),
-        "at": group["at"] / MS,
+def describe_failure(group: FailureGroup) -> Json:
+    """Prepare a group of failures for the page."""
+    fields: Json = plain(group)
+    return fields | {
+        "function": escape(group.function),
+        "exception": escape(group.exception),
+        "traceback": escape_lines(group.traceback),
+        "at": group.at / MS,
     }
 
 
-def describe_functions(timeline: Map, running: Sequence[Map], lent: Mapping[str, Sequence[int]]) -> list[Map]:
+def describe_functions(timeline: Timeline, running: Sequence[Json], lent: Mapping[str, Sequence[int]]) -> list[Json]:
     """Progress by function, what is unfinished first. `lent`: function -> (returned, failed), of loaned tasks."""
     now = [task["function"] or "" for task in running]
     found = []
-    for name in {**timeline["unfinished"], **timeline["ended"], **lent}:
-        returned, failed, took_ns = timeline["ended"].get(name, (0, 0, 0))
+    for name in {**timeline.unfinished, **timeline.ended, **lent}:
+        returned, failed, took_ns = timeline.ended.get(name, (0, 0, 0))
         mean_ms = round(took_ns / MS / max(1, returned + failed), 3)
         returned, failed = (sum(pair) for pair in zip((returned, failed), lent.get(name, (0, 0)), strict=True))
         runs = now.count(escape(name))
@@ -210,7 +214,7 @@ def describe_functions(timeline: Map, running: Sequence[Map], lent: Mapping[str,
                 "returned": returned,
                 "failed": failed,
                 "running": runs,
-                "waiting": max(0, timeline["unfinished"].get(name, 0) - runs),
+                "waiting": max(0, timeline.unfinished.get(name, 0) - runs),
                 "mean_ms": mean_ms,
             }
         )
@@ -230,9 +234,9 @@ class LogSampler:
         self._ask = asking
         self._lock = threading.Lock()
         self._asked = float("-inf")
-        self._seen: Map = {}
+        self._seen: Json = {}
 
-    def look(self) -> Map:
+    def look(self) -> Json:
         """{"at_ms": monotonic, "nodes": [{"name", "log": None (silent, or older than the question), or "first", "last",
         "runs": [[first, last, term], ...], "durable", "committed", "applied", "checkpoint"}, ...], "terms": {term: in
         words}}."""
@@ -242,21 +246,21 @@ class LogSampler:
                 self._asked = time.monotonic()
             return self._seen
 
-    def _look(self, spec: ClusterSpec) -> Map:
+    def _look(self, spec: ClusterSpec) -> Json:
         question, engine = wire.LOG_QUESTION.pack(ENTRIES), spec.settings.engine
         answers = self._ask(spec, self._answering(), wire.STATUS, question, timeout_s=ANSWER_S)
-        nodes: list[Map] = []
+        nodes: list[Json] = []
         terms: dict[int, str] = {}
         for node in spec.nodes:
             kind, body = answers.get(node.name, (0, b""))
-            status: Map = wire.decode(body) if kind == wire.RESULT else {}
-            log = status.get("log")
-            if log is not None:
-                log |= {
-                    "committed": status["commit_index"],
-                    "applied": status["last_applied"],
-                    "checkpoint": status["checkpoint_index"],
+            reply = NodeReply.read(wire.decode(body)) if kind == wire.RESULT else None
+            log = None
+            if reply is not None and reply.log is not None:
+                log = plain(reply.log) | {
+                    "committed": reply.commit_index,
+                    "applied": reply.last_applied,
+                    "checkpoint": reply.checkpoint_index,
                 }
-                terms |= {run[2]: words.term_phrase(engine, run[2]) for run in log["runs"]}
-            nodes.append({"name": node.name, "log": log, "older": bool(status) and log is None})
+                terms |= {term: words.term_phrase(engine, term) for _, _, term in reply.log.runs}
+            nodes.append({"name": node.name, "log": log, "older": reply is not None and log is None})
         return {"at_ms": time.monotonic_ns() / MS, "nodes": nodes, "terms": terms}

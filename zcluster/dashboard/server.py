@@ -1,4 +1,4 @@
-"""The page's server: 127.0.0.1 only, and only for who has the token.
+"""The page's server: 127.0.0.1 only, and only for requests with the token.
 
     GET  /?token=T         the page
     GET  /state            what it shows: the cluster, its events, what clients feel
@@ -32,10 +32,12 @@ from zcluster.dashboard import records
 from zcluster.dashboard.pulse import Pulse
 from zcluster.dashboard.replay import replay
 from zcluster.dashboard.sampler import LogSampler, TaskSampler
-from zcluster.dashboard.view import ACTIONS, ClusterControls, Language, Map, describe, tell
+from zcluster.dashboard.view import ACTIONS, ClusterControls, Language, describe, tell
 from zcluster.dashboard.work import Work
 from zcluster.errors import Error, InvalidInput
 from zcluster.metrics import serve as metrics
+from zcluster.status.plain import Json
+from zcluster.status.records import NodeStatus
 
 TOKEN_HEADER: Final = "X-Zcluster-Token"
 HOSTS: Final = frozenset({"127.0.0.1", "localhost"})
@@ -97,7 +99,7 @@ class Dashboard(ThreadingHTTPServer):
         self._lock = threading.Lock()
         self._looked = float("-inf")
         self._asked = time.monotonic()
-        self._seen: Map = {}
+        self._seen: Json = {}
         self._engine = "raft"
         try:
             super().__init__(("127.0.0.1", port), Handler)
@@ -124,7 +126,7 @@ class Dashboard(ThreadingHTTPServer):
             self.pulse.writing = False
             self.work.stop()
 
-    def state(self) -> Map:
+    def state(self) -> Json:
         """Everything that the page shows. `cluster` is None when there is none, or it cannot be asked: `problems`."""
         self._asked = time.monotonic()
         with self._lock:
@@ -138,11 +140,11 @@ class Dashboard(ThreadingHTTPServer):
                 "read_only": self.read_only,
             }
 
-    def _look(self) -> Map:
+    def _look(self) -> Json:
         command = self.language.command
         try:
-            status = self.cluster.status()
-            seen = describe(status, self.language, self._processor.measure(status["nodes"], time.monotonic()))
+            status = self.cluster.describe()
+            seen = describe(status, self.language, self._processor.measure(status.nodes, time.monotonic()))
             self._engine = seen["engine"]
         except Exception as error:
             seen = {"cluster": None, "problems": [self.explain(error)]}
@@ -151,7 +153,7 @@ class Dashboard(ThreadingHTTPServer):
         commands |= {WRITE: f"{command} {WRITE_COMMAND}", WORK: f"{command} {WORK_COMMAND}"}
         return seen | {"events": tell(newest, self._engine, self.language), "commands": commands}
 
-    def replay(self) -> Map:
+    def replay(self) -> Json:
         """The last events as steps; see `replay`."""
         now = self.state()
         recent = events.recent(self.cluster.directory)[-REPLAYED:]
@@ -187,17 +189,17 @@ class ProcessorUse:
     def __init__(self) -> None:
         self._before: dict[int, tuple[float, float]] = {}  # pid -> when, seconds
 
-    def measure(self, nodes: list[Map], now: float) -> dict[str, float | None]:
+    def measure(self, nodes: list[NodeStatus], now: float) -> dict[str, float | None]:
         """By name, in percent; None: not known yet."""
         found: dict[str, float | None] = {}
         seen = {}
         for node in nodes:
-            pid, used = node.get("pid"), node.get("cpu_seconds")
-            if pid is None or used is None:
+            if node.pid is None or node.usage is None:
                 continue
+            pid, used = node.pid, node.usage.cpu_seconds
             seen[pid] = (now, used)
             at, before = self._before.get(pid, (now, used))
-            found[node["name"]] = round(100 * max(0.0, used - before) / (now - at), 1) if now > at else None
+            found[node.name] = round(100 * max(0.0, used - before) / (now - at), 1) if now > at else None
         self._before = seen
         return found
 
@@ -205,7 +207,7 @@ class ProcessorUse:
 Query = Mapping[str, str]
 _NO_QUERY: Final[Query] = {"token": "", "after": "0", "queue": "", "state": "", "id": "", "function": ""}
 """The parameters of a URL, with their defaults."""
-ANSWERS: Final[Mapping[str, Callable[[Dashboard, Query], Map]]] = {
+ANSWERS: Final[Mapping[str, Callable[[Dashboard, Query], Json]]] = {
     "/state": lambda server, query: server.state(),
     "/tasks": lambda server, query: server.tasks.look(int(query["after"])),
     "/log": lambda server, query: server.logs.look(),
@@ -314,7 +316,7 @@ class Handler(BaseHTTPRequestHandler):
         self.close_connection = True  # an unread body may follow
         self._answer(status, f"{text}\n".encode(), "text/plain; charset=utf-8")
 
-    def _answer_json(self, status: HTTPStatus, found: Map) -> None:
+    def _answer_json(self, status: HTTPStatus, found: Json) -> None:
         self._answer(status, json.dumps(found, default=str).encode(), "application/json")
 
     def _answer(self, status: HTTPStatus, body: bytes, kind: str, policy: str = _POLICY.format("none")) -> None:

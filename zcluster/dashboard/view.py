@@ -1,19 +1,20 @@
-"""Turn a status (see `admin.report`) and events into the page's data, and define its buttons. This module is pure."""
+"""Turn a status and events into the page's data, and define its buttons. This module is pure."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from zcluster.events import Event, is_of_this_boot
-from zcluster.overview import job_functions
-from zcluster.status.problems import ClusterStatus, Fix, age_text, text
+from zcluster.status.network import Network
+from zcluster.status.overview import job_functions
+from zcluster.status.plain import Json, plain
+from zcluster.status.problems import Fix, text
+from zcluster.status.records import ActorStatus, NodeStatus, Status
 from zcluster.text import engine_words as words
 from zcluster.text.escaping import escape
-from zcluster.text.formatting import shorten
-
-Map = dict[str, Any]
+from zcluster.text.formatting import age_text, shorten
 
 ACTORS_LISTED: Final = 50
 ACTOR_CHARACTERS_MAX: Final = 200
@@ -24,7 +25,7 @@ class ClusterControls(Protocol):
 
     directory: Path
 
-    def status(self) -> Map: ...
+    def describe(self) -> Status: ...
     def answering(self) -> list[str]: ...
     def kill(self, selector: str) -> object: ...
     def start(self, selector: str) -> object: ...
@@ -72,72 +73,69 @@ ACTIONS: Final[Mapping[str, Action]] = {
 }
 
 
-def describe(status: Map, language: Language, cpu: Mapping[str, float | None] | None = None) -> Map:
+def describe(status: Status, language: Language, cpu: Mapping[str, float | None] | None = None) -> Json:
     """A status as the page draws it. `cpu`: of each node, in percent of a core, as it is now."""
-    judged = ClusterStatus.read(status)
-    engine, router = status["engine"], status.get("router") or {}
-    running = {worker["name"]: worker["running"] for worker in router.get("workers", ())}
-    nodes = [_describe_node(node, engine) for node in status["nodes"]]
-    actors = status.get("actors", [])
-    for node in nodes:
-        node["cpu_percent"] = (cpu or {}).get(node["name"])
+    engine, actors = status.engine, status.actors
+    running = {worker.name: worker.running for worker in status.router.workers} if status.router else {}
     return {
-        "cluster": status["cluster"],
-        "state": status["state"],
+        "cluster": status.cluster,
+        "state": status.state,
         "engine": engine,
-        "durability": status["durability"],
-        "leader": status["leader"],
+        "durability": status.durability,
+        "leader": status.leader,
         "leader_word": words.leader_word(engine),
-        "term": words.term_phrase(engine, status["term"]),
-        "nodes": nodes,
-        "network": describe_network(status["network"], [node["name"] for node in nodes]),
+        "term": words.term_phrase(engine, status.term),
+        "nodes": [_describe_node(node, engine) | {"cpu_percent": (cpu or {}).get(node.name)} for node in status.nodes],
+        "network": describe_network(status.network, [node.name for node in status.nodes]),
         "workers": [
-            {"name": w["name"], "node": w["node"], "paused": w["paused"], "running": running.get(w["name"], 0)}
-            for w in status["workers"]
+            {"name": w.name, "node": w.node, "paused": w.paused, "running": running.get(w.name, 0)}
+            for w in status.workers
         ],
-        "queued": status["queued"],
-        "tasks_per_s": status["tasks_per_s"],
+        "queued": status.queued,
+        "tasks_per_s": status.tasks_per_s,
         "actors": {"total": len(actors), "listed": [_describe_actor(actor) for actor in actors[:ACTORS_LISTED]]},
-        "job_queues": status.get("job_queues"),
-        "job_functions": job_functions(status.get("job_queues") or ()),
-        "job_runners": status.get("job_runners", []),
-        "streams": max((node.get("streams", 0) for node in status["nodes"]), default=0),
-        "problems": [text(problem) for problem in judged.problems],
-        "fix": [_describe_fix(fix, language.command) for fix in judged.fixes],
+        "job_queues": plain(status.job_queues),
+        "job_functions": plain(job_functions(status.job_queues or ())),
+        "job_runners": plain(status.job_runners),
+        "streams": max((reply.streams for reply in status.replies.values()), default=0),
+        "problems": [text(problem) for problem in status.problem_details],
+        "fix": [_describe_fix(fix, language.command) for fix in status.fix_details],
     }
 
 
-def _describe_actor(actor: Map) -> Map:
-    texts = {"label": actor["name"] or actor["id"], "class": actor["class"], "cause": actor["cause"] or ""}
+def _describe_actor(actor: ActorStatus) -> Json:
+    texts = {"label": actor.name or actor.id, "class": actor.class_name, "cause": actor.cause or ""}
     return {
         **{field: escape(shorten(value, ACTOR_CHARACTERS_MAX)) for field, value in texts.items()},
-        **{field: actor[field] for field in ("state", "worker", "pid", "rss_bytes")},
-        "restarts": f"{actor['restarts']} of {actor['restarts_max']}",
-        "age": age_text(actor["age_seconds"]),
+        "state": actor.state,
+        "worker": actor.worker,
+        "pid": actor.pid,
+        "rss_bytes": actor.rss_bytes,
+        "restarts": f"{actor.restarts} of {actor.restarts_max}",
+        "age": age_text(actor.age_seconds),
     }
 
 
-def _describe_node(node: Map, engine: str) -> Map:
+def _describe_node(node: NodeStatus, engine: str) -> Json:
     """`condition`: leader, follower, other (candidates, learners, ...), paused, silent or down."""
-    up = node["state"] == "up"
-    condition = node["role"] if up else "down"
+    condition = node.role if node.down is None else "down"
     if condition not in ("leader", "follower", "paused", "silent", "down"):
         condition = "other"
     return {
-        "name": node["name"],
+        "name": node.name,
         "condition": condition,
-        "role": words.role_word(engine, node["role"]) if up else node["down_code"],
-        "term": words.term_phrase(engine, node["term"]),
-        "commit_index": node["commit_index"],
-        "lag": node["lag"],
-        "memory_bytes": node.get("rss_bytes") if up else None,
-        "disk_bytes": node.get("disk_bytes"),
+        "role": words.role_word(engine, node.role) if node.down is None else node.down.code,
+        "term": words.term_phrase(engine, node.term),
+        "commit_index": node.commit_index,
+        "lag": node.lag,
+        "memory_bytes": node.usage.rss_bytes if node.usage else None,
+        "disk_bytes": node.disk_bytes,
     }
 
 
-def _describe_fix(fix: Fix, command: str) -> Map:
+def _describe_fix(fix: Fix, command: str) -> Json:
     """`verb` and `selector`: of the button that does it, if there is one and nothing has to be done before."""
-    found: Map = {"text": text(fix, command), "verb": None, "selector": ""}
+    found: Json = {"text": text(fix, command), "verb": None, "selector": ""}
     if not fix.first and fix.verb in ("start", "resume", "heal") and not any(arg.startswith("-") for arg in fix.args):
         found |= {"verb": fix.verb, "selector": ",".join(fix.args)}
         if fix.verb == "start" and not fix.args:
@@ -146,15 +144,16 @@ def _describe_fix(fix: Fix, command: str) -> Map:
 
 
 # -- the network ------------------------------------------------------------------------------------------------------
-def describe_network(network: Map, names: Sequence[str]) -> Map:
+def describe_network(network: Network, names: Sequence[str]) -> Json:
     """`sides`: as `find_sides`, so that one line can be drawn instead of a cross on every link."""
-    sides, deaf = find_sides(names, network["cuts"])
-    return {"cuts": network["cuts"], "slow": network["slow"], "flaky": network["flaky"], "sides": sides, "deaf": deaf}
+    sides, deaf = find_sides(names, network.cuts)
+    faults: Json = plain({"cuts": network.cuts, "slow": network.slow, "flaky": network.flaky})
+    return faults | {"sides": sides, "deaf": deaf}
 
 
 def find_sides(names: Sequence[str], cuts: Collection[Sequence[str]]) -> tuple[list[list[str]], int | None]:
     """The sides of a partition that is cut exactly between them, else none; of two sides, which one is cut off one way
-    only, and does not hear the other. Who has no cut link is on no side.
+    only, and does not hear the other. A node without a cut link is on no side.
 
     >>> find_sides(["n1", "n2", "n3"], [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1")])
     ([['n1'], ['n2', 'n3']], None)
@@ -184,7 +183,7 @@ def find_sides(names: Sequence[str], cuts: Collection[Sequence[str]]) -> tuple[l
     return [], None
 
 
-def tell(events: Iterable[Event], engine: str, language: Language) -> list[Map]:
+def tell(events: Iterable[Event], engine: str, language: Language) -> list[Json]:
     """Events for the page: when, about whom, of which kind, in words."""
     return [
         {

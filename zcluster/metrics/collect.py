@@ -16,13 +16,15 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
-from zcluster import overview
 from zcluster.api import Client
 from zcluster.base import wire
 from zcluster.base.histogram import TASKS_MS
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Error, NotRunning
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
+from zcluster.status import overview
+from zcluster.status.records import NodeStatus, ProcessStatus, Status, WorkerStatus
+from zcluster.status.replies import Durations, NodeReply, RouterReply
 from zcluster.system import guests
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
@@ -33,7 +35,8 @@ from zcluster.text.escaping import escape
 if TYPE_CHECKING:
     from prometheus_client.core import Metric as Family
 
-Map = Mapping[str, Any]
+    from zcluster.jobs.info import FunctionInfo
+
 ANSWER_S: Final = 1.0
 STATES: Final = ("healthy", "degraded", "no_quorum", "stopped")
 UNKNOWN: Final = "(unknown)"
@@ -46,15 +49,15 @@ class StatusSource(Protocol):
 
     directory: Path
 
-    def status(self) -> dict[str, Any]: ...
+    def describe(self) -> Status: ...
 
 
 class Sample(NamedTuple):
-    """One value of a metric: a number, or the result of `Histogram.describe`."""
+    """One value of a metric: a number, or the durations of a histogram."""
 
     metric: str
     labels: tuple[str, ...]
-    value: Any
+    value: float | Durations
 
 
 def collect(cluster: StatusSource) -> Iterator[Sample]:
@@ -62,81 +65,79 @@ def collect(cluster: StatusSource) -> Iterator[Sample]:
 
     Raises: NotRunning (there is no such cluster).
     """
-    status = cluster.status()
+    status = cluster.describe()
     yield from _of_cluster(status)
-    if status["state"] == "stopped":
+    if status.state == "stopped":
         return
     spec = load_spec(cluster.directory)
-    answers = _ask(spec, [node["name"] for node in status["nodes"] if node["responsive"]])
-    for node in status["nodes"]:
-        name = node["name"]
-        yield Sample("zcluster_node_up", (name,), int(node["responsive"]))
-        yield Sample("zcluster_node_leader", (name,), int(name == status["leader"]))
+    replies, router = _ask(spec, [node.name for node in status.nodes if node.responsive])
+    for node in status.nodes:
+        name = node.name
+        yield Sample("zcluster_node_up", (name,), int(node.responsive))
+        yield Sample("zcluster_node_leader", (name,), int(name == status.leader))
         yield from _of_disk(name, spec.data_directory(name))
-        if name in answers:
-            yield from _of_node(name, answers[name])
-    yield from _of_tasks(status, answers.get(ROUTER, {}))
+        if name in replies:
+            yield from _of_node(name, replies[name])
+    if router is not None:
+        yield from _of_tasks(router)
     yield from _of_jobs(status)
-    if status["leader"] and any(node.get("streams") for node in status["nodes"]):
+    if status.leader and any(reply.streams for reply in status.replies.values()):
         yield from _of_streams(spec)
     yield from _of_processes(spec, status)
 
 
-def _ask(spec: ClusterSpec, nodes: Iterable[str]) -> dict[str, Map]:
-    """Return the status, with metrics, of each process that responds in time, by name."""
+def _ask(spec: ClusterSpec, nodes: Iterable[str]) -> tuple[dict[str, NodeReply], RouterReply | None]:
+    """Return the status, with metrics, of each node that responds in time, by name, and of the router."""
     questions = {**dict.fromkeys(nodes, wire.METRICS), ROUTER: b""}
     answers = ask(spec, questions, wire.STATUS, questions, timeout_s=ANSWER_S)
     statuses = {name: wire.decode(body) for name, (kind, body) in answers.items() if kind == wire.RESULT}
-    if ROUTER in statuses:  # a silent router costs one timeout, shared with the nodes
-        statuses[ROUTER] = ask_router(partial(ask, spec, timeout_s=ANSWER_S), GetAccounts()) or statuses[ROUTER]
-    return statuses
+    router = statuses.pop(ROUTER, None)
+    if router is not None:  # a silent router costs one timeout, shared with the nodes
+        router = RouterReply.read(ask_router(partial(ask, spec, timeout_s=ANSWER_S), GetAccounts()) or router)
+    return {name: NodeReply.read(status) for name, status in statuses.items()}, router
 
 
-def _of_cluster(status: Map) -> Iterator[Sample]:
+def _of_cluster(status: Status) -> Iterator[Sample]:
     for state in STATES:
-        yield Sample("zcluster_state", (state,), int(state == status["state"]))
-    yield Sample("zcluster_nodes_expected", (), len(status["nodes"]) - len(status["draining"]))
-    yield Sample("zcluster_workers", (), sum(worker["registered"] for worker in status["workers"]))
-    yield Sample("zcluster_workers_expected", (), status["workers_expected"])
+        yield Sample("zcluster_state", (state,), int(state == status.state))
+    yield Sample("zcluster_nodes_expected", (), len(status.nodes) - len(status.draining))
+    yield Sample("zcluster_workers", (), sum(worker.registered for worker in status.workers))
+    yield Sample("zcluster_workers_expected", (), status.workers_expected)
 
 
-def _of_node(name: str, answer: Map) -> Iterator[Sample]:
+def _of_node(name: str, reply: NodeReply) -> Iterator[Sample]:
     """Yield the samples that a node reports about itself."""
     gauges = {
-        "term": answer["term"],
-        "log_index": answer["commit_index"],
-        "applied_index": answer["last_applied"],
-        "checkpoint_index": answer["checkpoint_index"],
-        "leases": answer["leases"],
-        "watches": answer["watches"],
-        "log_written_bytes": answer["bytes_written"],
+        "term": reply.term,
+        "log_index": reply.commit_index,
+        "applied_index": reply.last_applied,
+        "checkpoint_index": reply.checkpoint_index,
+        "leases": reply.leases,
+        "watches": reply.watches,
+        "log_written_bytes": reply.bytes_written,
+        "store_bytes": reply.store_bytes,
+        "store_quota_bytes": reply.quota_bytes or None,
+        "streams_bytes": reply.streams_bytes,
+        "stream_segments_lost": None if reply.streams_bytes is None else reply.files.lost if reply.files else 0,
+        "streams_limit_bytes": reply.streams_bytes_max,
     }
-    yield from (Sample(f"zcluster_{metric}", (name,), value) for metric, value in gauges.items())
-    if "store_bytes" in answer:
-        yield Sample("zcluster_store_bytes", (name,), answer["store_bytes"])
-    if answer.get("quota_bytes"):
-        yield Sample("zcluster_store_quota_bytes", (name,), answer["quota_bytes"])
-    if "streams_bytes" in answer:
-        yield Sample("zcluster_streams_bytes", (name,), answer["streams_bytes"])
-        yield Sample("zcluster_stream_segments_lost", (name,), answer.get("files", {}).get("lost", 0))
-    if "streams_bytes_max" in answer:
-        yield Sample("zcluster_streams_limit_bytes", (name,), answer["streams_bytes_max"])
-    yield from _by_label("zcluster_messages_lost", name, answer["counters"])
-    metrics = answer.get("metrics")
+    yield from (Sample(f"zcluster_{metric}", (name,), value) for metric, value in gauges.items() if value is not None)
+    yield from _by_label("zcluster_messages_lost", name, reply.counters)
+    metrics = reply.metrics
     if metrics is None:
         return
-    yield Sample("zcluster_leader_changes", (name,), metrics["leader_changes"])
-    yield Sample("zcluster_unserved_seconds", (name,), metrics["unserved_ns"] / 1e9)
-    yield Sample("zcluster_log_sync_seconds", (name,), metrics["syncs"])
-    yield Sample("zcluster_keys", (name,), metrics["keys"])
-    yield Sample("zcluster_sessions", (name,), metrics["sessions"])
-    yield from _by_label("zcluster_operations", name, metrics["operations"])
-    yield from _by_label("zcluster_request_seconds", name, metrics["requests"])
-    yield from _by_label("zcluster_requests_refused", name, metrics["refused"])
-    yield from _by_label("zcluster_events", name, metrics["events"])
+    yield Sample("zcluster_leader_changes", (name,), metrics.leader_changes)
+    yield Sample("zcluster_unserved_seconds", (name,), metrics.unserved_ns / 1e9)
+    yield Sample("zcluster_log_sync_seconds", (name,), metrics.syncs)
+    yield Sample("zcluster_keys", (name,), metrics.keys)
+    yield Sample("zcluster_sessions", (name,), metrics.sessions)
+    yield from _by_label("zcluster_operations", name, metrics.operations)
+    yield from _by_label("zcluster_request_seconds", name, metrics.requests)
+    yield from _by_label("zcluster_requests_refused", name, metrics.refused)
+    yield from _by_label("zcluster_events", name, metrics.events)
 
 
-def _by_label(metric: str, first_label: str, values: Map) -> Iterator[Sample]:
+def _by_label(metric: str, first_label: str, values: Mapping[str, float | Durations]) -> Iterator[Sample]:
     return (Sample(metric, (first_label, label), value) for label, value in sorted(values.items()))
 
 
@@ -150,58 +151,58 @@ def _of_disk(name: str, directory: Path) -> Iterator[Sample]:
         yield Sample("zcluster_disk_bytes", (name, part), size_bytes)
 
 
-def _of_tasks(status: Map, answer: Map) -> Iterator[Sample]:
-    """Yield the task samples. `answer`: the router's status; empty if the router is restarting or down."""
-    if not answer:
-        return
-    yield Sample("zcluster_tasks_queued", (), answer["queued"])
-    yield Sample("zcluster_tasks_running", (), answer["running"])
-    yield Sample("zcluster_task_clients", (), answer["clients"])
-    metrics = answer.get("metrics")
+def _of_tasks(router: RouterReply) -> Iterator[Sample]:
+    yield Sample("zcluster_tasks_queued", (), router.queued)
+    yield Sample("zcluster_tasks_running", (), router.running)
+    yield Sample("zcluster_task_clients", (), router.clients)
+    metrics = router.metrics
     if metrics is None:
         return
-    yield Sample("zcluster_tasks", ("returned",), metrics["returned"])
-    yield Sample("zcluster_tasks", ("failed",), metrics["failed"])
-    yield Sample("zcluster_task_seconds", (), metrics["runs"])
+    yield Sample("zcluster_tasks", ("returned",), metrics.returned)
+    yield Sample("zcluster_tasks", ("failed",), metrics.failed)
+    yield Sample("zcluster_task_seconds", (), metrics.runs)
     totals: defaultdict[tuple[str, str], float] = defaultdict(int)  # two names may be equal after escaping
-    for function in answer["functions"]:
-        for figure in ("runs", "seconds"):
-            totals[figure, escape(function["function"] or UNKNOWN)] += function[figure]
+    for account in router.functions:
+        label = escape(account.function or UNKNOWN)
+        totals["runs", label] += account.runs
+        totals["seconds", label] += account.seconds
     yield from (Sample(f"zcluster_function_{figure}", (name,), total) for (figure, name), total in totals.items())
 
 
-def _of_jobs(status: Map) -> Iterator[Sample]:
-    for runner in status["job_runners"]:
-        if runner["deployed"]:
-            up = runner["state"] == "running" and not runner["paused"]
-            yield Sample("zcluster_job_deployment_up", (escape(runner["module"]),), int(up))
-    for queue in status["job_queues"] or ():
-        name = escape(queue["name"])
-        yield from _by_label("zcluster_jobs", name, queue["counts"])
-        yield from _by_label("zcluster_jobs_ended", name, queue["totals"])
-        yield Sample("zcluster_jobs_delayed", (name,), queue["delayed"])
+def _of_jobs(status: Status) -> Iterator[Sample]:
+    for runner in status.job_runners:
+        if runner.deployed and runner.module:
+            up = runner.state == "running" and not runner.paused
+            yield Sample("zcluster_job_deployment_up", (escape(runner.module),), int(up))
+    for queue in status.job_queues or ():
+        name = escape(queue.name)
+        yield from _by_label("zcluster_jobs", name, queue.counts)
+        yield from _by_label("zcluster_jobs_ended", name, queue.totals)
+        yield Sample("zcluster_jobs_delayed", (name,), queue.delayed)
         # A large queue without a job runner is not counted by function.
-        undeployed = sum(queue["undeployed"].values()) if queue["runners"] else queue["counts"]["waiting"]
+        undeployed = sum(queue.undeployed.values()) if queue.runners else queue.counts["waiting"]
         yield Sample("zcluster_jobs_undeployed", (name,), undeployed)
-        yield Sample("zcluster_jobs_oldest_due_seconds", (name,), _age(queue["oldest_due_at"]))
-        yield Sample("zcluster_job_runners", (name,), len(queue["runners"]))
-        yield Sample("zcluster_job_queue_paused", (name,), int(queue["paused"]))
-        yield Sample("zcluster_job_schedules_held", (name,), sum(bool(one["held_by"]) for one in queue["schedules"]))
-        for function, figures in queue["figures"].items():
-            yield from _of_job_function((name, escape(function)), queue["functions"].get(function, {}), figures)
+        yield Sample("zcluster_jobs_oldest_due_seconds", (name,), _age(queue.oldest_due_at))
+        yield Sample("zcluster_job_runners", (name,), len(queue.runners))
+        yield Sample("zcluster_job_queue_paused", (name,), int(queue.paused))
+        yield Sample("zcluster_job_schedules_held", (name,), sum(bool(one.held_by) for one in queue.schedules))
+        for function, figures in queue.figures.items():
+            yield from _of_job_function((name, escape(function)), queue.functions.get(function, {}), figures)
 
 
-def _of_job_function(labels: tuple[str, str], counts: Map, figures: Map) -> Iterator[Sample]:
+def _of_job_function(labels: tuple[str, str], counts: Mapping[str, int], figures: FunctionInfo) -> Iterator[Sample]:
     for state in overview.JOB_STATES:
         yield Sample("zcluster_job_function_jobs", (*labels, state), counts.get(state, 0))
-    for state, count in figures["ended"].items():
-        yield Sample("zcluster_job_function_ended", (*labels, state), count)
-    yield Sample("zcluster_job_function_retries", labels, figures["retried"])
-    yield Sample("zcluster_job_function_oldest_due_seconds", labels, _age(figures["oldest_due_at"]))
-    for kind in ("run", "wait"):
-        sum_ns = round(figures[f"{kind}_seconds"] * 1e9)
-        histogram = {"bounds_ms": TASKS_MS, "counts": figures[f"{kind}_counts"], "sum_ns": sum_ns}
-        yield Sample(f"zcluster_job_{kind}_seconds", labels, histogram)
+    for outcome, count in figures.ended.items():
+        yield Sample("zcluster_job_function_ended", (*labels, outcome), count)
+    yield Sample("zcluster_job_function_retries", labels, figures.retried)
+    yield Sample("zcluster_job_function_oldest_due_seconds", labels, _age(figures.oldest_due_at))
+    yield Sample("zcluster_job_run_seconds", labels, _job_durations(figures.run_counts, figures.run_seconds))
+    yield Sample("zcluster_job_wait_seconds", labels, _job_durations(figures.wait_counts, figures.wait_seconds))
+
+
+def _job_durations(counts: list[int], seconds: float) -> Durations:
+    return Durations(list(TASKS_MS), counts, round(seconds * 1e9))
 
 
 def _age(since: float | None) -> float:
@@ -216,40 +217,42 @@ def _of_streams(spec: ClusterSpec) -> Iterator[Sample]:
     except Error:
         return
     for stream in streams:
-        name = stream["name"]
-        yield Sample("zcluster_stream_first_offset", (name,), stream["first"])
-        yield Sample("zcluster_stream_next_offset", (name,), stream["end"])
-        yield Sample("zcluster_stream_bytes", (name,), stream["size_bytes"])
-        for group in stream["groups"]:
-            labels = (name, group["name"])
-            yield Sample("zcluster_group_lag", labels, group["lag"])
-            yield Sample("zcluster_group_members", labels, len(group["members"]))
-            yield Sample("zcluster_group_blocked", labels, len(group["blocked"]))
-            yield Sample("zcluster_group_compacted", labels, int(group["compacted"]))
+        name = stream.info.name
+        yield Sample("zcluster_stream_first_offset", (name,), stream.info.first)
+        yield Sample("zcluster_stream_next_offset", (name,), stream.info.end)
+        yield Sample("zcluster_stream_bytes", (name,), stream.info.size_bytes)
+        for group in stream.groups:
+            labels = (name, group.name)
+            yield Sample("zcluster_group_lag", labels, group.lag)
+            yield Sample("zcluster_group_members", labels, len(group.members))
+            yield Sample("zcluster_group_blocked", labels, len(group.blocked))
+            yield Sample("zcluster_group_compacted", labels, int(group.compacted))
 
 
-def _of_processes(spec: ClusterSpec, status: Map) -> Iterator[Sample]:
-    rows = [(node["name"], "replica", node) for node in status["nodes"] if node["state"] == "up"]
-    rows += [(worker["node"], "worker", worker) for worker in status["workers"]]
-    rows += [("", "router", router) for router in status["routers"]]
+def _of_processes(spec: ClusterSpec, status: Status) -> Iterator[Sample]:
+    rows: list[tuple[str, str, NodeStatus | ProcessStatus]] = [(node.name, "replica", node) for node in status.nodes]
+    rows += [(worker.node, "worker", worker) for worker in status.workers]
+    rows += [("", "router", router) for router in status.routers]
     for node, kind, process in rows:
-        labels = (node, process["name"], kind)
-        yield Sample("zcluster_process_cpu_seconds", labels, process["cpu_seconds"])
-        yield Sample("zcluster_process_memory_bytes", labels, process["rss_bytes"])
-        yield Sample("zcluster_process_restarts", labels, process["restarts"])
-        if kind == "worker" and (runner := _runner_of(spec, process)):
+        if process.usage is None:
+            continue
+        labels = (node, process.name, kind)
+        yield Sample("zcluster_process_cpu_seconds", labels, process.usage.cpu_seconds)
+        yield Sample("zcluster_process_memory_bytes", labels, process.usage.rss_bytes)
+        yield Sample("zcluster_process_restarts", labels, process.restarts)
+        if isinstance(process, WorkerStatus) and (runner := _runner_of(spec, process)):
             # One sample per runner: a worker has several over time, and a sum that forgot one would fall.
-            labels = (node, f"{process['name']}/{runner}", "tasks")
+            labels = (node, f"{process.name}/{runner}", "tasks")
             cpu_s, rss_bytes = read_usage(runner, children=True)
             yield Sample("zcluster_process_cpu_seconds", labels, cpu_s)
             yield Sample("zcluster_process_memory_bytes", labels, rss_bytes)
 
 
-def _runner_of(spec: ClusterSpec, worker: Map) -> int:
+def _runner_of(spec: ClusterSpec, worker: WorkerStatus) -> int:
     """Return the pid of the worker's current runner, or 0 if it has none."""
-    if guests.is_guest(spec.path):
+    if worker.pid is None or guests.is_guest(spec.path):
         return 0
-    record = read_record(spec.path / "run", worker["name"], worker["pid"])
+    record = read_record(spec.path / "run", worker.name, worker.pid)
     if record is None:
         return 0
     runner = record.runner()
@@ -287,10 +290,10 @@ def families(cluster: str, samples: Iterable[Sample]) -> list[Family]:
             make = {COUNTER: CounterMetricFamily, HISTOGRAM: HistogramMetricFamily}.get(kind, GaugeMetricFamily)
             family = found[sample.metric] = make(sample.metric, text, labels=("cluster", *labels))
         values = (escape(cluster), *sample.labels)
-        if kind == HISTOGRAM:
-            buckets = zip(map(_bound, sample.value["bounds_ms"]), accumulate(sample.value["counts"]), strict=False)
-            total = ("+Inf", sum(sample.value["counts"]))
-            family.add_metric(values, buckets=[*buckets, total], sum_value=sample.value["sum_ns"] / 1e9)
+        if isinstance(sample.value, Durations):
+            buckets = zip(map(_bound, sample.value.bounds_ms), accumulate(sample.value.counts), strict=False)
+            total = ("+Inf", sum(sample.value.counts))
+            family.add_metric(values, buckets=[*buckets, total], sum_value=sample.value.sum_ns / 1e9)
         else:
             family.add_metric(values, sample.value)
     return list(found.values())

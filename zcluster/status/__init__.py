@@ -1,1 +1,21 @@
-"""A cluster's status as data. `problems` has the codes of its problems, with their facts and fixes."""
+"""A cluster's status as typed records, from the replies of its processes to the JSON that commands print.
+
+    problems      the codes of problems and fixes, and their sentences
+    plain         the base classes of the records, and their conversion to JSON
+    replies       the status that a supervisor, a replica or the router sends, of this release or an earlier one
+    network       the injected network faults
+    digests       the comparison of the replicas' states
+    records       `Status` and its parts
+    inspection    the results of `inspect` and `verify`
+    job_problems  why jobs do not run
+    judge         the state of a cluster, its problems and their fixes
+    notebook      the status as HTML
+    overview      reads the jobs, streams and actors of a running cluster
+
+All but `overview` are pure. `admin.report` builds a `Status`; the command line, the metrics and the dashboard show it.
+Every process imports `problems`, so this file imports nothing else.
+"""
+
+from zcluster.status.problems import ChangeStep
+
+__all__ = ["ChangeStep"]

@@ -11,7 +11,7 @@ Programs branch on the codes. Only `text` turns them into sentences, and no code
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -73,12 +73,6 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     state: str = ""
     problems: tuple[Problem, ...] = ()
     fixes: tuple[Fix, ...] = ()
-
-    @classmethod
-    def read(cls, found: Mapping[str, Any]) -> ClusterStatus:
-        """Extract the summary from the result of `Cluster.status`."""
-        problems = msgspec.convert(found["problem_details"], tuple[Problem, ...])
-        return cls(found["cluster"], found["state"], problems, msgspec.convert(found["fix_details"], tuple[Fix, ...]))
 
     @classmethod
     def absent(cls, nodes: Sequence[str], condition: str, *then: Fix) -> ClusterStatus:
@@ -232,17 +226,3 @@ def _join(fact: Any) -> Any:
     if not isinstance(fact, list | tuple):
         return fact
     return " | ".join(map(_join, fact)) if fact and isinstance(fact[0], list | tuple) else " ".join(fact)
-
-
-def age_text(seconds: float | None) -> str:
-    """Format an age in its largest unit.
-
-    >>> age_text(12.4), age_text(200), age_text(7300), age_text(200000)
-    ('12s', '3m', '2h', '2d')
-    """
-    if seconds is None:
-        return "-"
-    for unit, size in (("d", 86_400), ("h", 3600), ("m", 60)):
-        if seconds >= size:
-            return f"{int(seconds // size)}{unit}"
-    return f"{max(0, int(seconds))}s"

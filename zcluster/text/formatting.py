@@ -77,6 +77,20 @@ def nanoseconds_text(ns: int) -> str:
     return f"{ns}ns"
 
 
+def age_text(seconds: float | None) -> str:
+    """Format an age in its largest unit.
+
+    >>> age_text(12.4), age_text(200), age_text(7300), age_text(200000)
+    ('12s', '3m', '2h', '2d')
+    """
+    if seconds is None:
+        return "-"
+    for unit, size in (("d", 86_400), ("h", 3600), ("m", 60)):
+        if seconds >= size:
+            return f"{int(seconds // size)}{unit}"
+    return f"{max(0, int(seconds))}s"
+
+
 def count_text(count: int | None) -> str:
     return "-" if count is None else f"{count:,}"
 

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.unit.cli.conftest import a_node, a_status
 from zcluster.admin import directory
 from zcluster.admin.access import Control
 from zcluster.admin.cluster import Cluster, ProcessHandle
@@ -46,7 +47,7 @@ def leaves(cluster: Cluster, node: str) -> None:
 
 def test_restart_all_leaves_out_leaving_nodes(dead: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "wait", lambda *_, **__: None)
-    monkeypatch.setattr("zcluster.admin.cluster.look", lambda *_, **__: {"quorum": False})
+    monkeypatch.setattr("zcluster.admin.cluster.look", lambda *_, **__: a_status(quorum=False))
     monkeypatch.setattr(dead.control, "take_over_from_older_release", lambda field: None)
     up = {name: Seen("up", 1, 1) for name in dead.nodes}
     monkeypatch.setattr(Cluster, "replicas", lambda _: up)
@@ -84,11 +85,10 @@ def test_kill_worker_of_removed_node(dead: Cluster, monkeypatch: pytest.MonkeyPa
 
 
 def test_failed_leaving_node_is_not_hopeless(dead: Cluster) -> None:
-    node = {"name": "n3", "failure": "its data are missing", "phase": LEAVING}
-    check_hopeless(dead.spec, {"nodes": [node]}, [])
-    status = {"cluster": "c", "state": "degraded", "problem_details": [], "fix_details": []}
+    failure = "its data are missing"
+    check_hopeless(dead.spec, a_status(nodes=[a_node("n3", failure=failure, phase=LEAVING)]), [])
     with pytest.raises(Degraded):
-        check_hopeless(dead.spec, {"nodes": [node | {"phase": MEMBER}], **status}, [])
+        check_hopeless(dead.spec, a_status(nodes=[a_node("n3", failure=failure, phase=MEMBER)]), [])
 
 
 @pytest.mark.parametrize("refusals", [1, 1000])

@@ -5,14 +5,19 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from zcluster.admin import faults, report
+from zcluster.admin.access import Replies
 from zcluster.admin.faults import NetworkFaults, Seen, links_of_isolation, links_of_partition
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER
 from zcluster.config import ClusterSpec, NodeSpec, make_settings
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
+from zcluster.status.network import Network, describe_network, explain_network
+from zcluster.status.plain import plain
+from zcluster.status.replies import FaultRule, SupervisorReply
 from zcluster.transport.faults import KINDS, Order, Rule, decode_order
 
 FIVE = ["n1", "n2", "n3", "n4", "n5"]
@@ -232,14 +237,11 @@ def rule(kind: str, direction: str, peer: str | None = None, **changes: Any) -> 
 
 
 def test_describe_network() -> None:
-    found = faults.describe(
-        ["n1", "n2"],
-        {
-            "n1": [rule("cut", "out", "n2", seconds_left=4.0), rule("slow", "in", delay_ms=5.0, seconds_left=9.0)],
-            "n2": [rule("cut", "in", "n1", seconds_left=4.0), rule("flaky", "in", loss=0.05, seconds_left=1.0)],
-        },
-    )
-    assert found == {
+    rules = {
+        "n1": [rule("cut", "out", "n2", seconds_left=4.0), rule("slow", "in", delay_ms=5.0, seconds_left=9.0)],
+        "n2": [rule("cut", "in", "n1", seconds_left=4.0), rule("flaky", "in", loss=0.05, seconds_left=1.0)],
+    }
+    assert plain(describe_network(["n1", "n2"], msgspec.convert(rules, dict[str, list[FaultRule]]))) == {
         "cuts": [["n1", "n2"]],
         "slow": {"n1": 5.0},
         "flaky": {"n2": {"loss": 0.05, "duplicate": 0.0}},
@@ -260,7 +262,7 @@ def test_describe_network() -> None:
     ],
 )
 def test_problems_of_partition(links: Any, problem: tuple[str, Any]) -> None:
-    (found,) = faults.find_problems({"cuts": [list(link) for link in links], "slow": {}, "flaky": {}}, FIVE)
+    (found,) = explain_network(Network(cuts=list(links)), FIVE)
     assert (found.code, *found.facts.values()) == problem
 
 
@@ -281,7 +283,8 @@ def status_of(tmp_path: Path, links: Any) -> dict[str, Any]:
         for n in names
     }
     supervisor = {"pid": 1, "version": "0", "processes": processes}
-    return report.describe(spec, supervisor, answers | {"router": {"workers": []}})
+    replies = Replies.read(answers | {"router": {"workers": []}})
+    return dict(plain(report.describe(spec, SupervisorReply.read(supervisor), replies)))
 
 
 def test_network_fault_is_degraded(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from tests.unit.storage import stores
 from zcluster.admin.inspect import read_files
+from zcluster.status.plain import plain
 from zcluster.storage.checkpoint import CheckpointWriter
 from zcluster.storage.disk import PosixDisk
 
@@ -36,13 +37,13 @@ def contents(directory: Path) -> dict[str, Any]:
 
 def test_read_files(node: stores.Node, tmp_path: Path) -> None:
     before = contents(tmp_path)
-    found = read_files(tmp_path / "n1", CLUSTER, whole=True)
+    found, hard_state = read_files(tmp_path / "n1", CLUSTER, whole=True)
     assert contents(tmp_path) == before
-    assert found["hard_state"] == {"term": 3, "voted_for": 2, "incarnation": 1}
-    assert (found["log"]["first_index"], found["log"]["last_index"], found["log"]["clean_stop"]) == (1, 40, False)
-    assert found["log"]["segments"] > 1
-    assert [(c["index"], c["sound"]) for c in found["checkpoints"]] == [(10, True)]
-    assert found["unreadable"] == []
+    assert (hard_state.term, hard_state.voted_for, hard_state.incarnation) == (3, 2, 1)
+    assert (found.log.first_index, found.log.last_index, found.log.clean_stop) == (1, 40, False)
+    assert found.log.segments > 1
+    assert [(c.index, c.sound) for c in found.checkpoints] == [(10, True)]
+    assert found.unreadable == []
 
 
 def test_read_damaged_files(node: stores.Node, tmp_path: Path) -> None:
@@ -53,29 +54,29 @@ def test_read_damaged_files(node: stores.Node, tmp_path: Path) -> None:
         data[len(data) // 2] ^= 1
         path.write_bytes(data)
     before = contents(tmp_path)
-    found = read_files(tmp_path / "n1", CLUSTER, whole=True)
+    found, _ = read_files(tmp_path / "n1", CLUSTER, whole=True)
     assert contents(tmp_path) == before
-    assert found["checkpoints"][0]["sound"] is False
-    assert any(str(checkpoint) in text for text in found["unreadable"])
-    assert any(str(segment) in text for text in found["unreadable"])
+    assert found.checkpoints[0].sound is False
+    assert any(str(checkpoint) in text for text in found.unreadable)
+    assert any(str(segment) in text for text in found.unreadable)
 
 
 def test_read_running_node(node: stores.Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zcluster.admin.inspect.read_segments", None)
     monkeypatch.setattr("zcluster.admin.inspect.verify_checkpoint", None)
-    found = read_files(tmp_path / "n1", CLUSTER, whole=False)
-    assert found["hard_state"]["voted_for"] == 2
-    assert "last_index" not in found["log"]
+    found, hard_state = read_files(tmp_path / "n1", CLUSTER, whole=False)
+    assert hard_state.voted_for == 2
+    assert "last_index" not in plain(found.log)
 
 
 def test_read_missing_data(tmp_path: Path) -> None:
-    assert read_files(tmp_path / "n1", CLUSTER, whole=True)["unreadable"] == [f"there is no data in {tmp_path / 'n1'}"]
+    assert read_files(tmp_path / "n1", CLUSTER, whole=True)[0].unreadable == [f"there is no data in {tmp_path / 'n1'}"]
 
 
 def test_read_missing_log(node: stores.Node, tmp_path: Path) -> None:
     for path in (tmp_path / "n1" / "wal").iterdir():
         path.unlink()
-    found = read_files(tmp_path / "n1", CLUSTER, whole=True)
-    assert found["hard_state"] is None
-    assert found["log"]["clean_stop"] is None
-    assert (found["log"]["first_index"], found["log"]["last_index"]) == (11, 10)
+    found, hard_state = read_files(tmp_path / "n1", CLUSTER, whole=True)
+    assert hard_state is None
+    assert found.log.clean_stop is None
+    assert (found.log.first_index, found.log.last_index) == (11, 10)

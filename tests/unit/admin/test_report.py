@@ -1,4 +1,4 @@
-"""The status as one dictionary: what it makes of what the supervisor and the replicas say."""
+"""The status that the replies of the supervisor and the replicas give, as JSON."""
 
 from __future__ import annotations
 
@@ -10,7 +10,13 @@ import msgspec
 import pytest
 
 from zcluster.admin import report
+from zcluster.admin.access import Replies
 from zcluster.config import JOINING, LEAVING, ClusterSpec, NodeSpec, make_settings
+from zcluster.errors import Conflict
+from zcluster.status.digests import compare_digests, odd_ones
+from zcluster.status.judge import judge_processes
+from zcluster.status.plain import plain
+from zcluster.status.replies import SupervisorReply
 
 
 @pytest.fixture
@@ -39,6 +45,10 @@ def supervisor(**failures: str) -> dict[str, Any]:
     return {"pid": 1, "version": "0", "processes": processes}
 
 
+def describe(spec: ClusterSpec, told: dict[str, Any], sent: dict[str, dict[str, Any]]) -> Any:
+    return plain(report.describe(spec, SupervisorReply.read(told), Replies.read(sent)))
+
+
 def codes(status: dict[str, Any]) -> list[str]:
     return [problem["code"] for problem in status["problem_details"]]
 
@@ -63,10 +73,10 @@ def test_trouble_with_stream_segments_is_named(spec: ClusterSpec) -> None:
     sound = {"damaged": 0, "lost": 0, "failure": None, "disk_is_low": False}
     said = answers()
     said["n1"]["files"] = sound
-    assert codes(report.describe(spec, supervisor(), said)) == []
+    assert codes(describe(spec, supervisor(), said)) == []
     said["n2"]["files"] = sound | {"damaged": 1, "lost": 1, "failure": "No space left on device"}
     said["n3"]["files"] = sound | {"damaged": 2, "disk_is_low": True}
-    status = report.describe(spec, supervisor(), said)
+    status = describe(spec, supervisor(), said)
     assert [(problem["code"], problem["nodes"]) for problem in status["problem_details"]] == [
         ("segments_unwritten", ["n2"]),
         ("disk_low", ["n3"]),
@@ -99,8 +109,8 @@ def test_data_that_is_lost_or_refused_is_not_healthy(
 ) -> None:
     said = answers()
     said["n1"] |= fields
-    status = report.describe(spec, supervisor(), said)
-    assert (codes(status), status["state"], report.judge_processes(status)) == (problems, state, "healthy")
+    status = report.describe(spec, SupervisorReply.read(supervisor()), Replies.read(said))
+    assert (codes(plain(status)), status.state, judge_processes(status)) == (problems, state, "healthy")
 
 
 def with_digests(**digests: dict[str, str]) -> dict[str, dict[str, Any]]:
@@ -109,40 +119,40 @@ def with_digests(**digests: dict[str, str]) -> dict[str, dict[str, Any]]:
 
 def test_equal_digests(spec: ClusterSpec) -> None:
     found = with_digests(n1={"5": "a", "9": "b", "12": "c"}, n2={"5": "a", "9": "b"}, n3={"9": "b"})
-    status = report.describe(spec, supervisor(), found)
+    status = describe(spec, supervisor(), found)
     assert status["verified"] == {"index": 9, "equal": True, "nodes": ["n1", "n2", "n3"], "odd": []}
     assert status["state"] == "healthy"
-    assert report.describe(spec, supervisor(), answers())["verified"] is None
+    assert describe(spec, supervisor(), answers())["verified"] is None
 
 
 def test_third_digest_decides(spec: ClusterSpec) -> None:
     """Replicas get to the same index one after the other: nobody is accused before the last one has been there."""
     found = with_digests(n1={"5": "a"}, n2={"5": "x"})
     for late in ({"last_applied": 4}, {"digesting": 5}):
-        assert report.compare_digests(found | {"n3": found["n3"] | late}) is None
+        assert compare_digests(Replies.read(found | {"n3": found["n3"] | late}).nodes) is None
     cut_off = {"n3": found["n3"] | {"last_applied": 4, "leader": 0}}
     for others in ({}, cut_off):  # it made no digest there, or will not get there soon
-        verified = report.compare_digests(found | others)
+        verified = compare_digests(Replies.read(found | others).nodes)
         assert verified is not None
-        assert verified["odd"] == ["n1", "n2"]
+        assert verified.odd == ["n1", "n2"]
 
 
 def test_difference_outlasts_later_comparisons(spec: ClusterSpec) -> None:
     found = with_digests(n1={"5": "a", "9": "b"}, n2={"5": "x", "9": "b"}, n3={"5": "a", "9": "b"})
-    status = report.describe(spec, supervisor(), found)
+    status = describe(spec, supervisor(), found)
     assert status["verified"] == {"index": 5, "equal": False, "nodes": ["n1", "n2", "n3"], "odd": ["n2"]}
     assert status["state"] == "degraded"
     assert codes(status) == ["states_differ"]
-    assert report.odd_ones({"n1": "a", "n2": "b"}) == ["n1", "n2"], "of two nobody knows which"
+    assert odd_ones({"n1": "a", "n2": "b"}) == ["n1", "n2"], "of two nobody knows which"
 
 
 def test_healthy(spec: ClusterSpec) -> None:
-    status = report.describe(spec, supervisor(), answers())
+    status = describe(spec, supervisor(), answers())
     assert (status["state"], status["problems"], status["leader"]) == ("healthy", [], "n1")
 
 
 def test_repairing_node_is_degraded(spec: ClusterSpec) -> None:
-    status = report.describe(spec, supervisor(), answers("n2"))
+    status = describe(spec, supervisor(), answers("n2"))
     assert status["state"] == "degraded"
     assert status["problem_details"] == [
         {"code": "node_repairing", "nodes": ["n2"], "facts": {"reason": "wal: damaged at byte 276"}}
@@ -150,7 +160,7 @@ def test_repairing_node_is_degraded(spec: ClusterSpec) -> None:
 
 
 def test_majority_repairing_is_no_quorum(spec: ClusterSpec) -> None:
-    status = report.describe(spec, supervisor(), answers("n2", "n3", leader=0))
+    status = describe(spec, supervisor(), answers("n2", "n3", leader=0))
     assert status["state"] == "no_quorum"
     assert "majority_repairing" in codes(status)
 
@@ -162,7 +172,7 @@ def silent(*names: str, **changed: Any) -> dict[str, dict[str, Any]]:
 
 
 def test_fix_names_cluster_by_path(spec: ClusterSpec) -> None:
-    status = report.describe(spec, supervisor(n1="StorageError: its disk is full"), silent("n1"))
+    status = describe(spec, supervisor(n1="StorageError: its disk is full"), silent("n1"))
     again = f"then: zcluster -c {spec.directory} start n1"
     assert status["fix"] == [f"check the disk of {spec.directory} (is it full?), {again}"]
     assert "n1 is down: StorageError: its disk is full" in status["problems"]
@@ -180,7 +190,7 @@ def test_fix_names_cluster_by_path(spec: ClusterSpec) -> None:
     ],
 )
 def test_fix_of_failed_node(spec: ClusterSpec, failure: str, first: str) -> None:
-    (fix,) = report.describe(spec, supervisor(n1=failure), silent("n1"))["fix_details"]
+    (fix,) = describe(spec, supervisor(n1=failure), silent("n1"))["fix_details"]
     assert (fix["verb"], fix["args"], fix["first"]) == ("start", ["n1"], first)
 
 
@@ -188,7 +198,7 @@ def test_full_disk_needs_room(spec: ClusterSpec) -> None:
     said = supervisor(n1="its disk is full", n2="its disk is full")
     for process in said["processes"][:2]:
         process["disk_full"] = True
-    status = report.describe(spec, said, silent("n1", "n2", leader=0))
+    status = describe(spec, said, silent("n1", "n2", leader=0))
     assert status["state"] == "no_quorum"
     assert [node["disk_full"] for node in status["nodes"]] == [True, True, False]
     (fix,) = status["fix_details"]
@@ -199,13 +209,13 @@ def test_killed_nodes_are_started_first(spec: ClusterSpec) -> None:
     said = supervisor(n1="Refused: lost")
     for process in said["processes"][1:3]:
         process |= {"state": "down", "down_reason": "SIGKILL", "down_since_ms": None}
-    fixes = report.describe(spec, said, {"router": {"workers": []}})["fix_details"]
+    fixes = describe(spec, said, {"router": {"workers": []}})["fix_details"]
     assert [(fix["args"], fix["first"]) for fix in fixes] == [(["n2", "n3"], ""), (["n1"], "restore_data")]
 
 
 def test_lost_voter_after_power_failure(spec: ClusterSpec) -> None:
     said = supervisor(n3="WrongCluster: missing")
-    status = report.describe(spec, said, silent("n3", suspect=True, leader=0, last_index=9))
+    status = describe(spec, said, silent("n3", suspect=True, leader=0, last_index=9))
     assert status["leader"] is None
     assert {"code": "no_election", "nodes": ["n3"], "facts": {}} in status["problem_details"]
     restore, force = status["fix_details"]
@@ -215,7 +225,7 @@ def test_lost_voter_after_power_failure(spec: ClusterSpec) -> None:
 
 @pytest.mark.parametrize(("suspect", "leader"), [(False, 0), (True, 1)])
 def test_majority_elects_without_suspects(spec: ClusterSpec, suspect: bool, leader: int) -> None:
-    status = report.describe(spec, supervisor(n3="WrongCluster: missing"), silent("n3", suspect=suspect, leader=leader))
+    status = describe(spec, supervisor(n3="WrongCluster: missing"), silent("n3", suspect=suspect, leader=leader))
     assert "no_election" not in codes(status)
     assert [fix["verb"] for fix in status["fix_details"]] == ["start"]
 
@@ -227,7 +237,7 @@ def test_missing_workers(spec: ClusterSpec) -> None:
         for i in (1, 2, 3)
     ]
     spec = msgspec.structs.replace(spec, settings=make_settings(workers=1))
-    status = report.describe(spec, said, answers())
+    status = describe(spec, said, answers())
     facts = {"missing": 3, "expected": 3, "reason": "no room"}
     assert status["problem_details"] == [{"code": "workers_missing", "nodes": [], "facts": facts}]
 
@@ -279,9 +289,9 @@ def five(*names: str, leader: int = 0) -> dict[str, dict[str, Any]]:
 
 
 def test_flexible_quorums(flexible: ClusterSpec) -> None:
-    quorums = report.describe(flexible, supervisor(), five("n1", "n2", "n3", "n4", "n5", leader=1))["quorums"]
+    quorums = describe(flexible, supervisor(), five("n1", "n2", "n3", "n4", "n5", leader=1))["quorums"]
     assert quorums == {"voters": 5, "write": 2, "write_may_be_down": 3, "leader": 4, "leader_may_be_down": 1}
-    assert report.describe_quorums(5, 0) == {
+    assert plain(report.describe_quorums(5, 0)) == {
         "voters": 5,
         "write": 3,
         "write_may_be_down": 2,
@@ -303,7 +313,7 @@ def test_flexible_quorums(flexible: ClusterSpec) -> None:
 def test_flexible_quorum_states(
     flexible: ClusterSpec, alive: tuple[str, ...], leader: int, state: str, problems: list[str]
 ) -> None:
-    status = report.describe(flexible, supervisor(), five(*alive, leader=leader))
+    status = describe(flexible, supervisor(), five(*alive, leader=leader))
     assert status["state"] == state
     assert [code for code in codes(status) if code not in ("node_down", "node_unreachable")] == problems
 
@@ -314,32 +324,32 @@ def test_isolated_proposer_is_no_quorum(flexible: ClusterSpec) -> None:
         {"kind": "cut", "direction": way, "peer": None, "delay_ms": 0, "loss": 0, "duplicate": 0, "seconds_left": None}
         for way in ("in", "out")
     ]
-    assert report.describe(flexible, supervisor(), found)["state"] == "no_quorum"
+    assert describe(flexible, supervisor(), found)["state"] == "no_quorum"
 
 
 def test_learner_does_not_count(spec: ClusterSpec) -> None:
     nodes = (*spec.nodes[:2], NodeSpec("n3", 4, JOINING))
     joining = msgspec.structs.replace(spec, nodes=nodes)
     told = supervisor() | {"change": {"nodes": 3, "text": "n3 catches up"}}
-    status = report.describe(joining, told, with_membership(answers(), [1, 2]))
+    status = describe(joining, told, with_membership(answers(), [1, 2]))
     assert [node["role"] for node in status["nodes"]] == ["leader", "follower", "learner"]
     assert (status["state"], status["quorum"], status["voters"]) == ("degraded", True, ["n1", "n2"])
     assert codes(status) == ["changing", "node_learner"]
     alone = {name: answer for name, answer in answers().items() if name != "n2"}
-    assert report.describe(joining, told, with_membership(alone, [1, 2]))["state"] == "no_quorum"
+    assert describe(joining, told, with_membership(alone, [1, 2]))["state"] == "no_quorum"
 
 
 def test_voters_of_latest_configuration(spec: ClusterSpec) -> None:
     found = with_membership(answers(), [1, 2, 3])
     found["n2"] |= {"voters": [1, 2], "configuration_index": 4}
-    assert report.find_voters(spec, found) == [1, 2, 3]
+    assert report.find_voters(spec, Replies.read(found).nodes) == [1, 2, 3]
     assert report.find_voters(spec, {}) == [1, 2, 3]
 
 
 def test_leaving_node(spec: ClusterSpec) -> None:
     leaving = msgspec.structs.replace(spec, nodes=(*spec.nodes[:2], NodeSpec("n3", 3, LEAVING)))
     told = supervisor() | {"change": {"nodes": 2, "text": "n3 is removed"}}
-    status = report.describe(leaving, told, with_membership(answers(), [1, 2, 3]))
+    status = describe(leaving, told, with_membership(answers(), [1, 2, 3]))
     assert [node["role"] for node in status["nodes"]] == ["leader", "follower", "leaving"]
     assert (status["state"], codes(status)) == ("degraded", ["changing"])
 
@@ -351,22 +361,22 @@ def test_healthy_while_removed_node_drains(spec: ClusterSpec, replica: str) -> N
     found = with_membership(answers(), [1, 2])
     if replica == "has ended":
         del found["n3"]
-    status = report.describe(leaving, told, found)
+    status = describe(leaving, told, found)
     assert (status["state"], status["problems"], status["draining"]) == ("healthy", [], ["n3"])
     assert status["nodes"][2]["role"] == ("draining" if replica == "lives" else "silent")
-    wiped = report.describe(leaving, told | {"change": {"nodes": 3, "text": "n3 ends"}}, found)
+    wiped = describe(leaving, told | {"change": {"nodes": 3, "text": "n3 ends"}}, found)
     assert (wiped["state"], codes(wiped)) == ("degraded", ["changing"])
 
 
 def test_lost_data_are_wiped(spec: ClusterSpec) -> None:
     refused = supervisor(n1="FormatTooNew: of a newer zcluster", n2="DataLost: missing")
-    fixes = report.describe(spec, refused, silent("n1", "n2"))["fix_details"]
+    fixes = describe(spec, refused, silent("n1", "n2"))["fix_details"]
     assert (fixes[1]["verb"], fixes[1]["args"]) == ("start", ["n2", "--wipe"])
 
 
 def test_no_wipe_without_majority(spec: ClusterSpec) -> None:
     refused = supervisor(n1="DataLost: missing", n2="DataLost: missing")
-    fixes = report.describe(spec, refused, silent("n1", "n2"))["fix_details"]
+    fixes = describe(spec, refused, silent("n1", "n2"))["fix_details"]
     assert [(fix["verb"], fix["args"], fix["first"]) for fix in fixes] == [
         ("start", ["n1"], "restore_data"),
         ("start", ["n2"], "restore_data"),
@@ -376,10 +386,26 @@ def test_no_wipe_without_majority(spec: ClusterSpec) -> None:
 
 def test_silent_node_shows_last_numbers(spec: ClusterSpec) -> None:
     (spec.path / "run").mkdir(parents=True)
-    report.describe(spec, supervisor(), answers())
+    describe(spec, supervisor(), answers())
     silent = {name: answer for name, answer in answers().items() if name != "n3"}
-    node = report.describe(spec, supervisor(), silent)["nodes"][2]
+    node = describe(spec, supervisor(), silent)["nodes"][2]
     assert (node["commit_index"], node["stale"]) == (7, True)
     wiped = msgspec.structs.replace(spec, nodes=(*spec.nodes[:2], NodeSpec("n3", 4)))
-    node = report.describe(wiped, supervisor(), silent)["nodes"][2]
+    node = describe(wiped, supervisor(), silent)["nodes"][2]
     assert (node["commit_index"], node["stale"]) == (None, False)
+
+
+def test_a_reply_is_printed_as_it_was_sent(spec: ClusterSpec) -> None:
+    """Fields of a newer release or of a user's service stay, and those that an older release lacks do not appear."""
+    sent = answers()
+    sent["n1"]["novelty"] = sent["router"]["novelty"] = {"a": [1]}
+    status = describe(spec, supervisor(), sent)
+    assert (status["nodes"][0]["novelty"], status["router"]) == ({"a": [1]}, sent["router"])
+    assert not {"streams", "files", "sent", "reply", "down_code"} & status["nodes"][0].keys()
+
+
+def test_an_unreadable_reply_names_its_sender(spec: ClusterSpec) -> None:
+    sent = answers()
+    sent["n2"] |= {"name": "n2", "term": "three"}
+    with pytest.raises(Conflict, match="the status of n2 cannot be read"):
+        describe(spec, supervisor(), sent)

@@ -12,11 +12,14 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
+from msgspec.structs import replace
 
 from zcluster.cli.main import root
 from zcluster.config import Settings, load_spec
 from zcluster.errors import NotSupported
+from zcluster.status.plain import plain
 from zcluster.status.problems import ChangeStep
+from zcluster.status.records import NodeStatus, ProcessStatus, Quorums, Status, Usage, WorkerStatus
 
 Run = Callable[..., Result]
 OnSteps = Callable[[tuple[ChangeStep, ...]], None]
@@ -113,50 +116,58 @@ class RemoteTraceback(Exception):
     """Named like the one that `tasks` chains."""
 
 
-def a_node(name: str, **changes: Any) -> dict[str, Any]:
-    """A node's part of a status, healthy unless told otherwise."""
-    node = {
-        "name": name,
-        "role": "follower",
-        "pid": 100 + int(name[1:]),
-        "state": "up",
-        "term": 2,
-        "commit_index": 18204,
-        "last_applied": 18204,
-        "checkpoint_index": 18000,
-        "lag": 0,
-        "disk_bytes": 4_300_000,
-        "cpu_percent": 3.0,
-        "rss_bytes": 44_040_192,
-        "uptime_seconds": 130.0,
-    }
-    return node | changes
+def a_node(name: str, **changes: Any) -> NodeStatus:
+    """A node's part of a status: healthy unless told otherwise, and down if `down` is given."""
+    number, is_up = int(name[1:]), "down" not in changes
+    node = NodeStatus(
+        name=name,
+        replica_id=number,
+        role="follower" if is_up else "down",
+        pid=100 + number if is_up else None,
+        state="up" if is_up else "down",
+        responsive=is_up,
+        term=2,
+        commit_index=18204,
+        last_applied=18204,
+        checkpoint_index=18000,
+        lag=0,
+        disk_bytes=4_300_000,
+        usage=a_usage() if is_up else None,
+        voter=True,
+        phase="member",
+    )
+    return replace(node, **changes)
 
 
-def a_status(**changes: Any) -> dict[str, Any]:
-    """What `Cluster.status` gives."""
-    status = {
-        "format": 1,
-        "cluster": "default",
-        "state": "healthy",
-        "engine": "raft",
-        "accept_quorum": 0,
-        "durability": "fsync",
-        "leader": "n3",
-        "term": 2,
-        "quorum": True,
-        "nodes": [a_node("n1"), a_node("n2"), a_node("n3", role="leader")],
-        "routers": [{"name": "router", "pid": 200}],
-        "workers": [{"name": f"n{i}.w1", "pid": 210 + i, "registered": True} for i in (1, 2, 3)],
-        "queued": 3,
-        "tasks_per_s": 812.4,
-        "directory": "/somewhere/default",
-        "problems": [],
-        "problem_details": [],
-        "fix": [],
-        "fix_details": [],
-    }
-    return status | changes
+def a_usage(**changes: Any) -> Usage:
+    return replace(Usage(uptime_seconds=130.0, cpu_percent=3.0, rss_bytes=44_040_192), **changes)
+
+
+def a_status(**changes: Any) -> Status:
+    """The result of `Cluster.describe` for a healthy cluster, with changes."""
+    status = Status(
+        cluster="default",
+        cluster_id="c",
+        state="healthy",
+        engine="raft",
+        accept_quorum=0,
+        quorums=Quorums(voters=3, write=2, write_may_be_down=1, leader=2, leader_may_be_down=1),
+        durability="fsync",
+        transport="ipc",
+        balance="round_robin",
+        leader="n3",
+        term=2,
+        quorum=True,
+        voters=["n1", "n2", "n3"],
+        nodes=[a_node("n1"), a_node("n2"), a_node("n3", role="leader")],
+        routers=[ProcessStatus(name="router", pid=200)],
+        workers=[WorkerStatus(name=f"n{i}.w1", pid=210 + i, node=f"n{i}") for i in (1, 2, 3)],
+        workers_expected=3,
+        queued=3,
+        tasks_per_s=812.4,
+        directory="/somewhere/default",
+    )
+    return replace(status, **changes)
 
 
 class FakeCluster:
@@ -194,6 +205,9 @@ class FakeCluster:
         return named.get(selector) or selector.split(",")
 
     def status(self) -> dict[str, Any]:
+        return dict(plain(self.describe()))
+
+    def describe(self) -> Status:
         if self.raises is not None:
             raise self.raises
         return self.found

@@ -11,8 +11,8 @@ import pytest
 
 from tests.reference_page import assert_documented
 from tests.unit.cli.conftest import FakeCluster, Run
-from zcluster import overview
 from zcluster.cli.status import footer
+from zcluster.status import overview
 from zcluster.tasks.actor_files import ActorFiles
 from zcluster.tasks.actor_records import ActorRecord, ProcessId
 
@@ -53,8 +53,8 @@ def test_list(run: Run, cluster: FakeCluster, ended: list[str]) -> None:
     first, _, dead = printed["actors"]
     assert (first["node"], first["rss_bytes"] > 0, dead["pid"], dead["rss_bytes"]) == ("n2", True, None, None)
     assert_documented("actors", {"actors": printed["actors"]})
-    status = cluster.found | {"actors": overview.actors(cluster.directory)}
-    assert "Actors: 1 restarting · 1 running" in footer(status, "zcluster")
+    cluster.found.actors = overview.actors(cluster.directory)
+    assert "Actors: 1 restarting · 1 running" in footer(cluster.found, "zcluster")
 
 
 def test_scale_names_the_actors_that_it_evicts(run: Run, ended: list[str]) -> None:

@@ -17,7 +17,9 @@ from zcluster.cli.app import App
 from zcluster.cli.clusters import SERVICE_VARIABLES
 from zcluster.cli.foreground import Terminated
 from zcluster.errors import Conflict, Timeout
+from zcluster.status.plain import plain
 from zcluster.status.problems import ChangeStep
+from zcluster.status.records import Usage
 
 Given = dict[str, Any]
 
@@ -55,7 +57,7 @@ class FakeUp:
             "resumed": [],
             **self.changed,
         }
-        return self.cluster, report | {"format": 1, "nodes": [a_node("n1"), a_node("n2", uptime_seconds=500.0)]}
+        return self.cluster, report | {"format": 1, "nodes": plain([a_node("n1"), a_node("n2", usage=Usage(500.0))])}
 
 
 @pytest.fixture
@@ -270,7 +272,7 @@ def test_foreground_ends_with_cluster(
 def test_foreground_ends_when_every_node_has_failed(
     run: Run, foreground: Foreground, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, failure: str, code: int
 ) -> None:
-    cluster.found = {"nodes": [{"failure": failure}]}
+    cluster.found.nodes = [a_node("n1", failure=failure)]
     monkeypatch.setattr(cluster, "control", Mock(), raising=False)
     monkeypatch.setattr(cluster, "conditions", lambda: {"n1": "down"}, raising=False)
     monkeypatch.setattr("zcluster.cli.foreground.CHECK_S", -1.0)

@@ -9,6 +9,7 @@ import pytest
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status
 from zcluster import events
 from zcluster.metrics.collect import _of_tasks
+from zcluster.status.replies import RouterReply
 from zcluster.text.escaping import escape
 from zcluster.text.formatting import plain_table
 from zcluster.text.notebook import future_form
@@ -79,9 +80,9 @@ def test_the_events_file_is_escaped_and_takes_any_path() -> None:
 
 def test_metric_labels_are_escaped_and_stay_distinct() -> None:
     functions = [{"function": name, "runs": 1, "seconds": 1.0} for name in (TEXT, escape(TEXT))]
-    metrics = {"returned": 0, "failed": 0, "runs": {}}
+    metrics = {"returned": 0, "failed": 0, "runs": {"bounds_ms": [], "counts": [0], "sum_ns": 0}}
     answer = {"queued": 0, "running": 0, "clients": 0, "metrics": metrics, "functions": functions}
-    (runs,) = [sample for sample in _of_tasks({}, answer) if sample.metric == "zcluster_function_runs"]
+    (runs,) = [sample for sample in _of_tasks(RouterReply.read(answer)) if sample.metric == "zcluster_function_runs"]
     assert_escaped(runs.labels[0])
     assert runs.value == 2
 

@@ -7,9 +7,10 @@ import json
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
-from zcluster.cli.status import plain
+from zcluster.cli.status import status_text
 from zcluster.errors import Conflict
-from zcluster.status.problems import Problem, details
+from zcluster.status.network import Network
+from zcluster.status.problems import Problem
 
 
 def test_partition(run: Run, cluster: FakeCluster) -> None:
@@ -85,6 +86,6 @@ def test_refused_fault(run: Run, cluster: FakeCluster) -> None:
 
 
 def test_status_shows_network_faults() -> None:
-    problem = details([Problem("network_slow", ("n2",), {"delay_ms": 50.0})])
-    shown = plain(a_status(state="degraded", network={"seconds_left": 7.4}, problem_details=problem))
+    problem = [Problem("network_slow", ("n2",), {"delay_ms": 50.0})]
+    shown = status_text(a_status(state="degraded", network=Network(seconds_left=7.4), problem_details=problem))
     assert "Network: n2 slow: 50 ms each way (7s left)" in shown.splitlines()

@@ -3,53 +3,48 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_node
 from zcluster import events
+from zcluster.status.inspection import CheckpointFile, DataFiles, Follower, Inspection, LogFiles, Members, Vote
+from zcluster.status.records import WorkerStatus
+from zcluster.status.replies import NodeReply
 
-INSPECTED: dict[str, Any] = a_node(
-    "n3",
-    role="leader",
+SLOW = {
+    "kind": "slow",
+    "direction": "out",
+    "peer": "n1",
+    "delay_ms": 50,
+    "loss": 0,
+    "duplicate": 0,
+    "seconds_left": None,
+}
+REPLY = NodeReply.read(
+    {
+        "role": "leader",
+        "term": 2,
+        "leader": 3,
+        "commit_index": 18204,
+        "last_applied": 18204,
+        "last_index": 18204,
+        "configuration_index": 7,
+        "faults": [SLOW],
+    }
+)
+INSPECTED = Inspection(
+    node=a_node("n3", role="leader", restarts=1, reply=REPLY),
     engine="raft",
     durability="fsync",
     directory="/data/n3",
-    replica_id=3,
     incarnation=4,
-    cpu_seconds=1.5,
-    restarts=1,
-    stale=False,
-    repair=False,
     leader_name="n3",
-    vote={"term": 2, "for": "n3"},
-    members={"voters": ["n2", "n3"], "learners": ["n4"]},
-    configuration_index=7,
-    change_committed=True,
-    last_index=18204,
-    followers=[{"name": "n4", "match_index": 18200, "voter": False}],
-    workers=[{"name": "n3.w1", "pid": 9}],
-    log={"segments": 2, "bytes": 2048, "first_index": 17001, "last_index": 18204},
-    checkpoints=[{"index": 18000, "term": 2, "bytes": 1024, "age_seconds": 70, "sound": None}],
-    syncs=1203,
-    last_sync_us=800,
-    max_sync_us=12_000,
-    unsynced_bytes=0,
-    faults=[
-        {
-            "kind": "slow",
-            "direction": "out",
-            "peer": "n1",
-            "delay_ms": 50.0,
-            "loss": 0.0,
-            "duplicate": 0.0,
-            "seconds_left": None,
-        }
-    ],
-    files={"count": 0, "bytes": 0},
-    unreadable=[],
-    set_aside=[],
+    vote=Vote(2, "n3"),
+    members=Members(["n2", "n3"], ["n4"]),
+    followers=[Follower("n4", 18200, voter=False)],
+    workers=[WorkerStatus(name="n3.w1", pid=9, node="n3")],
+    data=DataFiles(log=LogFiles(2, 2048, 17001, 18204), checkpoints=[CheckpointFile(18000, 2, 1024, 70, None)]),
 )
 
 
@@ -58,7 +53,7 @@ def inspected(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[str
     """Names that were asked for."""
     asked: list[str] = []
 
-    def inspect(found: FakeCluster, name: str, progress: object) -> dict[str, Any]:
+    def inspect(found: FakeCluster, name: str, progress: object) -> Inspection:
         asked.append(name)
         return INSPECTED
 
@@ -88,6 +83,11 @@ def test_inspect_leader(run: Run, inspected: list[str]) -> None:
 def test_inspect_json(run: Run, inspected: list[str]) -> None:
     found = json.loads(run("inspect", "n3", "--json").stdout)
     assert (found["version"], found["cluster"], found["name"]) == (1, "default", "n3")
+    assert (found["vote"], found["files"], found["last_index"]) == (
+        {"term": 2, "for": "n3"},
+        {"count": 0, "bytes": 0},
+        18204,
+    )
     assert [event["node"] for event in found["events"]] == ["n3"]
     assert found["lines"] == [{"process": "n3", "text": "2026-01-31T12:00:00.000 hello"}]
 

@@ -24,7 +24,7 @@ from zcluster.cli.app import App
 from zcluster.cli.main import root
 from zcluster.cli.proof import done_line, outcome_fields, outcome_lines
 from zcluster.sim.run import Case, Outcome, run_case
-from zcluster.status.problems import Fix, details
+from zcluster.status.problems import Fix
 
 
 @pytest.fixture
@@ -172,7 +172,7 @@ def test_chaos_dry_run(run: Run, cluster: FakeCluster) -> None:
 
 def test_chaos_needs_healthy_cluster(run: Run, cluster: FakeCluster, home: Path) -> None:
     (home / "default" / "run").mkdir(parents=True)
-    cluster.found = a_status(state="degraded", fix_details=details([Fix("start", ("n2",))]))
+    cluster.found = a_status(state="degraded", fix_details=[Fix("start", ("n2",))])
     result = run("chaos", "--seed", "7")
     assert result.exit_code == 4
     assert "zcluster start n2" in result.stderr

@@ -12,13 +12,18 @@ from typing import Any
 
 import click
 import pytest
+from msgspec.structs import replace
 from rich.console import Console
 
-from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status
-from zcluster.cli.status import age_text, colored, draw_live, plain
+from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status, a_usage
+from zcluster.cli.status import colored, draw_live, status_text
 from zcluster.dashboard.server import WRITE_COMMAND
 from zcluster.dashboard.view import ACTIONS
-from zcluster.status.problems import Fix, Problem, details
+from zcluster.status.plain import plain
+from zcluster.status.problems import Fix, Problem
+from zcluster.status.records import Down, Quorums, Status
+from zcluster.status.replies import Change
+from zcluster.text.formatting import age_text
 
 DEGRADED = a_status(
     state="degraded",
@@ -26,23 +31,19 @@ DEGRADED = a_status(
         a_node("n1", pid=41207),
         a_node(
             "n2",
-            role="down",
-            state="down",
-            pid=None,
             term=1,
             commit_index=17911,
             checkpoint_index=17000,
             disk_bytes=4_200_000,
             stale=True,
             lag=293,
-            down_code="killed",
-            down_text="SIGKILL 12s ago",
+            down=Down(code="killed", text="SIGKILL 12s ago"),
         ),
-        a_node("n3", pid=41209, role="leader", cpu_percent=5.2, rss_bytes=46_137_344),
+        a_node("n3", pid=41209, role="leader", usage=a_usage(cpu_percent=5.2, rss_bytes=46_137_344)),
     ],
-    workers=[{"name": f"n{i}.w1", "registered": True} for i in (1, 3)],
+    workers=a_status().workers[::2],
     fix=["zcluster start n2"],
-    fix_details=details([Fix("start", ("n2",))]),
+    fix_details=[Fix("start", ("n2",))],
 )
 EXPECTED = """\
 default   DEGRADED 2/3 up · quorum ok · leader n3 · term 2
@@ -55,7 +56,7 @@ Fix: zcluster start n2"""
 
 
 def test_degraded_table() -> None:
-    assert plain(DEGRADED) == EXPECTED
+    assert status_text(DEGRADED) == EXPECTED
 
 
 def test_colored_table() -> None:
@@ -80,55 +81,55 @@ def test_narrow_terminal_drops_columns(columns: int) -> None:
 
 
 def test_last_seen_term() -> None:
-    nodes = [a_node(name, state="down", down_code="killed", stale=True, term=7) for name in ("n1", "n2", "n3")]
-    assert plain(a_status(state="no_quorum", leader=None, quorum=False, term=0, nodes=nodes)).count("term 7") == 1
+    nodes = [a_node(name, down=Down(code="killed"), stale=True, term=7) for name in ("n1", "n2", "n3")]
+    assert status_text(a_status(state="no_quorum", leader=None, quorum=False, term=0, nodes=nodes)).count("term 7") == 1
 
 
 def test_draining_node_not_counted() -> None:
     nodes = [a_node("n1", role="leader"), a_node("n2", role="draining")]
-    shown = plain(a_status(nodes=nodes, change={"nodes": 1, "text": "n2.w1 finishes a task"}))
+    shown = status_text(a_status(nodes=nodes, change=Change(nodes=1, text="n2.w1 finishes a task")))
     assert "HEALTHY 1/1 up" in shown
     assert [line.split()[:2] for line in shown.splitlines()[2:4]] == [["n1", "leader"], ["n2", "draining"]]
     assert "Change: to 1 node · n2.w1 finishes a task" in shown
 
 
 def test_stopped_cluster() -> None:
-    status = a_status(state="stopped", leader=None, routers=[], workers=[], fix_details=details([Fix("up")]))
-    assert plain(status) == "default   STOPPED 3 nodes · raft · durability fsync\nFix: zcluster up"
+    status = a_status(state="stopped", leader=None, routers=[], workers=[], fix_details=[Fix("up")])
+    assert status_text(status) == "default   STOPPED 3 nodes · raft · durability fsync\nFix: zcluster up"
 
 
 def test_no_quorum_headline() -> None:
     status = a_status(state="no_quorum", leader=None, quorum=False, routers=[])
-    assert plain(status).splitlines()[0] == "default   NO QUORUM 3/3 up · no quorum · no leader · term 2"
-    assert "Router: ✗ restarting" in plain(status)
+    assert status_text(status).splitlines()[0] == "default   NO QUORUM 3/3 up · no quorum · no leader · term 2"
+    assert "Router: ✗ restarting" in status_text(status)
 
 
 @pytest.mark.parametrize(
     ("changes", "role"),
     [
         ({"role": "paused"}, "paused"),
-        ({"state": "down", "down_code": "killed"}, "✗ killed"),
+        ({"down": Down(code="killed")}, "✗ killed"),
     ],
 )
 def test_role_column(changes: dict[str, Any], role: str) -> None:
-    text = plain(a_status(nodes=[a_node("n1", **changes)]))
+    text = status_text(a_status(nodes=[a_node("n1", **changes)]))
     assert text.splitlines()[2].split("  ")[2].strip() == role
 
 
 def test_failed_node_reason() -> None:
-    status = a_status(nodes=[a_node("n1", state="down", down_code="failed", failure="No space left on device")])
-    assert "Failed: n1 No space left on device" in plain(status)
+    status = a_status(nodes=[a_node("n1", down=Down(code="failed"), failure="No space left on device")])
+    assert "Failed: n1 No space left on device" in status_text(status)
 
 
 def test_repairing_role() -> None:
-    assert "n1    repairing" in plain(a_status(nodes=[a_node("n1", repair=True), a_node("n2")]))
+    assert "n1    repairing" in status_text(a_status(nodes=[a_node("n1", repair=True), a_node("n2")]))
 
 
 def test_weak_durability_line() -> None:
-    text = plain(a_status(durability="interval:10ms"))
+    text = status_text(a_status(durability="interval:10ms"))
     assert "Durability: interval:10ms: a power failure may lose the last 10ms of writes" in text
-    assert "a power failure may lose recent writes" in plain(a_status(durability="none"))
-    assert "Durability" not in plain(a_status())
+    assert "a power failure may lose recent writes" in status_text(a_status(durability="none"))
+    assert "Durability" not in status_text(a_status())
 
 
 @pytest.mark.parametrize(("state", "code"), [("healthy", 0), ("stopped", 3), ("degraded", 4), ("no_quorum", 5)])
@@ -139,7 +140,7 @@ def test_exit_code_of_state(run: Run, cluster: FakeCluster, state: str, code: in
     assert (done.exit_code, done.stderr) == (code, "")
     assert json.loads(done.stdout) == {
         "version": 1,
-        **{k: v for k, v in a_status(state=state).items() if k != "format"},
+        **{k: v for k, v in plain(a_status(state=state)).items() if k != "format"},
     }
 
 
@@ -150,7 +151,7 @@ def test_colours_for_who_forces_them(run: Run, cluster: FakeCluster, monkeypatch
         done = run("status", *others, color=True)
         assert ("\x1b[" in done.stdout) == colours
         assert [line.split() for line in click.unstyle(done.stdout).splitlines()] == [
-            line.split() for line in plain(a_status()).splitlines()
+            line.split() for line in status_text(a_status()).splitlines()
         ]
     monkeypatch.setenv("NO_COLOR", "1")
     assert "\x1b[" not in run("status", color=True).stdout
@@ -159,17 +160,17 @@ def test_colours_for_who_forces_them(run: Run, cluster: FakeCluster, monkeypatch
 def test_watch_prints_changes(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     states = iter([a_status(), a_status(), DEGRADED])
 
-    def status() -> dict[str, Any]:
+    def describe() -> Status:
         try:
             return next(states)
         except StopIteration:
             raise KeyboardInterrupt from None
 
-    monkeypatch.setattr(cluster, "status", status)
+    monkeypatch.setattr(cluster, "describe", describe)
     monkeypatch.setattr("zcluster.cli.status.WATCH_S", 0.0)
     done = run("status", "--watch")
     assert done.exit_code == 130
-    assert done.stdout == plain(a_status()) + "\n" + EXPECTED + "\n"
+    assert done.stdout == status_text(a_status()) + "\n" + EXPECTED + "\n"
     assert run("status", "--watch", "--json").exit_code == 2
 
 
@@ -195,29 +196,29 @@ def test_problems_below_table() -> None:
         Problem("workers_missing", facts={"missing": 2, "expected": 2, "reason": "no room"}),
         Problem("states_differ", ("n3",), {"index": 7}),
     ]
-    lines = plain(DEGRADED | {"problem_details": details(problems)}).splitlines()
+    lines = status_text(replace(DEGRADED, problem_details=problems)).splitlines()
     assert [line.partition(":")[0] for line in lines[6:-1]] == ["Repair", "Election", "Workers", "DIVERGED"]
 
 
 def test_change_line() -> None:
     learner = a_node("n4", role="learner", commit_index=12, last_applied=12, lag=18192)
-    change = {"nodes": 4, "text": "n4: replica 4 is 18192 entries behind"}
-    shown = plain(a_status(state="degraded", nodes=[a_node("n1"), learner], change=change)).splitlines()
+    change = Change(nodes=4, text="n4: replica 4 is 18192 entries behind")
+    shown = status_text(a_status(state="degraded", nodes=[a_node("n1"), learner], change=change)).splitlines()
     assert shown[3].split()[:2] == ["n4", "learner"]
     assert "Change: to 4 nodes · n4: replica 4 is 18192 entries behind" in shown
 
 
 def test_quorums_line() -> None:
-    quorums = {"voters": 5, "write": 2, "write_may_be_down": 3, "leader": 4, "leader_may_be_down": 1}
+    quorums = Quorums(voters=5, write=2, write_may_be_down=3, leader=4, leader_may_be_down=1)
     text = "a write needs 2 of 5 nodes (3 may be down), a new proposer 4 (1 may be down)"
-    assert f"\nQuorums: {text}\n" in plain(DEGRADED | {"engine": "paxos", "accept_quorum": 2, "quorums": quorums})
-    assert "Quorums" not in plain(DEGRADED)
+    assert f"\nQuorums: {text}\n" in status_text(replace(DEGRADED, engine="paxos", accept_quorum=2, quorums=quorums))
+    assert "Quorums" not in status_text(DEGRADED)
 
 
 def test_paxos_words() -> None:
     ballot = (7 << 16) + 2
-    status = DEGRADED | {"engine": "paxos", "term": ballot, "nodes": [n | {"term": ballot} for n in DEGRADED["nodes"]]}
-    lines = plain(status).splitlines()
+    status = replace(DEGRADED, engine="paxos", term=ballot, nodes=[replace(n, term=ballot) for n in DEGRADED.nodes])
+    lines = status_text(status).splitlines()
     assert "proposer n3 · ballot 7.2" in lines[0]
     assert "BALLOT" in lines[1] and "TERM" not in lines[1]
     assert all("7.2" in line for line in lines[2:5])

@@ -6,13 +6,13 @@ import json
 import sys
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run
 from zcluster.cli.tasks import load_function, parse_argument
 from zcluster.errors import Degraded, InvalidInput
+from zcluster.status.replies import RouterReply, Task
 
 
 @pytest.fixture
@@ -141,11 +141,11 @@ def router(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """How many tasks it was asked for."""
     asked: list[int] = []
 
-    def tasks(found: FakeCluster, count: int) -> dict[str, Any]:
+    def tasks(found: FakeCluster, count: int) -> RouterReply:
         asked.append(count)
         if cluster.raises is not None:
             raise cluster.raises
-        return KNOWN
+        return RouterReply.read(KNOWN)
 
     monkeypatch.setattr("zcluster.admin.inspect.tasks", tasks)
     return asked
@@ -177,7 +177,7 @@ def test_tasks_without_router_is_4(run: Run, router: list[int], cluster: FakeClu
 
 def test_tasks_cancel(run: Run, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "zcluster.admin.inspect.cancel_task", lambda found, task_id: NAP if task_id == NAP["id"] else None
+        "zcluster.admin.inspect.cancel_task", lambda found, task_id: Task(**NAP) if task_id == NAP["id"] else None
     )
     assert run("tasks", "cancel", "17").stdout == "Cancelled 17: mine:nap\n"
     assert json.loads(run("tasks", "cancel", "17", "--json").stdout)["cancelled"] == [NAP]

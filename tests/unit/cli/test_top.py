@@ -11,11 +11,13 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status
+from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status, a_usage
 from zcluster import events
-from zcluster.cli.status import plain
+from zcluster.cli.status import status_text
 from zcluster.cli.top import Meter, fill, frame
 from zcluster.errors import Degraded
+from zcluster.status.records import Status
+from zcluster.status.replies import RouterReply
 
 
 @pytest.fixture
@@ -24,15 +26,15 @@ def working(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluste
     looks = iter(range(100))
     seconds = 0.0
 
-    def status() -> dict[str, Any]:
+    def describe() -> Status:
         nonlocal seconds
         seconds = float(next(looks))
-        busy = a_node("n3", role="leader", cpu_seconds=9 + seconds / 2)
-        idle = [a_node(name, cpu_seconds=1.0) for name in ("n1", "n2")]
-        return a_status(nodes=[*idle, busy], router={"name": "router"})
+        busy = a_node("n3", role="leader", usage=a_usage(cpu_seconds=9 + seconds / 2))
+        idle = [a_node(name, usage=a_usage(cpu_seconds=1.0)) for name in ("n1", "n2")]
+        return a_status(nodes=[*idle, busy], router=RouterReply())
 
     task = {"function": "mine:nap", "client_pid": 300, "attempt": 1, "seconds": 2.04}
-    monkeypatch.setattr(cluster, "status", status)
+    monkeypatch.setattr(cluster, "describe", describe)
     monkeypatch.setattr("zcluster.cli.top.INTERVAL_S", 0.0)
     clock = {"monotonic": lambda: 50 + seconds, "sleep": time.sleep}
     monkeypatch.setattr(
@@ -40,11 +42,11 @@ def working(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluste
     )
     monkeypatch.setattr("zcluster.admin.inspect.revision", lambda *_: 1000 + int(500 * seconds))
 
-    def work(*_: Any) -> dict[str, Any]:
+    def work(*_: Any) -> RouterReply:
         """Two naps of a second have ended; one goes on. Another function has done much, long ago."""
         naps = {"function": "mine:nap", "runs": 2, "seconds": 2.0, "running_seconds": seconds}
         old = {"function": "mine:old", "runs": 1, "seconds": 600.0, "running_seconds": 0.0}
-        return {"tasks": {"n1.w1": task}, "functions": [old, naps]}
+        return RouterReply.read({"tasks": {"n1.w1": task}, "functions": [old, naps]})
 
     monkeypatch.setattr("zcluster.admin.inspect.work", work)
     (cluster.directory / "logs").mkdir(parents=True)
@@ -56,7 +58,9 @@ def working(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> FakeCluste
 def test_top_one_frame(run: Run, working: FakeCluster) -> None:
     done = run("top")
     assert done.exit_code == 0
-    expected = plain(a_status(nodes=[a_node("n1", cpu_percent=0), a_node("n2", cpu_percent=0)])).splitlines()
+    expected = status_text(
+        a_status(nodes=[a_node("n1", usage=a_usage(cpu_percent=0)), a_node("n2", usage=a_usage(cpu_percent=0))])
+    ).splitlines()
     lines = done.stdout.splitlines()
     assert lines[2:4] == expected[2:4]
     assert lines[4].split()[:2] == ["n3", "leader"]
@@ -112,20 +116,20 @@ def test_room_is_shared_by_who_needs_it() -> None:
 
 def test_top_new_events(working: FakeCluster) -> None:
     meter = Meter(working)  # type: ignore[arg-type]
-    assert meter.look()["leaders"] == 2
+    assert meter.look().leaders == 2
     events.record(working.directory, "leader", "n1", term=3)
     found = meter.look()
-    assert (found["leaders"], found["last_leader"]["node"], len(found["events"])) == (3, "n1", 3)
+    assert (found.leaders, found.last_leader["node"], len(found.events)) == (3, "n1", 3)
 
 
 def test_top_survives_router_death(working: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    def work(*_: Any) -> dict[str, Any]:
+    def work(*_: Any) -> RouterReply:
         raise Degraded("the router does not answer")
 
     monkeypatch.setattr("zcluster.admin.inspect.work", work)
-    assert Meter(working).look()["running"] == {}  # type: ignore[arg-type]
+    assert Meter(working).look().running == {}  # type: ignore[arg-type]
 
 
 def test_older_router_tells_of_no_functions(working: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zcluster.admin.inspect.work", lambda *_: {"tasks": {}})
-    assert Meter(working).look()["functions"] == []  # type: ignore[arg-type]
+    monkeypatch.setattr("zcluster.admin.inspect.work", lambda *_: RouterReply.read({"tasks": {}}))
+    assert Meter(working).look().functions == []  # type: ignore[arg-type]

@@ -17,7 +17,7 @@ from zcluster.tasks import queries
 from zcluster.tasks.protocol import RAISED, RETURNED
 
 Map = dict[str, Any]
-OLD = {"name": "router", "workers": [{"name": "n1.w1"}], "tasks": {}, "queue": [], "cancelled": None}
+OLD = {"name": "router", "workers": [{"name": "n1.w1", "pid": 7}], "tasks": {}, "queue": [], "cancelled": None}
 
 
 class Answering:
@@ -118,7 +118,7 @@ def test_router_that_restarts_takes_nothing_away(directory: Path) -> None:
 
 def test_logs_of_silent_and_of_older_replicas(directory: Path) -> None:
     log = {"first": 1, "last": 9, "durable": 8, "runs": [[1, 9, 3]]}
-    status = {"commit_index": 7, "last_applied": 6, "checkpoint_index": 2}
+    status = {"role": "leader", "term": 3, "leader": 1, "commit_index": 7, "last_applied": 6, "checkpoint_index": 2}
     found = LogSampler(directory, lambda: ["n1"], Answering(n1=status | {"log": log})).look()
     assert found["terms"] == {3: "term 3"}
     assert [(node["name"], node["log"] is None, node["older"]) for node in found["nodes"]] == [

@@ -11,18 +11,18 @@ from typing import Any
 
 import pytest
 
+from tests.unit.cli.conftest import a_node, a_status
 from zcluster import events
 from zcluster.dashboard.records import JOB_ACTIONS, QUEUE_ACTIONS
 from zcluster.dashboard.server import TOKEN_HEADER, WORK, WRITE, Dashboard
 from zcluster.dashboard.view import ACTIONS, Language
 from zcluster.errors import InvalidInput, NotRunning
+from zcluster.status.network import Network
+from zcluster.status.problems import Fix, Problem
+from zcluster.status.records import Down, Status, WorkerStatus
+from zcluster.status.replies import RegisteredWorker, RouterReply
 
 Map = dict[str, Any]
-
-
-def a_node(name: str, **changes: Any) -> Map:
-    node = {"name": name, "state": "up", "role": "follower", "term": 3, "commit_index": 90, "lag": 0}
-    return node | changes
 
 
 class FakeCluster:
@@ -32,25 +32,20 @@ class FakeCluster:
         self.directory = directory
         self.calls: list[tuple[str, str]] = []
         self.raises: Exception | None = None
-        dead = a_node("n2", state="down", role="down", down_code="killed", lag=7)
-        self.found = {
-            "cluster": "mine",
-            "state": "degraded",
-            "engine": "raft",
-            "durability": "fsync",
-            "leader": "n1",
-            "term": 3,
-            "nodes": [a_node("n1", role="leader"), dead],
-            "network": {"cuts": [["n1", "n2"]], "slow": {}, "flaky": {}, "seconds_left": None},
-            "workers": [{"name": "n1.w1", "node": "n1", "paused": False}],
-            "router": {"workers": [{"name": "n1.w1", "running": 1}]},
-            "queued": 0,
-            "tasks_per_s": 0.0,
-            "problem_details": [{"code": "node_down", "nodes": ["n2"], "facts": {}}],
-            "fix_details": [{"verb": "start", "args": ["n2"]}],
-        }
+        self.found = a_status(
+            cluster="mine",
+            state="degraded",
+            leader="n1",
+            term=3,
+            nodes=[a_node("n1", role="leader", term=3), a_node("n2", down=Down(code="killed"), term=3, lag=7)],
+            network=Network(cuts=[("n1", "n2")]),
+            workers=[WorkerStatus(name="n1.w1", node="n1", pid=7)],
+            router=RouterReply(workers=[RegisteredWorker(name="n1.w1", pid=7, running=1)]),
+            problem_details=[Problem("node_down", ("n2",))],
+            fix_details=[Fix("start", ("n2",))],
+        )
 
-    def status(self) -> Map:
+    def describe(self) -> Status:
         if self.raises is not None:
             raise self.raises
         return self.found
@@ -182,11 +177,11 @@ def test_the_page_gets_what_it_draws(server: Dashboard, cluster: FakeCluster) ->
 
 
 def test_advice_that_needs_thought_has_no_button(server: Dashboard, cluster: FakeCluster) -> None:
-    cluster.found["fix_details"] = [
-        {"verb": "start", "args": ["n2", "--wipe"]},
-        {"verb": "start", "args": ["n2"], "first": "see_log", "facts": {"directory": "/c", "nodes": ["n2"]}},
-        {"verb": "recover", "args": ["--force-new", "n1"]},
-        {"verb": "heal"},
+    cluster.found.fix_details = [
+        Fix("start", ("n2", "--wipe")),
+        Fix("start", ("n2",), "see_log", {"directory": "/c", "nodes": ["n2"]}),
+        Fix("recover", ("--force-new", "n1")),
+        Fix("heal"),
     ]
     assert [fix["verb"] for fix in json.loads(ask(server, "/state")[1])["fix"]] == [None, None, None, "heal"]
 
@@ -229,7 +224,7 @@ def test_a_cluster_that_is_gone_is_shown_as_gone(server: Dashboard, cluster: Fak
 
 def test_buttons_refresh_the_state(server: Dashboard, cluster: FakeCluster) -> None:
     assert json.loads(ask(server, "/state")[1])["state"] == "degraded"
-    cluster.found["state"] = "no_quorum"
+    cluster.found.state = "no_quorum"
     assert ask(server, "/act", {"verb": "kill", "selector": "leader"}) == (200, b"{}")
     assert cluster.calls == [("kill", "leader")]
     assert json.loads(ask(server, "/state")[1])["state"] == "no_quorum"

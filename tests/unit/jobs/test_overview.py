@@ -8,8 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from zcluster import overview
-from zcluster.admin.job_problems import explain_jobs
+from tests.unit.cli.conftest import a_status
 from zcluster.base.histogram import TASKS_MS, Histogram
 from zcluster.base.types import SECOND
 from zcluster.cli.top import job_table
@@ -17,7 +16,10 @@ from zcluster.jobs import overview as reading
 from zcluster.jobs import records
 from zcluster.jobs.records import FORMAT, JobRecord, QueueKeys, RunnerRecord, ScheduleRecord, SummaryRecord
 from zcluster.metrics import collect
+from zcluster.status import overview
+from zcluster.status.job_problems import explain_jobs
 from zcluster.status.problems import text
+from zcluster.status.records import Status
 
 KEYS = QueueKeys("mail")
 FUNCTIONS = {"shop:send": ("mail", 0), "shop:unused": ("mail", 0), "shop:elsewhere": ("other", 0)}
@@ -38,18 +40,18 @@ class Store:
         return {key: self._values[key] for key in keys[:limit]}
 
 
-def status_of(stored: dict[str, msgspec.Struct]) -> dict[str, Any]:
+def status_of(stored: dict[str, msgspec.Struct]) -> Status:
     store, steps, answer = Store(stored), reading.queues(""), None
     while True:
         try:
             step: Any = steps.send(answer)
         except StopIteration as end:
-            return {"job_queues": overview.plain(end.value), "job_runners": [], "deployments_ignored": None}
+            return a_status(job_queues=end.value)
         answer = step(store, 1.0)
 
 
 def advice(stored: dict[str, msgspec.Struct]) -> list[str]:
-    problems, fixes = explain_jobs(status_of(stored))
+    problems, fixes = explain_jobs([], status_of(stored).job_queues, None)
     return [*map(text, problems), *map(text, fixes)]
 
 
@@ -103,7 +105,7 @@ def test_metrics_and_tables_agree_on_each_function() -> None:
     stored[KEYS.jobs + "delayed"] = job(90_000, due=ago(-600))
     status = status_of(stored)
 
-    table = job_table(overview.job_functions(status["job_queues"]))
+    table = job_table(overview.job_functions(status.job_queues))
     assert [line.split() for line in table[1:]] == [["shop:send", "3", "0", "0", "8", "2.0s", "1.0s", "2h"]]
     samples = {
         (

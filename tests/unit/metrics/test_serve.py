@@ -5,15 +5,17 @@ from __future__ import annotations
 import os
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from tests.unit.cli.conftest import a_status
 from zcluster.config import ClusterSpec, Settings
 from zcluster.errors import NotRunning
 from zcluster.metrics import collect, serve
 from zcluster.metrics.catalog import METRICS
 from zcluster.metrics.collect import Sample, families
+from zcluster.status.records import Status, Usage, WorkerStatus
+from zcluster.status.replies import Durations, NodeReply, RouterReply
 
 SPEC = ClusterSpec(
     format=1, name="mine", cluster_id="", settings=Settings(), nodes=(), socket_directory="", directory="/nowhere"
@@ -26,12 +28,12 @@ class Stopped:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
-    def status(self) -> dict[str, Any]:
-        return {"state": "stopped", "nodes": [{}, {}], "draining": [], "workers": [], "workers_expected": 2}
+    def describe(self) -> Status:
+        return a_status(state="stopped", workers=[])
 
 
 class Gone(Stopped):
-    def status(self) -> dict[str, Any]:
+    def describe(self) -> Status:
         raise NotRunning("there is none")
 
 
@@ -85,7 +87,7 @@ def test_cluster_that_is_gone_has_no_metrics(tmp_path: Path) -> None:
 
 
 def test_histogram_counts_upwards_and_ends_with_everything() -> None:
-    value = {"bounds_ms": [0.1, 2500], "counts": [1, 0, 2], "sum_ns": 3_000_000_000}
+    value = Durations([0.1, 2500], [1, 0, 2], 3_000_000_000)
     (family,) = families("mine", [Sample("zcluster_task_seconds", (), value)])
     found = {(sample.name.rpartition("_")[2], sample.labels.get("le")): sample.value for sample in family.samples}
     assert found == {
@@ -99,9 +101,9 @@ def test_histogram_counts_upwards_and_ends_with_everything() -> None:
 
 def test_older_node_and_router_give_what_they_know() -> None:
     """They answer the question as one for their status."""
-    numbers = dict.fromkeys(("term", "commit_index", "last_applied", "checkpoint_index", "leases", "watches"), 1)
-    node = list(collect._of_node("n1", numbers | {"bytes_written": 5, "counters": {"peer_dropped": 2}}))
-    router = list(collect._of_tasks({}, {"queued": 3, "running": 1, "clients": 1}))
+    numbers = dict.fromkeys(("term", "commit_index", "last_applied", "checkpoint_index", "leader"), 1)
+    node = list(collect._of_node("n1", NodeReply.read(numbers | {"role": "leader", "bytes_written": 5})))
+    router = list(collect._of_tasks(RouterReply.read({"queued": 3, "running": 1, "clients": 1})))
     assert Sample("zcluster_log_written_bytes", ("n1",), 5) in node
     assert Sample("zcluster_tasks_queued", (), 3) in router
     assert {sample.metric for sample in (*node, *router)} < set(METRICS)
@@ -109,8 +111,8 @@ def test_older_node_and_router_give_what_they_know() -> None:
 
 def test_processes_that_run_tasks_have_a_counter_each(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of a sum over a worker's, the part of one that has ended would be missing: it would fall."""
-    worker = {"name": "n1.w1", "node": "n1", "pid": 7, "cpu_seconds": 1.0, "rss_bytes": 5, "restarts": 0}
-    status = {"nodes": [], "routers": [], "workers": [worker]}
+    worker = WorkerStatus(name="n1.w1", node="n1", pid=7, usage=Usage(cpu_seconds=1.0, rss_bytes=5))
+    status = a_status(nodes=[], routers=[], workers=[worker])
     counted = {}
     for home, cpu_s in ((30, 100.0), (31, 2.0), (30, 101.0), (0, 0.0)):
         monkeypatch.setattr(collect, "_runner_of", lambda spec, worker, home=home: home)

@@ -4,28 +4,37 @@ from __future__ import annotations
 
 from typing import Any
 
-from zcluster.admin.job_problems import explain_jobs
+from zcluster.jobs.info import QueueInfo, RunnerInfo
+from zcluster.status.job_problems import explain_jobs
 from zcluster.status.problems import text
-
-Map = dict[str, Any]
-
-
-def queue(waiting: int = 0, running: int = 0, runners: tuple[str, ...] = (), **undeployed: int) -> Map:
-    return {
-        "name": "default",
-        "counts": {"waiting": waiting, "running": running},
-        "runners": [{"state": state} for state in runners],
-        "undeployed": undeployed,
-    }
+from zcluster.status.replies import JobRunner
 
 
-def runner(state: str, **fields: Any) -> Map:
-    usual = {"name": "jobs.1", "module": "shop", "deployed": True, "paused": False, "quick_deaths": 0}
-    return usual | {"state": state} | fields
+def queue(waiting: int = 0, running: int = 0, runners: tuple[Any, ...] = (), **undeployed: int) -> QueueInfo:
+    return QueueInfo(
+        name="default",
+        counts={"waiting": waiting, "running": running},
+        runners=[
+            RunnerInfo(id="r", pid=1, host="", modules=[], functions=[], started_at=0, state=state) for state in runners
+        ],
+        undeployed=undeployed,
+        functions={},
+        delayed=0,
+        oldest_due_at=None,
+        schedules=[],
+        problems=[],
+        recent_failures=[],
+        totals={},
+        exact=True,
+    )
 
 
-def explained(*queues: Map, runners: tuple[Map, ...] = ()) -> tuple[list[str], list[str]]:
-    problems, fixes = explain_jobs({"job_queues": queues, "job_runners": runners, "deployments_ignored": None})
+def runner(state: str, **fields: Any) -> JobRunner:
+    return JobRunner.read({"name": "jobs.1", "module": "shop", "deployed": True, "state": state} | fields)
+
+
+def explained(*queues: QueueInfo, runners: tuple[JobRunner, ...] = ()) -> tuple[list[str], list[str]]:
+    problems, fixes = explain_jobs(runners, queues, None)
     return [problem.code for problem in problems], [text(fix) for fix in fixes]
 
 

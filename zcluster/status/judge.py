@@ -1,0 +1,282 @@
+"""Decide a cluster's state from the facts in its status, and name its problems and their fixes.
+
+A killed node only needs a start. A node that refuses its data, or whose disk has failed, would refuse again, so its fix
+removes the cause first. A node whose disk is full starts by itself once there is room.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from zcluster.config import FALLBACK_BALANCE, JOINING, LEAVING, MEMBER
+from zcluster.status.job_problems import explain_jobs
+from zcluster.status.network import explain_network, in_touch
+from zcluster.status.problems import DISK_FULL, OUT_OF_MEMORY, Facts, Fix, Problem, text
+from zcluster.status.records import DEGRADED, HEALTHY, NO_QUORUM, STOPPED, NodeStatus, Status
+from zcluster.text import engine_words as words
+
+QUOTA_NEAR_PERCENT: Final = 80
+QUOTA_REACHED_PERCENT: Final = 99
+"""Writes are refused before they pass the quota, so a full store is a little below it. The same holds for streams."""
+DATA_PROBLEMS: Final = frozenset({"segments_lost", "segments_unwritten", "disk_low", "quota_reached", "streams_full"})
+"""The problems with which data is lost or refused. They make a cluster degraded although all of its processes run."""
+DATA_LOST: Final = "DataLost"
+_FIRST: Final = {
+    "FormatTooNew": "upgrade",
+    "QuorumChanged": "restore_accept_quorum",
+    "StorageError": "check_disk",
+    DISK_FULL: "check_disk",
+    OUT_OF_MEMORY: "free_memory",
+    "": "see_log",
+}
+"""By failure code, the step that must precede the restart of a failed node. The default is to restore its data."""
+
+Findings = tuple[list[Problem], list[Fix]]
+
+
+def judge(status: Status, command: str) -> None:
+    """Set the state, the quorum, the problems and the fixes of a status. `command`: see `problems.text`."""
+    status.quorum, status.electable = judge_quorums(status)
+    if status.supervisor is not None:
+        status.state = judge_processes(status)
+    if status.state == HEALTHY and any(problem.code in DATA_PROBLEMS for problem in _explain_data(status)[0]):
+        status.state = DEGRADED
+    status.problem_details, status.fix_details = _explain(status)
+    status.problems = [text(problem, command) for problem in status.problem_details]
+    status.fix = [text(fix, command) for fix in status.fix_details]
+
+
+def judge_quorums(status: Status) -> tuple[bool, bool]:
+    """Return (whether the cluster serves, or will once it has a leader; whether another leader could be elected).
+
+    With majorities the two are equal. With a smaller accept quorum, a leader may continue although too few nodes are
+    left to elect one. A node that is being repaired does not vote.
+    """
+    quorums, cuts, leader = status.quorums, status.network.cuts, status.leader
+    able = [node.name for node in status.nodes if node.voter and node.responsive and not node.repair]
+    electable = in_touch(able, cuts) >= quorums.leader
+    leads = leader is not None and leader in able and in_touch(able, cuts, [leader]) >= quorums.write
+    return leads or electable, electable
+
+
+def judge_processes(status: Status) -> str:
+    """Return the state of a running cluster, without regard to its data.
+
+    A healthy cluster has a leader, a router, all its workers, equal states, no network fault, and members that all
+    answer and are intact. A draining node is no longer a member.
+    """
+    if not status.quorum:
+        return NO_QUORUM
+    members = [node for node in status.nodes if node.name not in status.draining]
+    is_healthy = (
+        status.leader is not None
+        and all(node.responsive and not node.repair and node.phase == MEMBER for node in members)
+        and not _is_changing(status)
+        and not _network_problems(status)
+        and (status.verified is None or status.verified.equal)
+        and status.router is not None
+        and status.registered_workers == status.workers_expected
+        and not any(worker.paused for worker in status.workers)
+    )
+    return HEALTHY if is_healthy else DEGRADED
+
+
+def _is_changing(status: Status) -> bool:
+    """Whether the membership is changing. A change that only waits for draining nodes to finish does not count."""
+    change, draining = status.change, len(status.draining)
+    return change is not None and not (draining and len(status.nodes) - draining == change.nodes)
+
+
+def _network_problems(status: Status) -> list[Problem]:
+    return explain_network(status.network, [node.name for node in status.nodes])
+
+
+def _explain(status: Status) -> Findings:
+    if status.state == STOPPED:
+        return [Problem("stopped")], [Fix("up")]
+    parts = (
+        _explain_processes(status),
+        _explain_data(status),
+        _explain_balance(status),
+        explain_jobs(status.job_runners, status.job_queues or (), status.deployments_ignored),
+    )
+    return [problem for problems, _ in parts for problem in problems], [fix for _, fixes in parts for fix in fixes]
+
+
+# -- the processes ----------------------------------------------------------------------------------------------------
+def _explain_processes(status: Status) -> Findings:
+    problems: list[Problem] = []
+    if status.change is not None and _is_changing(status):
+        problems.append(Problem("changing", facts={"size": status.change.nodes, "waits": status.change.text}))
+    problems += [problem for node in status.nodes if (problem := _node_problem(node, status)) is not None]
+    network_problems = _network_problems(status)
+    problems += network_problems
+    difference = status.verified if status.verified is not None and not status.verified.equal else None
+    if difference is not None:
+        problems.append(Problem("states_differ", tuple(difference.odd), {"index": difference.index}))
+    problems += _quorum_problems(status)
+    fixes = _start_fixes(status)
+    if not status.leader:
+        problems.append(Problem("no_leader", facts={"role": words.leader_word(status.engine)}))
+        election_problems, election_fixes = _explain_election(status)
+        problems += election_problems
+        fixes += election_fixes
+    if sum(node.repair for node in status.nodes) > len(status.nodes) // 2:
+        problems.append(Problem("majority_repairing"))
+    paused = [node.name for node in status.nodes if node.paused]
+    if any(router.paused for router in status.routers):
+        paused.append("router")
+        problems.append(Problem("router_paused"))
+    elif status.router is None:
+        problems.append(Problem("router_unreachable"))
+    workers = [worker.name for worker in status.workers if worker.paused and worker.node not in paused]
+    problems += [Problem("worker_paused", (name,)) for name in workers]
+    problems += _worker_problems(status)
+    fixes += [Fix("resume", (*paused, *workers))] if paused or workers else []
+    fixes += [Fix("heal")] if network_problems else []
+    fixes += [Fix("verify", ("--help",))] if difference is not None else []
+    return problems, fixes
+
+
+def _is_needed(node: NodeStatus, status: Status) -> bool:
+    """Whether the node should run. Without a quorum even a leaving node should, to agree to its own removal."""
+    return node.phase != LEAVING or not status.quorum
+
+
+def _node_problem(node: NodeStatus, status: Status) -> Problem | None:
+    """Return the node's most important problem, if it has one. A draining node may end at any moment."""
+    about = (node.name,)
+    if node.down is not None:
+        facts = {"reason": node.failure or node.down.text or "starting", "failure": node.failure_code}
+        return Problem("node_down", about, facts) if _is_needed(node, status) else None
+    if node.paused:
+        return Problem("node_paused", about)
+    if node.name in status.draining:
+        return None
+    if node.reply is None:
+        return Problem("node_unreachable", about)
+    if node.phase == JOINING:
+        return Problem("node_learner", about)
+    if node.repair:
+        return Problem("node_repairing", about, {"reason": node.reply.damage or "damaged data"})
+    return None
+
+
+def _start_fixes(status: Status) -> list[Fix]:
+    """Return the fixes for the nodes that are down.
+
+    A node that has lost its data must be wiped, which needs a quorum of the nodes that still have theirs.
+    """
+    down = [node for node in status.nodes if node.down is not None and _is_needed(node, status)]
+    lost = [node.name for node in down if node.failure_code == DATA_LOST]
+    intact_voters = status.quorums.voters - sum(name in status.voters for name in lost)
+    can_wipe = intact_voters >= max(status.quorums.leader, status.quorums.write)
+    startable = tuple(node.name for node in down if not node.failure)
+    fixes = [Fix("start", startable)] if startable else []
+    failed = [node for node in down if node.failure]
+    if full := [node.name for node in failed if node.disk_full]:
+        fixes.append(Fix("", (), "make_room", {"directory": status.directory, "nodes": full}))
+    fixes += [_fix_failure(node, status.directory, can_wipe) for node in failed if not node.disk_full]
+    if lost and not can_wipe:
+        fixes.append(Fix("recover", (), "stop_if_lost", {"nodes": lost}))
+    return fixes
+
+
+def _fix_failure(node: NodeStatus, directory: str, can_wipe: bool) -> Fix:
+    if node.failure_code == DATA_LOST and can_wipe:
+        return Fix("start", (node.name, "--wipe"))
+    first = _FIRST.get(node.failure_code or "", "restore_data")
+    return Fix("start", (node.name,), first, {"directory": directory, "nodes": [node.name]})
+
+
+def _explain_election(status: Status) -> Findings:
+    """Explain an election that waits for every voter, after a power failure with weak durability.
+
+    A majority is not enough then, because any voter may be the only one that still has an acknowledged write.
+    """
+    replies = status.replies
+    absent = [node.name for node in status.nodes if not node.responsive]
+    if not absent or not any(reply.suspect for reply in replies.values()):
+        return [], []
+    best = max(replies, key=lambda name: (replies[name].term, replies[name].last_index))
+    force = Fix("recover", ("--force-new", best), "give_up_writes", {"nodes": absent})
+    return [Problem("no_election", tuple(absent))], [force]
+
+
+def _quorum_problems(status: Status) -> list[Problem]:
+    """Return the problems specific to flexible quorums. For majorities the headline is enough."""
+    if not status.accept_quorum or status.electable:
+        return []
+    facts = {"needed": status.quorums.leader, "voters": status.quorums.voters}
+    if status.leader and status.quorum:
+        return [Problem("no_successor", (status.leader,), facts)]
+    return [Problem("no_proposer", (), facts)]
+
+
+def _worker_problems(status: Status) -> list[Problem]:
+    """Report the missing workers, with the causes of their deaths where those are known."""
+    missing = status.workers_expected - status.registered_workers
+    if missing <= 0:
+        return []
+    reason = ", ".join(dict.fromkeys(worker.exit for worker in status.workers_down if worker.exit))
+    return [Problem("workers_missing", (), {"missing": missing, "expected": status.workers_expected, "reason": reason})]
+
+
+def _explain_balance(status: Status) -> Findings:
+    """Return the warning about a user's balancing policy that has failed, and its fix."""
+    policy = status.router.policy if status.router is not None else None
+    if policy is None or not policy.failures:
+        return [], []
+    facts = {"policy": status.balance, "fallback": FALLBACK_BALANCE, "failures": policy.failures}
+    code = "balance_failing" if policy.active else "balance_replaced"
+    return [Problem(code, (), facts | {"reason": policy.error})], [Fix("restart", ("router",), "mend_policy")]
+
+
+# -- the data ---------------------------------------------------------------------------------------------------------
+def _explain_data(status: Status) -> Findings:
+    """Return the problems of the store and the streams, and their fixes."""
+    problems: list[Problem] = []
+    fixes: list[Fix] = []
+    replies = sorted(status.replies.values(), key=lambda reply: -reply.last_applied)
+    store = [(reply.store_bytes, reply.quota_bytes) for reply in replies]
+    if facts := _nearly_full(store, "store_bytes", "quota_bytes"):
+        is_full = facts["percent"] >= QUOTA_REACHED_PERCENT
+        problems.append(Problem("quota_reached" if is_full else "quota_near", (), facts))
+        larger = 2 * max(facts["store_bytes"], facts["quota_bytes"])
+        fixes.append(Fix("up", ("--quota-bytes", str(larger)), "delete_keys"))
+    streams = [(reply.streams_bytes, reply.streams_bytes_max) for reply in replies]
+    if facts := _nearly_full(streams, "streams_bytes", "streams_bytes_max"):
+        is_full = facts["percent"] >= QUOTA_REACHED_PERCENT
+        problems.append(Problem("streams_full" if is_full else "streams_near_full", (), facts))
+        fixes.append(Fix("streams", (), "trim_streams"))
+    segment_problems, segment_fixes = _explain_segments(status)
+    return problems + segment_problems, fixes + segment_fixes
+
+
+def _nearly_full(usages: Sequence[tuple[int | None, int | None]], size_name: str, limit_name: str) -> Facts | None:
+    """Return the facts of the first (size, limit) that has a limit, if the size is near it."""
+    for size, limit in usages:
+        if size is not None and limit:
+            percent = 100 * size // limit
+            return {size_name: size, limit_name: limit, "percent": percent} if percent >= QUOTA_NEAR_PERCENT else None
+    return None
+
+
+def _explain_segments(status: Status) -> Findings:
+    """Return the problems of stream segments, and their fixes. A node repairs a damaged one by itself."""
+    by_node = {name: reply.files for name, reply in status.replies.items() if reply.files is not None}
+    problems = [
+        Problem("segments_unwritten", (name,), {"reason": files.failure})
+        for name, files in by_node.items()
+        if files.failure
+    ]
+    if low := tuple(name for name, files in by_node.items() if files.disk_is_low):
+        problems.append(Problem("disk_low", low))
+    fixes = [Fix("streams", (), "free_space", {"directory": status.directory})] if problems else []
+    if lost := max((files.lost for files in by_node.values()), default=0):
+        problems.append(Problem("segments_lost", (), {"count": lost}))
+        fixes.append(Fix("verify"))
+    if damaged := tuple(name for name, files in by_node.items() if files.damaged > files.lost):
+        problems.append(Problem("segments_damaged", damaged))
+    return problems, fixes

@@ -1,0 +1,73 @@
+"""The HTML view of a cluster's status, for notebooks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final
+
+from zcluster.errors import Error
+from zcluster.status.plain import plain
+from zcluster.status.records import NodeStatus, Status
+from zcluster.text import engine_words as words
+from zcluster.text.formatting import age_text
+from zcluster.text.notebook import Html, mark, tag
+
+_HEAD: Final = ("node", "role", "term", "entries behind", "CPU", "memory", "up")
+
+
+class StatusReport(dict[str, Any]):
+    """The dict that `Cluster.status` returns, with an HTML view."""
+
+    _html: str | None = None
+
+    @classmethod
+    def of(cls, status: Status) -> StatusReport:
+        report = cls(plain(status))
+        report._html = str(status_form(status))
+        return report
+
+    def _repr_html_(self) -> str | None:
+        return self._html
+
+
+def status_form(status: Status) -> Html:
+    engine = status.engine
+    leads = f"{status.leader} leads" if status.leader else f"no {words.leader_word(engine)}"
+    if status.state == "stopped":
+        leads = f"{len(status.nodes)} nodes"
+    term = words.term_phrase(engine, status.term)
+    title = tag("b", status.cluster), f" {status.state.replace('_', ' ')} · {leads} · {engine}, {term}"
+    parts = [tag("div", mark(status.state), *title)]
+    if status.state != "stopped":
+        parts.append(_table(_HEAD, [_node_row(node, engine) for node in status.nodes]))
+        tasks = f"{status.queued:,} tasks queued, {status.tasks_per_s:,.0f} finished per second"
+        parts.append(tag("div", f"{len(status.workers)} workers · {tasks}"))
+    parts += [tag("div", problem) for problem in status.problems]
+    parts += [tag("div", "Fix: ", tag("code", fix)) for fix in status.fix]
+    return tag("div", *parts)
+
+
+def _node_row(node: NodeStatus, engine: str) -> list[str]:
+    usage = node.usage
+    return [
+        node.name,
+        words.role_word(engine, node.role) if node.down is None else node.down.text or "down",
+        words.term_text(engine, node.term),
+        "-" if node.lag is None or node.role == "leader" else f"{node.lag:,}",
+        f"{usage.cpu_percent:.0f}%" if usage else "-",
+        f"{usage.rss_bytes / (1 << 20):.0f} MB" if usage else "-",
+        age_text(usage.uptime_seconds) if usage else "-",
+    ]
+
+
+def cluster_form(status: Callable[[], Status], name: str) -> Html:
+    """Like `status_form`, but show the error instead of a traceback if the cluster is gone."""
+    try:
+        return status_form(status())
+    except Error as error:
+        return tag("div", mark("stopped"), tag("b", name), f" {error}")
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> Html:
+    body = [tag("tr", *(tag("td", cell, style="text-align: left") for cell in row)) for row in rows]
+    return tag("table", tag("tr", *(tag("th", title, style="text-align: left") for title in head)), *body)

@@ -1,0 +1,129 @@
+"""Read the jobs, streams and actors of a running cluster, for the status, the commands, the dashboard and the metrics.
+
+Nothing here imports a user's code, joins a group or changes the store.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from zcluster.status.records import ActorStatus, JobFunction, StreamStatus
+from zcluster.text.formatting import duration_text, size_text
+
+if TYPE_CHECKING:
+    from zcluster.api import Client
+    from zcluster.jobs.info import FunctionInfo, JobInfo, QueueInfo, StoredScheduleInfo
+    from zcluster.jobs.records import State
+    from zcluster.streams.records import StreamInfo
+
+JOB_STATES: Final[tuple[State, ...]] = ("waiting", "running", "done", "failed", "cancelled")
+
+
+def job_functions(queues: Iterable[QueueInfo]) -> list[JobFunction]:
+    """Describe each job function that has had jobs, over all of the `queues`, in the order of the names."""
+    counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    figures: defaultdict[str, list[FunctionInfo]] = defaultdict(list)
+    for queue in queues:
+        for function, states in queue.functions.items():
+            counts[function].update(states)
+        for function, of_queue in queue.figures.items():
+            figures[function].append(of_queue)
+    has_run = {name for name in figures if any(any(one.run_counts) for one in figures[name])}
+    return [
+        JobFunction(
+            function=name,
+            counts={state: counts[name][state] for state in JOB_STATES},
+            mean_run_seconds=_mean([(one.run_seconds, one.run_counts) for one in figures[name]]),
+            mean_wait_seconds=_mean([(one.wait_seconds, one.wait_counts) for one in figures[name]]),
+            oldest_due_at=min(filter(None, (one.oldest_due_at for one in figures[name])), default=None),
+        )
+        for name in sorted({*counts, *has_run})
+    ]
+
+
+def _mean(histograms: Sequence[tuple[float, list[int]]]) -> float | None:
+    """Return the mean duration over histograms, each given as its total seconds and its counts."""
+    count = sum(sum(counts) for _, counts in histograms)
+    return round(sum(seconds for seconds, _ in histograms) / count, 6) if count else None
+
+
+def arguments_text(info: JobInfo | StoredScheduleInfo) -> str:
+    text = ", ".join([*map(repr, info.args), *(f"{name}={value!r}" for name, value in info.kwargs.items())])
+    return text or ("(hidden)" if info.arguments_hidden else "")
+
+
+def job_values(info: JobInfo) -> dict[str, str]:
+    """Return the options and data of a job as Python literals, by label. Those that it lacks are left out."""
+    values = {
+        "arguments": arguments_text(info),
+        "attempt": str(info.attempt or ""),
+        "priority": str(info.priority or ""),
+        "key": info.key,
+        "unique": info.unique,
+        "parent": info.parent,
+        "steps": ", ".join(info.steps),
+        "progress": "" if info.progress is None else repr(info.progress),
+        "result": repr(info.result) if info.state == "done" else "",
+    }
+    return {label: value for label, value in values.items() if value}
+
+
+def retention_text(stream: StreamInfo) -> str:
+    """Describe a stream's retention.
+
+    >>> from zcluster.streams import StreamInfo
+    >>> retention_text(StreamInfo("orders", max_age=86_400, max_bytes=1 << 30))
+    '1d, 1.0G'
+    """
+    limits = [
+        duration_text(stream.max_age) if stream.max_age else "",
+        size_text(stream.max_bytes) if stream.max_bytes else "",
+        "until consumed" if stream.until_consumed else "",
+    ]
+    return ", ".join(filter(None, limits)) or "everything"
+
+
+def streams(client: Client, timeout: float) -> list[StreamStatus]:
+    """Describe each stream with its consumer groups."""
+    from zcluster.coordination.steps import run
+    from zcluster.streams.groups.admin import all_groups
+
+    infos = client.streams(timeout=timeout)
+    groups = run(client.kv, all_groups(infos)) if infos else {}
+    return [StreamStatus(info=info, records=info.end - info.first, groups=groups.get(info.name, [])) for info in infos]
+
+
+def actors(directory: Path, *, ended: bool = False) -> list[ActorStatus]:
+    """Describe the actors of the cluster in `directory`, the oldest first. `ended`: also those that died recently."""
+    from zcluster.system.guests import is_unseen_by
+    from zcluster.system.process import read_usage
+    from zcluster.tasks.actor_files import ActorFiles
+    from zcluster.tasks.actor_records import DEAD
+
+    now = time.time()
+    described, visible = [], not is_unseen_by(directory, "supervisor")
+    for record in ActorFiles(directory).read_all():
+        pid, worker = (0, "") if record.state == DEAD else (record.pid, record.worker)
+        if ended or record.state != DEAD:
+            described.append(
+                ActorStatus(
+                    id=record.id,
+                    name=record.name or None,
+                    class_name=record.class_name,
+                    state=record.state,
+                    node=worker.partition(".")[0] or None,
+                    worker=worker or None,
+                    pid=pid or None,
+                    creator_pid=record.creator.pid,
+                    restarts=record.deaths,
+                    restarts_max=record.restarts,
+                    age_seconds=round(max(0.0, now - record.created_at), 1),
+                    rss_bytes=(read_usage(pid)[1] or None) if pid and visible else None,
+                    cause=record.cause or None,
+                )
+            )
+    return described

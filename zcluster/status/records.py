@@ -1,0 +1,227 @@
+"""`Status` and its parts. As JSON, a `Status` is what `status --json` prints and `Cluster.status` returns."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct, field
+
+from zcluster.status.digests import Comparison
+from zcluster.status.network import Network
+from zcluster.status.plain import Record
+from zcluster.status.problems import ClusterStatus, Fix, Problem
+from zcluster.status.replies import Change, JobRunner, NodeReply, RouterReply
+
+if TYPE_CHECKING:
+    from zcluster.jobs.info import QueueInfo
+    from zcluster.streams.groups.info import GroupInfo
+    from zcluster.streams.records import StreamInfo
+
+FORMAT: Final = 1
+HEALTHY: Final = "healthy"
+DEGRADED: Final = "degraded"
+NO_QUORUM: Final = "no_quorum"
+STOPPED: Final = "stopped"
+
+
+class Usage(Struct):
+    """The resources of a live process; 0 where they were not measured. `cpu_percent` is the mean since its start."""
+
+    uptime_seconds: float = 0.0
+    cpu_seconds: float = 0.0
+    cpu_percent: float = 0.0
+    rss_bytes: int = 0
+
+
+class Down(Struct, rename=lambda name: f"down_{name}"):
+    """How and when a node went down. `code`: "failed", "killed", "stopped" or "down"."""
+
+    reason: str | None = None
+    code: str = "down"
+    seconds: float | None = None
+    text: str | None = None
+
+
+class NodeStatus(Record, kw_only=True):
+    """One node. It has `usage` while its replica's process lives, and `down` otherwise.
+
+    Attributes:
+        reply: None if the replica did not answer.
+        role: the replica's own role, or "learner", "leaving", "draining", "paused", "silent", "failed" or "down".
+        stale: the replica did not answer, so `term` and the indexes are those that an earlier status saw.
+        lag: the number of committed entries that it has not applied.
+    """
+
+    INLINED = ("reply", "usage", "down")
+
+    reply: NodeReply | None = None
+    name: str
+    replica_id: int
+    repair: bool = False
+    role: str
+    pid: int | None = None
+    state: str
+    paused: bool = False
+    responsive: bool
+    stale: bool = False
+    term: int | None = None
+    commit_index: int | None = None
+    last_applied: int | None = None
+    checkpoint_index: int | None = None
+    disk_bytes: int = 0
+    restarts: int = 0
+    failure: str | None = None
+    failure_code: str | None = None
+    disk_full: bool = False
+    usage: Usage | None = None
+    down: Down | None = None
+    voter: bool
+    phase: str
+    lag: int | None = None
+
+
+class ProcessStatus(Record, kw_only=True):
+    """A live router or worker."""
+
+    INLINED = ("usage",)
+
+    name: str
+    pid: int | None
+    state: str = "up"
+    paused: bool = False
+    restarts: int = 0
+    usage: Usage = field(default_factory=Usage)
+
+
+class WorkerStatus(ProcessStatus, kw_only=True):
+    """`registered`: the router knows the worker. `draining`: the worker is being removed, and finishes its task."""
+
+    node: str
+    registered: bool = True
+    draining: bool = False
+
+
+class DeadWorker(Struct):
+    """A worker that is restarting, and how its previous process ended."""
+
+    name: str
+    exit: str | None
+
+
+class SupervisorStatus(Struct):
+    pid: int
+    version: str
+
+
+class Quorums(Struct, kw_only=True):
+    """The number of voters that a write needs and that the election of a leader needs, and how many may be down."""
+
+    voters: int
+    write: int
+    write_may_be_down: int
+    leader: int
+    leader_may_be_down: int
+
+
+class ActorStatus(Struct, kw_only=True):
+    """An actor. `cause` says why it ended or last lost its process."""
+
+    id: str
+    name: str | None
+    class_name: str = field(name="class")
+    state: str
+    node: str | None
+    worker: str | None
+    pid: int | None
+    creator_pid: int
+    restarts: int
+    restarts_max: int
+    age_seconds: float
+    rss_bytes: int | None
+    cause: str | None
+
+
+class JobFunction(Struct, kw_only=True):
+    """The jobs of one function over all queues. `counts`: by state."""
+
+    function: str
+    counts: dict[str, int]
+    mean_run_seconds: float | None
+    mean_wait_seconds: float | None
+    oldest_due_at: float | None
+
+
+class StreamStatus(Record, kw_only=True):
+    INLINED = ("info",)
+
+    info: StreamInfo
+    records: int
+    groups: list[GroupInfo]
+
+
+class Status(Struct, kw_only=True):
+    """A cluster at one moment. `judge.judge` sets `state`, `quorum`, `electable`, and the problems and fixes.
+
+    Attributes:
+        quorum: the cluster serves, or will once it has a leader.
+        electable: enough voters answer to elect another leader.
+        draining: the nodes that are no longer members, and only finish their tasks.
+        router: None if the router did not answer.
+        job_queues: None if the store did not answer or was not asked.
+        verified: the latest comparison of the replicas' states.
+        problems, fix: `problem_details` and `fix_details` as sentences.
+    """
+
+    format: int = FORMAT
+    cluster: str
+    cluster_id: str
+    state: str = STOPPED
+    engine: str
+    accept_quorum: int
+    quorums: Quorums
+    durability: str
+    transport: str
+    balance: str
+    leader: str | None
+    term: int
+    quorum: bool = False
+    voters: list[str]
+    draining: list[str] = []
+    change: Change | None = None
+    nodes: list[NodeStatus]
+    network: Network = field(default_factory=Network)
+    routers: list[ProcessStatus]
+    workers: list[WorkerStatus]
+    workers_down: list[DeadWorker] = []
+    workers_expected: int
+    queued: int
+    tasks_per_s: float
+    router: RouterReply | None = None
+    actors: list[ActorStatus] = []
+    job_queues: list[QueueInfo] | None = None
+    job_runners: list[JobRunner] = []
+    deployments_ignored: str | None = None
+    supervisor: SupervisorStatus | None = None
+    directory: str
+    ephemeral: bool = False
+    electable: bool = False
+    verified: Comparison | None = None
+    problems: list[str] = []
+    problem_details: list[Problem] = []
+    fix: list[str] = []
+    fix_details: list[Fix] = []
+
+    @property
+    def summary(self) -> ClusterStatus:
+        """The state, problems and fixes alone, as an error carries them."""
+        return ClusterStatus(self.cluster, self.state, tuple(self.problem_details), tuple(self.fix_details))
+
+    @property
+    def replies(self) -> dict[str, NodeReply]:
+        """The replies of the nodes that answered, by name."""
+        return {node.name: node.reply for node in self.nodes if node.reply is not None}
+
+    @property
+    def registered_workers(self) -> int:
+        """The number of workers that the router knows, without the draining ones."""
+        return sum(worker.registered and not worker.draining for worker in self.workers)

@@ -1,0 +1,283 @@
+"""The status that a supervisor, a replica or the router sends, as the tools read it.
+
+Only the fields that a tool reads are declared; see `Reply` for the others, and for the replies of other releases. The
+senders are `supervisor.main.Supervisor.status`, `node.observe.describe_node` and `tasks.router.queries`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import UNSET, Struct, UnsetType
+
+from zcluster.status.plain import Reply
+from zcluster.tasks.failures import FailureGroup
+
+
+class Durations(Struct):
+    """A `base.histogram.Histogram`. `counts` has one more item than `bounds_ms`, for the durations beyond them."""
+
+    bounds_ms: list[float]
+    counts: list[int]
+    sum_ns: int
+
+
+# -- the supervisor ---------------------------------------------------------------------------------------------------
+class ChildProcess(Struct, kw_only=True):
+    """A replica, a worker or the router.
+
+    Attributes:
+        state: "up", "restarting", "down" (on request) or "failed" (it refuses to start).
+        exit, exit_ms: how and when its previous process ended.
+        down_reason, down_since_ms: how and when its node was taken down on request.
+        disk_full: it starts by itself once the disk has room.
+    """
+
+    name: str
+    kind: str
+    state: str
+    node: str | None = None
+    pid: int | None = None
+    paused: bool = False
+    restarts: int = 0
+    quick_deaths: int = 0
+    exit: str | None = None
+    exit_ms: int | None = None
+    failure: str | None = None
+    disk_full: bool = False
+    down_reason: str | None = None
+    down_since_ms: int | None = None
+
+
+class JobRunner(Reply, kw_only=True):
+    """The process of a deployed module. `state`: "starting", "running", "failed" or "retiring"."""
+
+    name: str
+    state: str
+    deployed: bool
+    module: str | None = None
+    directory: str | None = None
+    deployed_ms: int | None = None
+    pid: int | None = None
+    paused: bool = False
+    restarts: int = 0
+    quick_deaths: int = 0
+    exit: str | None = None
+    error: str | None = None
+
+
+class Change(Reply, kw_only=True):
+    """A change of the membership in progress. `nodes`: the desired count. `text`: the steps that it waits for."""
+
+    nodes: int
+    text: str
+
+
+class SupervisorReply(Reply, kw_only=True):
+    pid: int
+    version: str
+    processes: list[ChildProcess]
+    job_runners: list[JobRunner] = []
+    deployments_ignored: str | None = None
+    change: Change | None = None
+
+    @classmethod
+    def _read_parts(cls, sent: Mapping[str, Any]) -> Mapping[str, object]:
+        return {
+            "job_runners": [JobRunner.read(runner) for runner in sent.get("job_runners", ())],
+            "change": Change.read(sent["change"]) if sent.get("change") else None,
+        }
+
+
+# -- a replica --------------------------------------------------------------------------------------------------------
+class FaultRule(Struct, kw_only=True):
+    """An injected fault. `peer` is None for all peers, and `seconds_left` is None if only `heal` ends it."""
+
+    kind: str
+    direction: str
+    peer: str | None
+    delay_ms: float
+    loss: float
+    duplicate: float
+    seconds_left: float | None
+
+
+class SegmentFiles(Struct, kw_only=True):
+    """A node's stream segments. A node has `damaged` ones itself; of the `lost` ones no node has an intact copy."""
+
+    count: int = 0
+    bytes: int = 0
+    unwritten_bytes: int = 0
+    fetching: int = 0
+    fetching_bytes: int = 0
+    damaged: int = 0
+    lost: int = 0
+    failure: str | None = None
+    disk_is_low: bool = False
+
+
+class LogTail(Struct, kw_only=True):
+    """The end of a log. `runs`: (first index, last index, term) of each run of entries with the same term."""
+
+    first: int
+    last: int
+    durable: int
+    runs: list[tuple[int, int, int]]
+
+
+class NodeMetrics(Struct, kw_only=True):
+    leader_changes: int
+    unserved_ns: int
+    syncs: Durations
+    keys: int
+    sessions: int
+    operations: dict[str, int]
+    requests: dict[str, Durations]
+    refused: dict[str, int]
+    events: dict[str, int]
+
+
+class NodeReply(Reply, kw_only=True):
+    """A replica's status. `leader`, `voters`, `learners` and the keys of `match_index` are replica ids.
+
+    Attributes:
+        repair: its log is damaged, and it does not vote until its peers have repaired it.
+        suspect: it may have lost acknowledged writes in a power failure.
+        digests: log index -> the digest of its state at that index.
+        digesting: the index whose digest it is computing.
+        metrics, log: sent only on request.
+    """
+
+    role: str
+    term: int
+    leader: int | None
+    commit_index: int
+    last_applied: int
+    leader_name: str | None = None
+    first_index: int = 0
+    last_index: int = 0
+    checkpoint_index: int | None = None
+    voters: list[int] = []
+    learners: list[int] = []
+    configuration_index: int = 0
+    change_committed: bool = True
+    match_index: dict[str, int] = {}
+    incarnation: int | None = None
+    repair: bool = False
+    suspect: bool = False
+    damage: str | None = None
+    cluster_version: int = 1
+    cluster_version_known: int = 1
+    syncs: int = 0
+    last_sync_us: int = 0
+    max_sync_us: int = 0
+    unsynced_bytes: int = 0
+    bytes_written: int = 0
+    leases: int = 0
+    watches: int = 0
+    store_bytes: int | None = None
+    quota_bytes: int | None = None
+    streams: int = 0
+    streams_bytes: int | None = None
+    streams_bytes_max: int | None = None
+    files: SegmentFiles | None = None
+    digests: dict[str, str] = {}
+    digesting: int | None = None
+    counters: dict[str, int] = {}
+    faults: list[FaultRule] = []
+    metrics: NodeMetrics | None = None
+    log: LogTail | None = None
+
+
+class FileCheck(Reply, kw_only=True):
+    """The progress of a node that reads all its stream segments; see `node.files.checks.Check`."""
+
+    files: int
+    size_bytes: int
+    checked: int
+    checked_bytes: int
+    damaged: int
+    unrepaired: int
+    lost: int
+    names: list[str]
+
+
+# -- the router -------------------------------------------------------------------------------------------------------
+class RegisteredWorker(Struct, kw_only=True):
+    """A worker that the router knows, with its numbers of tasks."""
+
+    name: str
+    pid: int
+    running: int = 0
+    queued: int = 0
+    done: int = 0
+
+
+class Task(Struct, kw_only=True):
+    """A queued task. `client_pid` is None if its program has ended. Early routers did not number their tasks."""
+
+    id: int | UnsetType = UNSET
+    function: str | None
+    client_pid: int | None
+    attempt: int
+
+
+class RunningTask(Task, kw_only=True):
+    seconds: float
+
+
+class FunctionAccount(Struct, kw_only=True):
+    """The run time of a function: `seconds` in its finished `runs`, and `running_seconds` in the others so far."""
+
+    function: str | None
+    runs: int
+    seconds: float
+    running_seconds: float = 0.0
+
+
+class TaskMetrics(Struct, kw_only=True):
+    returned: int
+    failed: int
+    runs: Durations
+
+
+class BalancingPolicy(Struct, kw_only=True):
+    """A user's policy. It is not `active` once the router has stopped asking it."""
+
+    active: bool
+    failures: int
+    error: str | None
+
+
+class Timeline(Struct, kw_only=True):
+    """The recent task runs; see `tasks.queries.GetTimeline`."""
+
+    now: int
+    since: int
+    next: int
+    bars: list[list[Any]]
+    causes: list[tuple[int, str] | None] = []
+    failures: list[FailureGroup] = []
+    ended: dict[str, tuple[int, int, int]]
+    unfinished: dict[str, int]
+    loaned: dict[str, tuple[str, int, int]]
+
+
+class RouterReply(Reply, kw_only=True):
+    """The router's status. The fields from `tasks` on are the answers to the queries of `tasks.queries`."""
+
+    workers: list[RegisteredWorker] = []
+    queued: int = 0
+    running: int = 0
+    done_total: int = 0
+    failed_total: int = 0
+    clients: int = 0
+    tasks_per_s: float = 0.0
+    policy: BalancingPolicy | None = None
+    tasks: dict[str, RunningTask] = {}
+    queue: list[Task] = []
+    cancelled: Task | None = None
+    functions: list[FunctionAccount] = []
+    metrics: TaskMetrics | None = None
+    timeline: Timeline | None = None
