@@ -8,8 +8,7 @@ A task must never see stale data, so the program checks at each submit, and the 
 
     names, code, defaults, cells, attributes    the same objects?     about 50 ns each
     small data that can change in place         the same pickle?      about 1 µs
-    long lists, sets and dictionaries of        the same entries?     2 to 5 ms for 200,000 entries; no time at all
-    plain values                                                      for a dictionary on Python 3.11
+    long containers of plain values             the same entries?     2 to 5 ms for 200,000 entries
     large buffers (arrays, data frames)         no page written?      see `pages`
     other big data                              the same pickle?
 
@@ -21,9 +20,7 @@ Invariant: what cannot be compared counts as changed, so at worst it is sent aga
 from __future__ import annotations
 
 import enum
-import functools
 import pickle
-import sys
 import types
 from collections.abc import Callable, Mapping
 from itertools import repeat
@@ -95,47 +92,14 @@ class PickleSnapshot:
         return len(self.data) > BIG_BYTES or bool(self._memory)
 
 
-@functools.cache
-def _version_reader() -> Callable[[int], Any] | None:
-    """Return a function that reads the version of the dictionary at an address, or None if there are no versions.
-
-    In CPython 3.11 each change gives a dictionary a version that was never used before (PEP 509). Later releases do not
-    promise that, and no API exposes it. So the reader is tried on a sample first; without it, entries are compared.
-    """
-    if sys.implementation.name != "cpython" or sys.version_info[:2] != (3, 11):
-        return None
-    import ctypes
-
-    offset = 3 * ctypes.sizeof(ctypes.c_void_p)  # after the reference count, the type and the length
-
-    def read(address: int) -> Any:
-        return ctypes.c_uint64.from_address(address + offset).value
-
-    sample: dict[int, int] = {1: 1}
-    seen = [read(id(sample))]
-    for change in (lambda: sample.update({1: 2}), lambda: sample.pop(1), lambda: sample.setdefault(1, 1), sample.clear):
-        if read(id(sample)) != seen[-1]:
-            return None  # the field changes although the dictionary does not
-        change()
-        seen.append(read(id(sample)))
-    return read if len(set(seen)) == len(seen) and seen == sorted(seen) else None
-
-
-def _version(value: Any) -> int:
-    """Return the version of a dictionary, or 0 if it is unknown."""
-    read = _version_reader() if type(value) is dict else None
-    return 0 if read is None else read(id(value))
-
-
 class EntriesSnapshot:
     """Remembers the entries of a container of plain values."""
 
-    __slots__ = ("_entries", "_keys", "_same_entries", "_same_keys", "_version", "value")
+    __slots__ = ("_entries", "_keys", "_same_entries", "_same_keys", "value")
     big = True
 
     def __init__(self, value: Any) -> None:
         self.value = value
-        self._version = _version(value)
         self._keys = list(value)
         self._entries = list(value.values()) if type(value) is dict else []
         # Equality is enough for keys, because equal keys find the same entries.
@@ -143,24 +107,15 @@ class EntriesSnapshot:
         self._same_entries = _comparison(self._entries)
 
     def unchanged(self) -> bool:
-        version = _version(self.value)
-        if version and version == self._version:
-            return True
-        if not self._compare():
+        value = self.value
+        if len(value) != len(self._keys) or not self._same_keys(list(value), self._keys):
             return False
-        self._version = version
-        return True
+        return type(value) is not dict or self._same_entries(list(value.values()), self._entries)
 
     def copy(self) -> Any:
         """Return the value as it was."""
         kind = type(self.value)
         return dict(zip(self._keys, self._entries, strict=True)) if kind is dict else kind(self._keys)
-
-    def _compare(self) -> bool:
-        value = self.value
-        if len(value) != len(self._keys) or not self._same_keys(list(value), self._keys):
-            return False
-        return type(value) is not dict or self._same_entries(list(value.values()), self._entries)
 
 
 def _are_equal(new: list[Any], old: list[Any]) -> bool:
