@@ -8,8 +8,15 @@ by a receiver that does not have it yet.
 
 from __future__ import annotations
 
+import builtins
+import marshal
+import pickle
+import sys
+import types
+import weakref
 from collections.abc import Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zcluster.errors import Unpicklable
@@ -17,14 +24,81 @@ from zcluster.tasks.protocol import Buffers
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.globals.references import Scattered
 from zcluster.tasks.shipping.inputs import join
-from zcluster.tasks.shipping.pickling import rebuild
+from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals, rebuild
 from zcluster.tasks.shipping.pickling.futures import collecting
-from zcluster.tasks.shipping.pickling.pickler import ACTOR_CALL, Pickler
+from zcluster.tasks.shipping.pickling.pickler import VALUE, Pickler
 from zcluster.tasks.shipping.pickling.plain import Keep
 
 _SCATTERED: Final = rebuild.find_scattered.__name__.encode()
+_class_pickles: Final[weakref.WeakKeyDictionary[type, bytes]] = weakref.WeakKeyDictionary()
 
 
+Namespaces = dict[str, dict[str, Any]]
+"""The private globals in one pickle, by module. Each is written empty, and is shared by the module's functions."""
+
+
+def _reduce_value(namespaces: Namespaces, pickler: Pickler, value: Any) -> Any:
+    """Reduce a part of an argument or result. A class is a pickle of its own, made once and read only if needed."""
+    if type(value) is Scattered:
+        return rebuild.load_definition, (value.definition,)
+    if not issubclass(type(value), type):
+        return _reduce_standalone(namespaces, pickler, value)
+    if value not in _class_pickles:
+        reduced = pickler.reduce(value)
+        if not _is_made_by(rebuild.make_class, reduced):
+            return reduced
+        _class_pickles[value] = Pickler(VALUE, lenient=True, override=partial(_reduce_standalone, {})).dumps(value)
+    return _find_class, (cloudpickle_internals.class_number(value), value.__name__, _class_pickles[value])
+
+
+def _reduce_standalone(namespaces: Namespaces, pickler: Pickler, value: Any) -> Any:
+    """Reduce a function together with the globals that it reads, and a class so that it replaces no earlier copy."""
+    reduced = pickler.reduce(value)
+    if _is_made_by(rebuild.make_class, reduced):
+        return *reduced[:-1], _set_class_if_new
+    if not _is_made_by(rebuild.make_function, reduced):
+        return reduced
+    (module, _), _, code, cells, reads = reduced[1]
+    if not module.startswith("="):
+        return reduced
+    own = value.__globals__
+    namespace = namespaces.setdefault(module, {key: own.get(key) for key in ("__name__", "__package__")})
+    values = {read: own[read] for read in reads if read in own}
+    return _make_function, (code, namespace, cells), (reduced[2], values), None, None, _set_function
+
+
+def _is_made_by(make: object, reduced: Any) -> bool:
+    return type(reduced) is tuple and reduced[0] is make
+
+
+# -- called while unpickling; running actors of an earlier release know these names -----------------------------------
+def _make_function(code: bytes, namespace: dict[str, Any], cells: tuple[types.CellType, ...] | None) -> Any:
+    namespace["__builtins__"] = builtins
+    return types.FunctionType(marshal.loads(code), namespace, None, None, cells)
+
+
+def _set_function(function: types.FunctionType, state: tuple[dict[str, Any], dict[str, Any]]) -> None:
+    attributes, values = state
+    function.__globals__.update(values)
+    rebuild.set_function(function, attributes)
+
+
+def _set_class_if_new(cls: type, state: Any) -> None:
+    if cls not in classes.received:
+        rebuild.set_class(cls, state)
+    elif rebuild.receiver is not None:
+        rebuild.receiver.end_class()
+
+
+def _find_class(number: str, name: str, data: bytes) -> Any:
+    known = cloudpickle_internals.numbered_classes()
+    if number not in known and rebuild.receiver is not None:
+        getattr(sys.modules["__main__"], name, None)  # a runner builds the classes of its program on first use
+    cls = known.get(number)
+    return pickle.loads(data) if cls is None else cls
+
+
+# -- the interface ----------------------------------------------------------------------------------------------------
 class Arguments(NamedTuple):
     """The pickled arguments of a call, and the futures among them, whose results are still missing."""
 
@@ -35,12 +109,7 @@ class Arguments(NamedTuple):
 
 def dump_standalone(value: Any, keep: Keep | None, lenient: bool) -> bytes:
     """Implement `payload.DumpByValue`."""
-    return Pickler(ACTOR_CALL, keep=keep, lenient=lenient, override=_inline_scattered).dumps(value)
-
-
-def _inline_scattered(_: Pickler, value: Any) -> Any:
-    """Reduce a handle from `scatter` to its value, because an actor receives no definitions."""
-    return (rebuild.load_definition, (value.definition,)) if type(value) is Scattered else None
+    return Pickler(VALUE, keep=keep, lenient=lenient, override=partial(_reduce_value, {})).dumps(value)
 
 
 def dump_arguments(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:

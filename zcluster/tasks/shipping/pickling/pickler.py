@@ -22,7 +22,6 @@ import os
 import pickle
 import sys
 import types
-import weakref
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
@@ -56,13 +55,11 @@ from zcluster.tasks.shipping.pickling.rebuild import (
     BASELINE_BYTES_MAX,
     Reference,
     cell_content,
-    find_class,
     find_module,
     make_class,
     make_exception,
     make_function,
     make_global,
-    make_standalone_function,
     new_cell,
     original,
     own_class,
@@ -70,9 +67,7 @@ from zcluster.tasks.shipping.pickling.rebuild import (
     patch_class,
     refer,
     set_class,
-    set_class_if_new,
     set_function,
-    set_standalone_function,
 )
 from zcluster.tasks.shipping.pickling.value_types import (
     CONTAINERS,
@@ -167,7 +162,6 @@ def _reducers(of_globals: bool, shared: int) -> ChainMap[type, Callable[[Any], A
 
 
 _MADE_BY_IMPORT: Final = frozenset(("__builtins__", "__loader__", "__spec__", "__cached__"))
-_MODULE_IDENTITY: Final = ("__name__", "__package__")
 
 
 class Root(NamedTuple):
@@ -200,17 +194,12 @@ class Style(NamedTuple):
             Otherwise such data is copied.
         receiver_has: tells the classes that the receiver already has, which are written as their numbers.
         carries_globals: a function that `exec` has made in a task, as for a named tuple, takes along what it reads.
-        stands_alone: loading changes nothing in the receiver. Each function takes along private copies of the globals
-            that it reads, and a class that the receiver already has stays as it is.
-        caches_classes: each class is a pickle of its own, which is made once and is loaded only if the class is new.
     """
 
     use: reducers.Use = "result"
     keeps_identity: bool = False
     receiver_has: Callable[[type], bool] | None = None
     carries_globals: bool = False
-    stands_alone: bool = False
-    caches_classes: bool = False
 
 
 def _is_made_at_run_time(cls: type) -> bool:
@@ -229,10 +218,6 @@ LOCAL_RESULT: Final = Style(receiver_has=_is_made_at_run_time)
 """The result of a task that ran in the process that submitted it."""
 VALUE: Final = Style()
 """A value or an exception for a receiver of which nothing is known."""
-ACTOR_CALL: Final = Style(stands_alone=True, caches_classes=True)
-"""The arguments and the result of a call of an actor."""
-
-_class_pickles: Final[weakref.WeakKeyDictionary[type, bytes]] = weakref.WeakKeyDictionary()
 
 
 class Pickler(pickle.Pickler):
@@ -246,7 +231,7 @@ class Pickler(pickle.Pickler):
         inheritance: finds the objects that the receiver has from a fork.
         find_name: returns the global by which to refer to an object, in place of a look-up in `names`.
         tokens: the tokens of the objects that several globals contain, by `id`; see `globals.aliases`.
-        override: is asked first for each object's reduction, and returns None to leave the object to this pickler.
+        override: returns each object's reduction in place of `reduce`, which it may call.
 
     Attributes:
         reads: the globals that the receiver will need.
@@ -293,23 +278,29 @@ class Pickler(pickle.Pickler):
         self._numbered: list[type] = []  # the classes that were written as numbers because of `receiver_has`
         self._inside: set[int] = set()  # the classes that were written by value
         self._hooked: dict[type, bool] = {}
-        self._namespaces: dict[str, dict[str, Any]] = {}  # written empty; standalone functions of a module share one
         self._tagged: Any = None
 
     def dumps(self, value: Any) -> bytes:
         """Return the value's pickle. Raises: any error of pickling; TooBig."""
         style, support = self._style, self._multiprocessing
-        with nullcontext() if support is None or style.use == "result" else support.sending():
-            if style.keeps_identity:
-                self._dump_with_identities(value)
-            else:
+        # The hooks are set only for this call: `pickle` calls one that exists for every object, and a lasting reference
+        # from the pickler to itself would keep the data alive.
+        if self._override is not None:
+            self.reducer_override = functools.partial(self._override, self)  # type: ignore[method-assign]
+        if style.keeps_identity:
+            self.persistent_id = self._identify  # type: ignore[method-assign]
+        self.contents[id(value)] = value
+        try:
+            with nullcontext() if support is None or style.use == "result" else support.sending():
                 self.dump(value)
+        finally:
+            self.reducer_override = self.persistent_id = _no_hook  # type: ignore[method-assign]
+        del self.contents[id(value)]
         data = self._file.getvalue()
         return data if style.receiver_has is None else classes.listing(self._numbered, self.classes) + data
 
-    def reducer_override(self, value: Any) -> Any:
-        if self._override is not None and (reduced := self._override(self, value)) is not None:
-            return reduced
+    def reduce(self, value: Any) -> Any:
+        """Return an object's reduction, or NotImplemented for that of the dispatch table or of the object itself."""
         kind = type(value)
         root = self._root
         if root is not None and value is root.value:
@@ -343,6 +334,8 @@ class Pickler(pickle.Pickler):
         if is_future(value):
             return reduce_future(value)
         return self._reduce_in_global(value) if self._style.keeps_identity else NotImplemented
+
+    reducer_override = reduce
 
     def name_of(self, value: Any) -> GlobalName | None:
         """Return the global by which to refer to the value, or None if the value itself must be written."""
@@ -419,16 +412,6 @@ class Pickler(pickle.Pickler):
         return find_module, (name,)
 
     # -- objects that several globals contain -------------------------------------------------------------------------
-    def _dump_with_identities(self, value: Any) -> None:
-        # As a method of the class, `persistent_id` would cost every style a call for each number and string.
-        self.persistent_id = self._identify  # type: ignore[method-assign]
-        self.contents[id(value)] = value
-        try:
-            self.dump(value)
-        finally:
-            self.persistent_id = _no_id  # type: ignore[method-assign]  # a cycle would keep the data alive
-        del self.contents[id(value)]
-
     def _identify(self, value: Any, /) -> Any:
         """Return the persistent id of a container that is a global, or of an object that has a token."""
         kind = type(value)
@@ -483,11 +466,6 @@ class Pickler(pickle.Pickler):
         }
         if getattr(function, "__type_params__", None):
             state["__type_params__"] = getattr(function, "__type_params__", ())
-        if self._style.stands_alone and module.startswith("="):
-            private = self._namespaces.setdefault(module, {key: namespace.get(key) for key in _MODULE_IDENTITY})
-            values = {read: namespace[read] for read in reads if read in namespace}
-            parts = code.bytes, private, function.__closure__
-            return make_standalone_function, parts, (state, values), None, None, set_standalone_function
         if self._style.carries_globals and is_made_by_task(module):
             state["globals"] = {read: namespace[read] for read in reads if read in namespace}
         args = ((module, name.variable), serial, code.bytes, function.__closure__, reads)
@@ -529,10 +507,6 @@ class Pickler(pickle.Pickler):
         return self._class_by_value(cls, name)
 
     def _class_by_value(self, cls: type, name: GlobalName) -> Any:
-        if self._style.caches_classes:
-            if cls not in _class_pickles:
-                _class_pickles[cls] = Pickler(self._style._replace(caches_classes=False), lenient=True).dumps(cls)
-            return find_class, (cloudpickle_internals.class_number(cls), cls.__name__, _class_pickles[cls])
         parts = classes.take_apart(cls)
         self.classes.append(cls)
         self._inside.add(id(cls))
@@ -540,8 +514,7 @@ class Pickler(pickle.Pickler):
             own_classes.add(cls)
         args = (*parts.args[:-1], self._annotation_reads(cls, parts.attributes.get("__annotations__", {})))
         state: Any = (parts.attributes, {}), parts.members
-        set_state = set_class_if_new if self._style.stands_alone else set_class
-        return make_class, (tuple(name), parts.make, args), state, None, None, set_state
+        return make_class, (tuple(name), parts.make, args), state, None, None, set_class
 
     def _annotation_reads(self, cls: type, annotations: dict[str, Any]) -> tuple[tuple[str, ...], ...] | None:
         if cls.__module__ not in MAIN_MODULES:
@@ -568,8 +541,8 @@ def _by_name_if_exported(value: Any) -> Any:
     return value if name is None else Reference(name)
 
 
-def _no_id(value: Any, /) -> None:
-    return None
+def _no_hook(value: Any, /) -> Any:
+    raise AssertionError("a pickler writes only one value")
 
 
 class Contents:

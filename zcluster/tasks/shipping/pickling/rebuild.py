@@ -8,7 +8,6 @@ A pickle that contains code or refers to a global names this module. `program` r
 
 from __future__ import annotations
 
-import builtins
 import importlib
 import io
 import linecache
@@ -201,20 +200,6 @@ def set_function(function: types.FunctionType, state: dict[str, Any]) -> None:
         setattr(function, name, value)
 
 
-def make_standalone_function(
-    code: bytes, namespace: dict[str, Any], cells: tuple[types.CellType, ...] | None
-) -> types.FunctionType:
-    """Return a function whose globals are a private namespace, which `set_standalone_function` fills."""
-    namespace["__builtins__"] = builtins
-    return types.FunctionType(marshal.loads(code), namespace, None, None, cells)
-
-
-def set_standalone_function(function: types.FunctionType, state: tuple[dict[str, Any], dict[str, Any]]) -> None:
-    attributes, values = state
-    function.__globals__.update(values)
-    set_function(function, attributes)
-
-
 def _add_source(file: str, first: int, text: list[str]) -> None:
     """Let tracebacks show source lines that are in no file here."""
     lines = list(linecache.getlines(file))
@@ -253,23 +238,6 @@ def set_class(cls: Any, state: tuple[tuple[dict[str, Any], Any], dict[str, dict[
             vars(cls.__members__[name]).update(own)
     if receiver is not None:
         receiver.end_class()
-
-
-def set_class_if_new(cls: type, state: Any) -> None:
-    """Do `set_class`, unless this process has received the class before."""
-    if cls not in classes.received:
-        set_class(cls, state)
-    elif receiver is not None:
-        receiver.end_class()
-
-
-def find_class(number: str, name: str, data: bytes) -> Any:
-    """Return the class that this process knows under that number, or else load it from `data`."""
-    known = cloudpickle_internals.numbered_classes()
-    if number not in known and receiver is not None:
-        getattr(sys.modules["__main__"], name, None)  # a runner builds the classes of its program on first use
-    cls = known.get(number)
-    return pickle.loads(data) if cls is None else cls
 
 
 def patch_class(cls: type, changes: tuple[dict[str, Any], list[str]]) -> None:

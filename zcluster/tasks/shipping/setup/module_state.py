@@ -109,13 +109,13 @@ def _name_in_slot(variables: Variables, assigned: bool, value: Any) -> GlobalNam
     return variables.exports.name_of(value) or (variables.name_of(value) if assigned or callable(value) else None)
 
 
-def _withhold_resource(_: Pickler, value: Any) -> Any:
+def _withhold_resource(pickler: Pickler, value: Any) -> Any:
     """Reduce an object that belongs to this process, such as a queue, a client or a log handler, to a placeholder."""
     package = str(type(value).__module__).partition(".")[0]
     stays = package in ("multiprocessing", "zcluster", "logging")
     if stays and not isinstance(value, (Contents, Reference, _logger_type())):
         return Unavailable, (f"a {type(value).__name__} of {package}",)
-    return None
+    return pickler.reduce(value)
 
 
 def _logger_type() -> Any:
