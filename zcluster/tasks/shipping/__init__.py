@@ -18,7 +18,7 @@ How a changed global reaches a worker:
      3  globals.variables    `Variables.collect` follows what `price` reads, and pickles `rate` again.
      4  pickling.pickler     A value with code or other globals in it is written by the `Pickler`.
      5  definitions          The pickle becomes a definition with a new key. That of `price` stays as it is.
-     6  globals.selection    The variables form a new `Selection`, of which `program` makes a new context.
+     6  selection            The variables form a new `Selection`, of which `program` makes a new context.
     on the way               Client, router and worker each pass on only the definitions that the next one lacks.
     runner
      7  namespace            `Namespace.run` finds that the task names another context than the task before it.
@@ -31,8 +31,9 @@ The layers, of which each imports only from those below it:
     unchanging            a program that sends nothing, because its runners are forks of it
     program, namespace    the entry points of client and runner
     description           the definition of the program itself, from which a runner is started
+    selection             the globals that go with a call
     setup/                everything but the script's globals: own modules, library set-up, environment, logging
-    globals/              the script's globals: which to send, whether they have changed, how to bind them
+    globals/              the script's globals: their pickles, whether they have changed, how to bind them
     calls, inputs         running one call, or one chunk of calls; joining arguments with the results of futures
     payload               arguments, results and exceptions as bytes
     pickling/             functions, classes and awkward objects as bytes

@@ -7,11 +7,11 @@
 The path of a submit:
 
     prepare_call --> prepare --> nothing has changed: the cached `PreparedCall`, in a few microseconds
-         |              '------> _prepare: scan the globals, _find_target, _select, _context
+         |              '------> _prepare: scan the globals, _find_target, Selector.select, _context
          '---------> add_arguments --> payload.dump_parts; then _widen, if the arguments refer to the program
 
-`globals.selection` explains which globals go into a context. Not here: pickling the globals (`globals.variables`), and
-describing modules and settings (`setup`).
+A context holds one `Selection`: the globals that the call names, and as many more as its `Reach` requires. Not here:
+making it (`selection`), pickling the globals (`globals.variables`), and describing modules and settings (`setup`).
 
 Threads: any thread may submit. `_lock` guards the tables of all programs; the fast path reads `_cached` without it.
 """
@@ -39,8 +39,7 @@ from zcluster.tasks.shipping.definitions import MAIN, UNNAMED, GlobalName, Kind,
 from zcluster.tasks.shipping.globals.changes import ChangeDetector, Snapshot, all_unchanged
 from zcluster.tasks.shipping.globals.reach import is_harmless_import, is_reflective, names_in_strings, track_code
 from zcluster.tasks.shipping.globals.references import References, Scattered, recording
-from zcluster.tasks.shipping.globals.selection import Selection
-from zcluster.tasks.shipping.globals.variables import LIGHT_BYTES_MAX, Variable, Variables
+from zcluster.tasks.shipping.globals.variables import LIGHT_BYTES_MAX, Variables
 from zcluster.tasks.shipping.pickling import rebuild
 from zcluster.tasks.shipping.pickling.bytecode import CODES_MAX
 from zcluster.tasks.shipping.pickling.futures import Futures, current
@@ -50,6 +49,7 @@ from zcluster.tasks.shipping.pickling.placeholders import FORK
 from zcluster.tasks.shipping.pickling.plain import Keep, plain_pickle
 from zcluster.tasks.shipping.pickling.rebuild import load_definition, own_scattered
 from zcluster.tasks.shipping.pickling.value_types import is_frozen
+from zcluster.tasks.shipping.selection import Reach, Selection, Selector
 from zcluster.tasks.shipping.setup import logs
 from zcluster.tasks.shipping.setup.environment import Environment
 from zcluster.tasks.shipping.setup.preparation import SetupDescriber
@@ -76,19 +76,18 @@ class Target:
         function: a weak reference to it, because it may hold much data.
         detector: None if it holds mutable data, so that only pickling it again reveals a change.
         reads: the globals that its pickle refers to.
-        harmless: it can reach nothing but those globals; see `globals.reach`.
-        reflective: it may look globals up without naming them.
+        reach: how much of the program its own code can get at.
         handles: the scattered values that it refers to.
     """
 
-    __slots__ = ("definition", "detector", "function", "handles", "harmless", "reads", "reflective")
+    __slots__ = ("definition", "detector", "function", "handles", "reach", "reads")
 
     def __init__(self, function: Callable[[], Any], definition: Definition, detector: ChangeDetector | None) -> None:
         self.function = function
         self.definition = definition
         self.detector = detector
         self.reads: tuple[GlobalName, ...] = ()
-        self.harmless = self.reflective = False
+        self.reach = Reach.CODE
         self.handles: tuple[Scattered, ...] = ()
 
 
@@ -157,11 +156,9 @@ class Program:
         self._log_code_reads = False  # the log code refers to globals of the program
         self._first_log_number = 0
         self._given_objects: set[bytes] = set()  # keys of the functions that were called with objects of the program
-        self._closed_are_wanted = False  # the whole selection has all that the closed ones have
-        self._whole: dict[bool, Selection] = {}  # the selections of all functions, by `reflective`
-        self._closed: OrderedDict[tuple[GlobalName, ...], Selection] = OrderedDict()
         self._targets: OrderedDict[int, Target] = OrderedDict()
         self._cached: dict[int, _CachedCall] = {}
+        self._selector = Selector(self._variables, self._setup, on_replaced=self._cached.clear)
         self._by_blob: OrderedDict[bytes, Definition] = OrderedDict()  # lets equal functions share a definition
 
     @classmethod
@@ -347,8 +344,7 @@ class Program:
         for key, target in list(self._targets.items()):
             if any(read.module in gone for read in target.reads):
                 del self._targets[key]
-        self._whole.clear()
-        self._closed.clear()
+        self._selector.forget_all()
         self._cached.clear()
 
     # -- the slow path: something is new or has changed ----------------------------------------------------------------
@@ -358,7 +354,7 @@ class Program:
                 program._forget_modules(forgotten)
         self._variables.scan()
         if self._variables.forget_scattered():
-            self._whole.clear()
+            self._selector.forget_shared()
             self._cached.clear()
         if not self._environment.all_unchanged():
             self._environment = Environment()
@@ -372,7 +368,7 @@ class Program:
         if self._log_code_of is not self._environment:
             self._define_log_code()
         target = self._find_target(function)
-        selection, big = self._select(target)
+        selection, big = self._selector.select(target.reads, self._reach(target))
         context = self._context(selection, options, target.handles)
         prepared = PreparedCall(target.definition, context)
         if target.detector is not None:
@@ -398,7 +394,7 @@ class Program:
         self._seen_code.add(key)
         self._setup_due = False
         setup.refresh()
-        self._whole = {reflective: self._with_fresh_detector(whole) for reflective, whole in self._whole.items()}
+        self._selector.follow_setup()
         self._cached.clear()
 
     def _find_target(self, function: Callable[..., Any]) -> Target:
@@ -415,7 +411,7 @@ class Program:
                 self._define_target(function, plain_pickle(function), cached, True),
                 ChangeDetector(),
             )
-            target.harmless = is_harmless_import(function)
+            target.reach = Reach.NAMES if is_harmless_import(function) else Reach.CODE
             return target
         pickler = Pickler(ARGUMENT, self._variables.names, inheritance=self._variables.inheritance)
         try:
@@ -435,12 +431,12 @@ class Program:
         definition = self._define_target(function, data, cached, reusable and not is_reference)
         steady = reusable and all(map(is_frozen, held))
         target = Target(_weak_reference(function, self._targets), definition, detector if steady else None)
-        target.reflective = is_reflective(pickler)
-        target.reads = (*pickler.reads, *(names_in_strings(pickler) if target.reflective else ()))
-        target.handles = tuple(references.handles)
-        target.harmless = (
-            steady and harmless and (bool(pickler.reads or pickler.functions) or is_harmless_import(function))
-        )
+        target.reads, target.handles = tuple(pickler.reads), tuple(references.handles)
+        if is_reflective(pickler):
+            target.reach = Reach.ALL
+            target.reads += tuple(names_in_strings(pickler))
+        elif steady and harmless and (pickler.reads or pickler.functions or is_harmless_import(function)):
+            target.reach = Reach.NAMES
         return target
 
     def _define_target(
@@ -464,54 +460,12 @@ class Program:
         _trim(self._by_blob, definition, lambda known: known)
         return definition
 
-    def _select(self, target: Target) -> tuple[Selection, list[Snapshot]]:
-        """Return the variables that a call can reach, and the big data among them that it reads."""
-        reached = self._variables.collect(target.reads, True)
-        closed = (
-            target.harmless and not self._initializer_definitions and target.definition.key not in self._given_objects
+    def _reach(self, target: Target) -> Reach:
+        """Return the reach of a call, which other code of the program in the same runner may widen."""
+        meets_other_code = (
+            self._initializer_definitions or self._log_code_reads or target.definition.key in self._given_objects
         )
-        closed = closed and not self._log_code_reads and all(variable.closed for variable in reached.values())
-        if self._setup.reads:
-            reached = self._variables.collect([*target.reads, *self._setup.reads], True)
-        if not closed:
-            return self._select_whole(reached, target.reflective)
-        selection = self._closed.get(target.reads)
-        if selection is None or selection.variables != reached:
-            self._closed_are_wanted = False
-            selection = self._closed[target.reads] = Selection(reached)
-            if len(self._closed) > TARGETS_MAX:
-                self._closed.popitem(last=False)
-        return selection, []
-
-    def _select_whole(self, reached: dict[GlobalName, Variable], reflective: bool) -> tuple[Selection, list[Snapshot]]:
-        """Do `_select` for a function that may reach any function or class of the program."""
-        table = self._variables
-        reflective = reflective or self._setup.reflective or any(variable.reflective for variable in reached.values())
-        table.wanted.update(dict.fromkeys(reached))
-        everything = (
-            [GlobalName(MAIN, name) for name in globals_of(MAIN).copy() if name[:2] != "__"] if reflective else []
-        )
-        if reflective or not table.stored.isdisjoint(reached):  # objects that tasks have left there may read anything
-            reached = table.collect(table.wanted, True)
-        variables = table.collect([*table.functions, *table.wanted, *everything], False, reflective)
-        whole = self._whole.get(reflective)
-        if whole is None or whole.variables != variables or not whole.detector.keys_unchanged():
-            unchanged = whole is not None and whole.variables == variables
-            self._whole[reflective] = self._with_fresh_detector(
-                whole if whole and unchanged else Selection(variables, reflective)
-            )
-            self._cached.clear()  # the cached calls hold the previous selection
-        read = [variables[name] for name in (variables if reflective else reached) if name in variables]
-        return self._whole[reflective], [big for variable in read for big in variable.detector.big]
-
-    def _with_fresh_detector(self, selection: Selection) -> Selection:
-        """Return a copy of the selection that also detects new globals and changes of the set-up."""
-        copy = Selection(selection.variables, selection.reflective)
-        copy.contexts, copy.common = selection.contexts, selection.common
-        for module in self._variables.modules:
-            copy.detector.add_keys(globals_of(module))
-        copy.detector.add(self._setup.detector)
-        return copy
+        return max(target.reach, Reach.CODE) if meets_other_code else target.reach
 
     def _context(self, selection: Selection, options: Options, handles: Iterable[Scattered]) -> ResolvedContext:
         """Return the context for a selection, with the scattered values that its variables or `handles` refer to."""
@@ -529,9 +483,9 @@ class Program:
         return self._add_handles(context, handles)
 
     def _make_context(self, needs: list[Definition], options: Options) -> ResolvedContext:
-        assert self._definition is not None
-        wire = Context(self._variables.key(), self._definition.key, tuple(need.key for need in needs), b"", options)
-        return ResolvedContext(wire, (self._definition, *needs))
+        program = self._own_definition()
+        wire = Context(self._variables.key(), program.key, tuple(need.key for need in needs), b"", options)
+        return ResolvedContext(wire, (program, *needs))
 
     def _add_handles(self, context: ResolvedContext, handles: Iterable[Scattered]) -> ResolvedContext:
         """Return the context with the scattered values added. Each handle owns its contexts, so they go with it."""
@@ -555,29 +509,30 @@ class Program:
         Args:
             has_inputs: the arguments will include results of tasks, which may refer to all that those could reach.
         """
-        reads = references.reads
-        context, handles = prepared.context, references.handles
-        if reads or has_inputs or self._variables.may_name_own_code(data):
-            whole = next((one for one in list(self._whole.values()) if context in one.contexts.values()), None)
-            if reads or whole is None or whole.lacks(data) or (has_inputs and not self._closed_are_wanted):
-                with _lock:
-                    if has_inputs:
-                        self._variables.wanted.update((name, None) for names in self._closed for name in names)
-                        self._closed_are_wanted = True
-                    self._mark_given_objects(prepared.function)
-                    self._variables.scan()
-                    own = next((t for t in list(self._targets.values()) if t.definition is prepared.function), None)
-                    handles = [*handles, *(own.handles if own else ())]
-                    named = [name for name in self._variables.functions if name.variable.encode() in data]
-                    reached = self._variables.collect([*reads, *named, *self._setup.reads], True)
-                    reflective = (
-                        references.reflective
-                        or (own is not None and own.reflective)
-                        or (whole is not None and whole.reflective)
-                    )
-                    self._variables.wanted.update(dict.fromkeys(own.reads if own else ()))
-                    context = self._context(self._select_whole(reached, reflective)[0], context.wire.options, ())
-        return PreparedCall(prepared.function, self._add_handles(context, handles))
+        context = prepared.context
+        names_code = has_inputs or self._variables.may_name_own_code(data)
+        if references.reads or (names_code and not self._selector.covers(context, data, has_inputs)):
+            with _lock:
+                context = self._select_again(prepared, data, references, has_inputs)
+        return PreparedCall(prepared.function, self._add_handles(context, references.handles))
+
+    def _select_again(
+        self, prepared: PreparedCall, data: bytes, references: References, has_inputs: bool
+    ) -> ResolvedContext:
+        """Return a context for the function and its arguments together."""
+        self._mark_given_objects(prepared.function)
+        self._variables.scan()
+        if has_inputs:
+            self._selector.want_named()
+        reach = Reach.ALL if references.reflective else max(Reach.CODE, self._selector.reach_of(prepared.context))
+        handles: tuple[Scattered, ...] = ()
+        target = next((one for one in list(self._targets.values()) if one.definition is prepared.function), None)
+        if target is not None:
+            reach, handles = max(reach, target.reach), target.handles
+            self._variables.wanted.update(dict.fromkeys(target.reads))  # `prepare` has compared them
+        named = [name for name in self._variables.functions if name.variable.encode() in data]
+        selection, _ = self._selector.select((*references.reads, *named), reach)
+        return self._context(selection, prepared.context.wire.options, handles)
 
     def _mark_given_objects(self, function: Definition) -> None:
         """Note that a function is called with objects of the program, through which it may reach any global."""

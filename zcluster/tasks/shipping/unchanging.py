@@ -6,14 +6,15 @@ that, and its background threads must not change what its runners see. Functions
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from typing import Any
 
-from zcluster.tasks.protocol import DEFAULT, FORKED, Buffers, Context, Definition, Options
+import msgspec
+
+from zcluster.tasks.protocol import DEFAULT, FORKED, Buffers, Definition, Options
 from zcluster.tasks.shared_files import ClientFiles
 from zcluster.tasks.shipping import description, payload
-from zcluster.tasks.shipping.definitions import UNNAMED, Kind, PreparedCall, ResolvedContext, pack
+from zcluster.tasks.shipping.definitions import UNNAMED, Kind, PreparedCall, pack
 from zcluster.tasks.shipping.pickling.futures import Futures
 from zcluster.tasks.shipping.pickling.plain import plain_pickle
 from zcluster.tasks.shipping.program import Program
@@ -30,22 +31,18 @@ class UnchangingProgram(Program):
         self._prepared: dict[tuple[Callable[..., Any], Options], PreparedCall] = {}
 
     def before_fork(self, address: str) -> None:
-        self._address = description.unchanging_address = address
+        self._fork_address = description.unchanging_address = address
 
-    def definition(self) -> Definition:
-        if self._definition is None:
-            environment = Environment().describe({})
-            program = description.describe(environment, self._tasks_max, fork_address=self._address, keep=True)
-            self._definition = Definition(os.urandom(16), plain_pickle(program), FORKED + self._address[1:])
-        return self._definition
+    def _describe_program(self) -> Definition:
+        self._environment = Environment()  # as it is at the first use
+        return msgspec.structs.replace(super()._describe_program(), name=FORKED + self._fork_address[1:])
 
     def prepare(self, function: Callable[..., Any], options: Options = DEFAULT) -> PreparedCall:
         prepared = self._prepared.get((function, options))
         if prepared is None:
-            program, blob = self.definition(), pack(Kind.FUNCTION, UNNAMED, plain_pickle(function))
-            context = ResolvedContext(Context(os.urandom(16), program.key, options=options), (program,))
-            prepared = PreparedCall(Definition(os.urandom(16), blob, options.name), context)
-            self._prepared[function, options] = prepared
+            blob = pack(Kind.FUNCTION, UNNAMED, plain_pickle(function))
+            target = Definition(self._variables.key(), blob, options.name)
+            prepared = self._prepared[function, options] = PreparedCall(target, self._make_context([], options))
         return prepared
 
     def add_arguments(

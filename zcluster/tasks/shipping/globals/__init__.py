@@ -1,7 +1,6 @@
 """Keep the program's globals current in its runners. The manual of `shipping` follows one change through these files.
 
 in the client    variables     pickle each global as a definition, and again when it has changed
-                 selection     the variables that go into one context
                  changes       detect changes quickly; `pages` does it for large buffers
                  reach         which globals a function can get at
                  references    which globals and scattered values a pickle refers to

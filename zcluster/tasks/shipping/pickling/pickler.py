@@ -294,7 +294,7 @@ class Pickler(pickle.Pickler):
             with nullcontext() if support is None or style.use == "result" else support.sending():
                 self.dump(value)
         finally:
-            self.reducer_override = self.persistent_id = _no_hook  # type: ignore[method-assign]
+            self.reducer_override = self.persistent_id = _no_hook  # type: ignore[method-assign, assignment]
         del self.contents[id(value)]
         data = self._file.getvalue()
         return data if style.receiver_has is None else classes.listing(self._numbered, self.classes) + data
