@@ -17,6 +17,7 @@ from tests.fuzz.mutations import effort, messages, numbers
 from tests.unit.node.no_files import NoFiles
 from tests.unit.storage.faulty_disk import FaultyDisk
 from tests.unit.storage.stores import CHECKPOINTS, meta
+from zcluster.actors.hosting.router import Actors
 from zcluster.base import wire
 from zcluster.config import CLIENT, WORKER, ClusterSpec, NodeSpec, make_settings
 from zcluster.machines.host import ClusterMachine
@@ -107,7 +108,7 @@ class Wire:
             socket_directory=str(directory),
             directory=str(directory),
         )
-        self.router = Router(spec)
+        self.router = Router(spec, Actors)
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self.client, self.worker = (
             make_socket(self.context, zmq.DEALER, connect=spec.endpoint("router", role)) for role in (CLIENT, WORKER)

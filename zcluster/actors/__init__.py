@@ -8,15 +8,16 @@ purpose: durability or replication of that state (see `zcluster.objects`). Actor
                future <--      <--Reply-------------------
                            '-- reads where the actor is --> its record <-- written by the router, which restarts it
 
-The router and a worker start and restart the process (`tasks.router.actors`, `tasks.worker.actors`). They see no call.
+The router and a worker start and restart the process (`hosting`). They see no call.
 
-    client, handle, backend    the facades, and the interface that a cluster, Dask and Ray implement
+    client, handle, backend    the facades, and the interface that a cluster and Ray implement
     cluster                    that interface for a cluster
     lifetime, control          create, find and end actors
     process                    the entry point in the actor's process
     link, future, server       the two sides of calls
+    items, sender              the two sides of a generator's items; `task_items` gives them to tasks
     connection, pickling       messages and sockets; arguments and results as bytes
-    monitor, stacks, cycles    turning call cycles into errors
+    monitor, waits, stacks, cycles    turning call cycles into errors
 
 Guarantees:
   * The calls of one process start in the order in which they were made, and plain methods run one at a time.

@@ -2,7 +2,7 @@
 
     Actors (blocking) ------.                     .-- ClusterActors   a zcluster cluster
                              >-- ActorBackend ---<
-    AsyncActors (asyncio) --'         |           '-- Dask or Ray     (zcluster.adapters)
+    AsyncActors (asyncio) --'         |           '-- RayActors       (zcluster.adapters)
     ActorHandle ----------------- ActorRef
 
 The facades own what is the same everywhere: argument checks, the names of methods, and messages. A backend creates,

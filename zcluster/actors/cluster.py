@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 from zcluster.actors import control, monitor
 from zcluster.actors.backend import ActorFuture, ActorInfo, ActorRef
 from zcluster.actors.future import CallFuture
+from zcluster.actors.hosting.records import ActorRecord
 from zcluster.actors.link import process_links
 from zcluster.actors.pickling import dump_arguments
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import ActorDied, NotRunning, NotSupported, WrongType
-from zcluster.tasks.actor_records import ActorRecord
 from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.protocol import Options
@@ -101,5 +101,5 @@ class ClusterActors:
 
     def end(self, actor: ActorRef) -> bool:
         if not isinstance(actor, ClusterRef):
-            raise WrongType("this actor belongs to Dask or Ray; end it through the client that is connected there")
+            raise WrongType("this actor belongs to Ray; end it through the client that is connected there")
         return control.end(actor.find_cluster(), actor.id)

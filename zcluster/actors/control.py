@@ -10,14 +10,14 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
+from zcluster.actors.hosting.files import ActorFiles
+from zcluster.actors.hosting.records import CLEANUP_NS, DEAD, RUNNING, ActorRecord
 from zcluster.base.types import SECOND
 from zcluster.client.lookup import why_silent
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import ActorDied, Conflict, NotRunning, Timeout
 from zcluster.system.ask import ask
 from zcluster.tasks import queries
-from zcluster.tasks.actor_files import ActorFiles
-from zcluster.tasks.actor_records import CLEANUP_NS, DEAD, RUNNING, ActorRecord
 from zcluster.tasks.client.connection import ROUTER_S
 from zcluster.tasks.shipping.payload import load_exception
 

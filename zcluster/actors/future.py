@@ -13,6 +13,7 @@ from zcluster.errors import Closed
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.futures import CANCEL_WAIT_S
 from zcluster.tasks.client.inputs import Inputs
+from zcluster.tasks.client.task_future import FINISHED
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
@@ -51,6 +52,11 @@ class CallFuture(ActorFuture[T]):
     @property
     def relays(self) -> Callbacks:
         return self.link.links.relays
+
+    def settle_items(self, items: T) -> None:
+        """Take the iterator of a generator as the result. Needs the channel's lock."""
+        self._result = items
+        self._finish(FINISHED, False)
 
     def _wait(self, timeout: float | None) -> None:
         if self.link.links.forks != liveness.forks:

@@ -23,11 +23,12 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zcluster.actors import control, process
+from zcluster.actors.hosting.files import ActorFiles, Recipe
+from zcluster.actors.hosting.records import ActorRecord
 from zcluster.config import ClusterSpec, command, load_spec
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError, TooLarge, Unpicklable, WrongType
-from zcluster.tasks.actor_files import ActorFiles, Recipe
-from zcluster.tasks.actor_records import ActorRecord, ProcessId
 from zcluster.tasks.client.cluster import ClusterTaskBackend
+from zcluster.tasks.hosting import ProcessId
 from zcluster.tasks.protocol import KEYWORDS, NAME_MAX, Assignment, Options, TaskId
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.pickling.futures import Futures, collecting

@@ -38,6 +38,8 @@ from zcluster.actors.connection import (
     process_channel,
 )
 from zcluster.actors.future import CallFuture
+from zcluster.actors.hosting.files import ActorFiles
+from zcluster.actors.hosting.records import RUNNING, ActorRecord, socket_file_of
 from zcluster.actors.items import Inbox, Items
 from zcluster.actors.pickling import Arguments, add_inputs
 from zcluster.client.channel import Shield
@@ -46,8 +48,6 @@ from zcluster.errors import Closed, Conflict, Error, LimitReached, Timeout
 from zcluster.system.ask import ROUTER
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file
-from zcluster.tasks.actor_files import ActorFiles
-from zcluster.tasks.actor_records import RUNNING, ActorRecord, socket_file_of
 from zcluster.tasks.client.callbacks import Callbacks
 from zcluster.tasks.client.connection import ROUTER_S
 from zcluster.tasks.client.inputs import Ending, Inputs
@@ -166,7 +166,7 @@ class Link:
             call = self.sent[message.number]
             inbox = self.inboxes[call.number] = Inbox(call.method, call.number, self._connection, call.keeps)
             self._release(call)
-            call.set_result(Items(inbox))
+            call.settle_items(Items(inbox))
 
     def _fail_sent(self, error: BaseException) -> None:
         """Fail the calls and the generators that the last incarnation had."""

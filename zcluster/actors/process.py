@@ -1,4 +1,4 @@
-"""The one task of an actor's runner: construct the actor and run its calls. See `tasks.worker.actors`."""
+"""The one task of an actor's runner: construct the actor and run its calls. See `actors.hosting.worker`."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 from zcluster.actors.connection import Addresses
+from zcluster.actors.hosting.records import address_of, socket_file_of
 from zcluster.config import load_spec
-from zcluster.tasks.actor_records import address_of, socket_file_of
 from zcluster.tasks.worker import startup
 from zcluster.transport import liveness
 

@@ -99,10 +99,10 @@ def streams(client: Client, timeout: float) -> list[StreamStatus]:
 
 def actors(directory: Path, *, ended: bool = False) -> list[ActorStatus]:
     """Describe the actors of the cluster in `directory`, the oldest first. `ended`: also those that died recently."""
+    from zcluster.actors.hosting.files import ActorFiles
+    from zcluster.actors.hosting.records import DEAD
     from zcluster.system.guests import is_unseen_by
     from zcluster.system.process import read_usage
-    from zcluster.tasks.actor_files import ActorFiles
-    from zcluster.tasks.actor_records import DEAD
 
     now = time.time()
     described, visible = [], not is_unseen_by(directory, "supervisor")

@@ -435,7 +435,7 @@ class RequestHandlers:
         self.requests.reply(client)
 
     def _set_paused(self, targets: list[str], *, paused: bool) -> None:
-        from zcluster.tasks.actor_files import ActorFiles
+        from zcluster.actors.hosting.files import ActorFiles
         from zcluster.tasks.running import signal_runner
 
         children = [c for c in self.fleet.resolve(targets) if c.process is not None]

@@ -28,7 +28,7 @@ Imports go from `client` to `worker` to `shipping`; the router imports none of t
     interrupt     ending a running task for a timeout or a cancel
     forks         ending a process that a task has forked, when it leaves the task
     peers         sockets between a program and its runners, each end checking the user of the other
-    actor_records the state of an actor, and the messages about it; `actor_files` stores it. See `zcluster.actors`
+    hosting       the messages about actors, and the place for `zcluster.actors.hosting` in router and workers
 
 The path of one task:
 

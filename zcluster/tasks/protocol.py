@@ -21,7 +21,7 @@ the replicas' framing instead; see `queries`.
     worker -> router   REPORT       Report           register, with the tasks that the worker holds
                        DONE         Done             results, recall replies, output, failures
                        LEAVE        Leave            the worker is shutting down
-                       HOSTED       [Hosted, ...]    the worker's actors (`actor_records`)
+                       HOSTED       [Hosted, ...]    the worker's actors (`hosting`)
                        PONG
     router -> worker   WORK         Work             tasks, definitions, a loan, and an acknowledgement of DONE
                        RECALL       [TaskId, ...]    return these tasks unless they have started
@@ -54,8 +54,8 @@ import msgspec
 
 from zcluster.base.backoff import backoff
 from zcluster.base.types import MS, Nanoseconds
-from zcluster.tasks.actor_records import Hosted, Placement
 from zcluster.tasks.failures import Failure
+from zcluster.tasks.hosting import Hosted, Placement
 
 PROTOCOL: Final = 5
 INLINE_BYTES_MAX: Final = 64 << 10

@@ -18,7 +18,6 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from zcluster.base import wire
-from zcluster.tasks.actor_records import ActorRecord
 
 QUERY: Final = 70
 """The kind of a request with queries. No message of `protocol` has this number."""
@@ -60,12 +59,12 @@ class GetTimeline(msgspec.Struct, frozen=True, tag=True):
 
 
 class CreateActor(msgspec.Struct, frozen=True, tag=True):
-    """Register an actor whose recipe is written; see `actor_files`. The answer may come before the record is stored.
+    """Register an actor whose recipe is written. The answer may come before the record is stored.
 
     Answer: {"actor": its id, or the id of the living actor that has its name}
     """
 
-    record: ActorRecord
+    record: Any  # an `ActorRecord`, which arrives as a dictionary
 
 
 class EndActor(msgspec.Struct, frozen=True, tag=True):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import sys
 
+from zcluster.actors.hosting.worker import Actors
 from zcluster.tasks.worker import loop as worker
 
 worker.DRAIN_NS = 0  # type: ignore[misc]
 
 if __name__ == "__main__":
-    sys.exit(worker.main(sys.argv[1:]))
+    sys.exit(worker.main(sys.argv[1:], Actors))

@@ -15,6 +15,7 @@ import pytest
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster import platform
+from zcluster.actors.hosting.worker import Actors
 from zcluster.base.types import MS
 from zcluster.platform import peers
 from zcluster.tasks import protocol as p
@@ -85,7 +86,7 @@ def worker(tmp_path: Path, short_directory: str, zygotes: Zygotes) -> Iterator[W
     """In this process, without a router."""
     spec = Processes(tmp_path / "c", f"{short_directory}/l").spec
     record = RunningTask.create(spec.path / "run", "n1.w1")
-    found = Worker(spec, "n1.w1", record)
+    found = Worker(spec, "n1.w1", record, Actors)
     yield found
     found._shut_down()
     found._runners.disconnect_zygote()

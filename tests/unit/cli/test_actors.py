@@ -11,10 +11,11 @@ import pytest
 
 from tests.reference_page import assert_documented
 from tests.unit.cli.conftest import FakeCluster, Run
+from zcluster.actors.hosting.files import ActorFiles
+from zcluster.actors.hosting.records import ActorRecord
 from zcluster.cli.status import footer
 from zcluster.status import overview
-from zcluster.tasks.actor_files import ActorFiles
-from zcluster.tasks.actor_records import ActorRecord, ProcessId
+from zcluster.tasks.hosting import ProcessId
 
 CLEAR = "\x1b[2J"
 

@@ -8,7 +8,6 @@ of modules below touches sockets, processes or the clock.
                        backend        the socket for workers, and the evidence of their death
                        sockets        what the two sockets share: admission and refusal
                        queries        answers to status requests and queries
-                       actors         the actors' files, their workers, and the evidence of deaths
                        user_policy    asks the process that runs a user's balancing policy
     decisions          task           the task record, its states and the table of transitions. Start here
                        dispatcher     events in, `actions` out
@@ -19,7 +18,6 @@ of modules below touches sockets, processes or the clock.
                        loans          lending a worker to a client
                        worker_death   which tasks run again after a worker has died
                        recovery       rebuilding the state after a router restart
-                       registry       the actors: names, placement, restarts
                        outgoing       collects the `actions` of a turn
                        invariants     the checks that the simulation runs after every step
     statistics         accounts       run time by function

@@ -18,8 +18,8 @@ from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import WORKER
 from zcluster.tasks import protocol as p
 from zcluster.tasks import shared_files
-from zcluster.tasks.actor_records import Hosted, ProcessId
 from zcluster.tasks.failures import RecentFailures
+from zcluster.tasks.hosting import Hosted, ProcessId
 from zcluster.tasks.router.actions import ToWorker
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
 from zcluster.tasks.router.timeline import Timeline

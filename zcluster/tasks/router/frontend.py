@@ -13,8 +13,8 @@ from zcluster.config import CLIENT
 from zcluster.tasks import protocol as p
 from zcluster.tasks import queries, shared_files
 from zcluster.tasks.direct import remove_endpoint
+from zcluster.tasks.hosting import RouterActors
 from zcluster.tasks.router.actions import ToClient
-from zcluster.tasks.router.actors import Actors
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.queries import Reporter
 from zcluster.tasks.router.sockets import NO_BUFFERS, Common, Message, PeerSocket
@@ -90,7 +90,7 @@ class Frontend(PeerSocket):
     GONE_NS: Final = 10_000 * MS
     """A disconnected client whose messages have been waiting this long counts as closed."""
 
-    def __init__(self, common: Common, backend: Backend, actors: Actors) -> None:
+    def __init__(self, common: Common, backend: Backend, actors: RouterActors) -> None:
         super().__init__(CLIENT, common)
         self._backend = backend
         self.reporter = Reporter(self.dispatcher, backend, actors, time.monotonic_ns())

@@ -15,6 +15,7 @@ import random
 import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Final
@@ -26,7 +27,7 @@ from zcluster.base.types import MS
 from zcluster.config import BALANCERS, FALLBACK_BALANCE, ClusterSpec, load_spec
 from zcluster.platform import Wakeup
 from zcluster.tasks import shared_files
-from zcluster.tasks.router.actors import Actors
+from zcluster.tasks.hosting import RouterActors
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.frontend import Frontend
@@ -66,7 +67,7 @@ class SpareMemory:
 class Router:
     """The router process. `run` returns after `stop` has been called."""
 
-    def __init__(self, spec: ClusterSpec) -> None:
+    def __init__(self, spec: ClusterSpec, make_actors: Callable[[Backend], RouterActors]) -> None:
         settings = spec.settings
         rng = random.Random()
         built_in = settings.balance if settings.balance in BALANCERS else FALLBACK_BALANCE
@@ -88,7 +89,7 @@ class Router:
         incarnation = random.SystemRandom().getrandbits(63)
         common = Common(spec, self._context, security, self.dispatcher, self._reactor, incarnation)
         self._workers = Backend(common)
-        self._actors = Actors(self._workers)
+        self._actors = make_actors(self._workers)
         self._clients = Frontend(common, self._workers, self._actors)
         self._user_policy: UserPolicy | None = None
         if built_in != settings.balance:
@@ -168,13 +169,13 @@ class Router:
         self._wakeup.close()
 
 
-def main(arguments: list[str]) -> int:
+def main(arguments: list[str], make_actors: Callable[[Backend], RouterActors]) -> int:
     spec = load_spec(Path(arguments[0]))
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     raise_open_files()
     exit_with_owner()
     marks.hold(spec.path)
-    router = Router(spec)
+    router = Router(spec, make_actors)
 
     def terminate(number: int, frame: FrameType | None) -> None:
         router.stop()

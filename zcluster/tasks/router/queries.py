@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple, assert_never
 
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.tasks import queries
+from zcluster.tasks.hosting import RouterActors
 from zcluster.tasks.protocol import PROTOCOL
-from zcluster.tasks.router.actors import Actors
 from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.task import Task
@@ -33,7 +33,7 @@ class Reporter:
     RATE_NS: Final = 500 * MS
     """Minimum interval over which the task rate is measured."""
 
-    def __init__(self, dispatcher: Dispatcher, backend: Backend, actors: Actors, now: Nanoseconds) -> None:
+    def __init__(self, dispatcher: Dispatcher, backend: Backend, actors: RouterActors, now: Nanoseconds) -> None:
         self._dispatcher = dispatcher
         self._backend = backend
         self._actors = actors

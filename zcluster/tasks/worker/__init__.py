@@ -19,7 +19,6 @@ Read in this order:
                        limits            ending a run: timeout, memory limit, cancellation
                        output            from a runner's stdout and stderr to the log and the client
                        loans             letting a client send tasks straight to a runner
-                       actors            the runners that are actors, outside the task slot
     between them       runner_protocol   messages, the definition cache and the batch progress
     in a runner        runner            `Runner`: the loop that calls user code
                        startup           the runner's identity, and its start as a child of `multiprocessing`

@@ -7,6 +7,7 @@ if __name__ == "__main__":
 
 import sys
 
+from zcluster.actors.hosting.worker import Actors
 from zcluster.system.entry import check_arguments
 from zcluster.tasks.worker.loop import main
 
@@ -14,4 +15,4 @@ if __name__ == "__main__":
     gc.freeze()
     gc.enable()
     check_arguments(sys.argv[1:], "zcluster.tasks.worker CLUSTER_DIRECTORY NAME")
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main(sys.argv[1:], Actors))

@@ -15,7 +15,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import repeat
 from types import FrameType
@@ -28,11 +28,10 @@ from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.config import WORKER, ClusterSpec, load_spec
 from zcluster.platform import Wakeup
 from zcluster.tasks import protocol as p
-from zcluster.tasks.actor_files import ActorFiles
 from zcluster.tasks.failures import failed_run
+from zcluster.tasks.hosting import WorkerActors
 from zcluster.tasks.running import FINISH, RunningTask
 from zcluster.tasks.worker import zygote
-from zcluster.tasks.worker.actors import Actors
 from zcluster.tasks.worker.inbox import Inbox, Task
 from zcluster.tasks.worker.limits import Limits
 from zcluster.tasks.worker.loans import Loans
@@ -64,12 +63,19 @@ SHUTDOWN_NS: Final = 1_000 * MS
 GRACEFUL_SHUTDOWN_NS: Final = 10_000 * MS
 """The same after FINISH: long enough that a restart of the router does not lose the last result."""
 
+MakeActors = Callable[[ClusterSpec, str, Runners, OutputRelay, Outbox, Reactor, Callable[[Frames], None]], WorkerActors]
+
 
 class Worker:
     """One worker process. `zygote_connection`: to a zygote that is running already, if there is one."""
 
     def __init__(
-        self, spec: ClusterSpec, name: str, record: RunningTask, zygote_connection: socket.socket | None = None
+        self,
+        spec: ClusterSpec,
+        name: str,
+        record: RunningTask,
+        make_actors: MakeActors,
+        zygote_connection: socket.socket | None = None,
     ) -> None:
         self.spec = spec
         self.name = name
@@ -83,7 +89,7 @@ class Worker:
         )
         self._limits = Limits(spec.settings.worker_memory_bytes, record, inbox, outbox, runners)
         self._loans = Loans(name, record, inbox, outbox, runners, self._relay)
-        self._actors = Actors(name, ActorFiles(spec.path), runners, self._relay, outbox, self._reactor, self._send)
+        self._actors = make_actors(spec, name, runners, self._relay, outbox, self._reactor, self._send)
         self._failed_starts = 0
         self._poll_progress_at: Nanoseconds = NEVER
         self._connected = False
@@ -415,7 +421,7 @@ class Worker:
         self._context.term()
 
 
-def main(arguments: list[str]) -> int:
+def main(arguments: list[str], make_actors: MakeActors) -> int:
     """Run a worker. `arguments`: the cluster's directory and the worker's name. Returns: the exit code."""
     spec, name = load_spec(arguments[0]), arguments[1]
     zygote_connection = None
@@ -430,7 +436,7 @@ def main(arguments: list[str]) -> int:
         record = RunningTask.create(spec.path / "run", name)
     except OSError as error:
         _exit_cannot_write(f"{name} cannot create its running-task record: {error}")
-    worker = Worker(spec, name, record, zygote_connection)
+    worker = Worker(spec, name, record, make_actors, zygote_connection)
 
     def on_signal(number: int, frame: FrameType | None) -> None:
         worker.stop(graceful=number == FINISH)

@@ -12,13 +12,17 @@ from collections import deque
 from functools import partial
 from typing import Final
 
+import msgspec
+
+from zcluster.actors.hosting import records as a
+from zcluster.actors.hosting.files import ActorFiles, remove_sockets
+from zcluster.actors.hosting.records import ActorRecord
+from zcluster.actors.hosting.registry import Registry
 from zcluster.base.types import MS, SECOND, Nanoseconds
-from zcluster.tasks import actor_records as a
+from zcluster.tasks import hosting
 from zcluster.tasks import protocol as p
-from zcluster.tasks.actor_files import ActorFiles, remove_sockets
-from zcluster.tasks.actor_records import ActorRecord, ProcessId
+from zcluster.tasks.hosting import ProcessId
 from zcluster.tasks.router.backend import Backend, WorkerPeer
-from zcluster.tasks.router.registry import Registry
 from zcluster.transport import marks
 from zcluster.transport.liveness import ProcessWatch
 
@@ -30,7 +34,7 @@ SWEEP_NS: Final = 60 * SECOND
 
 
 class Actors:
-    """The router's part in hosting actors.
+    """The router's part in hosting actors: the `RouterActors` of its loop.
 
     Attributes:
         due: when the loop must call `turn`.
@@ -49,8 +53,12 @@ class Actors:
         backend.on_joined, backend.on_hosted = self._on_joined, self._on_hosted
 
     # -- events -------------------------------------------------------------------------------------------------------
-    def create(self, record: ActorRecord) -> str:
-        """Register an actor. Return its id, or that of the actor that has its name; see `queries.CreateActor`."""
+    def create(self, fields: object) -> str:
+        """Register an actor. Return its id, or that of the actor that has its name. Raises: ValueError."""
+        try:
+            record = msgspec.convert(fields, ActorRecord)
+        except msgspec.ValidationError as error:
+            raise ValueError(str(error)) from None
         self.due = 0
         return record.id if record.id in self._dead else self._registry.create(record).id
 
@@ -63,7 +71,7 @@ class Actors:
             self._registry.outdated.add(peer.process)
             self.due = 0
 
-    def _on_hosted(self, peer: WorkerPeer, reports: list[a.Hosted], now: Nanoseconds) -> None:
+    def _on_hosted(self, peer: WorkerPeer, reports: list[hosting.Hosted], now: Nanoseconds) -> None:
         self.due = 0
         self._registry.reported(peer.process, reports, now)
 

@@ -1,15 +1,11 @@
-"""The record of an actor, its states, and the messages about actors between router and workers. Records only.
+"""The record of an actor, its states and its addresses.
 
     STARTING --constructed--> RUNNING --its process dies--> RESTARTING --constructed--> RUNNING ...
         |                        |                              |
         '------------------------+------------------------------+--> ENDING --its process has exited--> DEAD
                                  '--it dies, and no restart is left-----------------------------------> DEAD
 
-Each construction has a process of its own, an *incarnation*, numbered from 1. Both messages carry the sender's whole
-state for one worker, so a lost or repeated message does no harm:
-
-    router -> worker   HOST     [Placement, ...]   the incarnations that the worker is to have
-    worker -> router   HOSTED   [Hosted, ...]      those that it has; one that has exited is listed until HOST omits it
+Each construction has a process of its own, an *incarnation*, numbered from 1.
 """
 
 from __future__ import annotations
@@ -19,6 +15,7 @@ from typing import Final, Literal
 import msgspec
 
 from zcluster.base.types import SECOND
+from zcluster.tasks.hosting import ProcessId
 
 State = Literal["starting", "running", "restarting", "ending", "dead"]
 STARTING: Final = "starting"
@@ -29,14 +26,6 @@ DEAD: Final = "dead"
 
 CLEANUP_NS: Final = 5 * SECOND
 """An actor that is ended has this long for its `finally` blocks and exit handlers. Then it is killed."""
-
-
-class ProcessId(msgspec.Struct, frozen=True):
-    """A process. `ticks` is its start time, which guards against a reused pid."""
-
-    pid: int
-    ticks: int
-    namespace: str = ""  # of the pid, if that may differ from the cluster's; see `transport.marks`
 
 
 class ActorRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,34 +70,3 @@ def address_of(actor_id: str, pid: int) -> str:
 def socket_file_of(socket_directory: str, actor_id: str, pid: int) -> str:
     """Return an actor's second address, which other users and network namespaces can reach."""
     return f"{socket_directory}/actor-{actor_id}-{pid}"
-
-
-class Placement(msgspec.Struct, array_like=True, frozen=True):
-    """An incarnation that a worker is to start, or with `end` to end. The worker never starts one twice."""
-
-    id: str
-    incarnation: int
-    end: bool = False
-
-
-Phase = Literal["constructing", "serving", "died", "raised", "evicted"]
-CONSTRUCTING: Final = "constructing"
-SERVING: Final = "serving"
-DIED: Final = "died"  # in this phase and the next two, the process has exited
-RAISED: Final = "raised"  # the constructor raised an exception
-EVICTED: Final = "evicted"  # the worker ended it because the worker itself is stopping
-
-
-class Hosted(msgspec.Struct, array_like=True, frozen=True):
-    """A worker's report on one incarnation. The other fields mean the same as in `ActorRecord`."""
-
-    id: str
-    incarnation: int
-    phase: Phase = CONSTRUCTING
-    pid: int = 0
-    cause: str = ""
-    exception: bytes = b""
-
-    @property
-    def exited(self) -> bool:
-        return self.phase not in (CONSTRUCTING, SERVING)

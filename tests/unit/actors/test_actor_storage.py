@@ -11,10 +11,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from zcluster.actors.hosting import router as actors
+from zcluster.actors.hosting.files import ActorFiles
+from zcluster.actors.hosting.records import ActorRecord
 from zcluster.tasks import protocol as p
-from zcluster.tasks.actor_files import ActorFiles
-from zcluster.tasks.actor_records import ActorRecord, Placement, ProcessId
-from zcluster.tasks.router import actors
+from zcluster.tasks.hosting import Placement, ProcessId
 from zcluster.transport.liveness import start_ticks
 
 HERE = ProcessId(os.getpid(), start_ticks(os.getpid()) or 0)

@@ -8,7 +8,7 @@ Rules:
   * An exception of the first construction is final. That of a later one counts as a death, since its cause may pass.
   * An actor that keeps dying waits longer before each restart.
 
-`tasks.actor_records` has the states. Files, sockets and the evidence of deaths belong to `actors`.
+`records` has the states. Files, sockets and the evidence of deaths belong to `router`.
 """
 
 from __future__ import annotations
@@ -19,9 +19,11 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.actors.hosting import records as a
+from zcluster.actors.hosting.records import ActorRecord
 from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
-from zcluster.tasks import actor_records as a
-from zcluster.tasks.actor_records import ActorRecord, Hosted, Placement, ProcessId
+from zcluster.tasks import hosting
+from zcluster.tasks.hosting import Hosted, Placement, ProcessId
 
 BACKOFF_NS: Final = 50 * MS
 BACKOFF_NS_MAX: Final = 5 * SECOND
@@ -79,7 +81,7 @@ class Registry:
         for record in list(self.records.values()):
             if record.worker_process == process:
                 cause = f"its worker {record.worker} was killed or has crashed"
-                self._exited(record, Hosted(record.id, record.incarnation, a.DIED, record.pid, cause), now)
+                self._exited(record, Hosted(record.id, record.incarnation, hosting.DIED, record.pid, cause), now)
             elif record.creator == process and not record.name:
                 self.end(record.id, f"its creator, process {process.pid}, has exited")
 
@@ -92,7 +94,7 @@ class Registry:
             elif report.exited:
                 self._exited(record, report, now)
             else:
-                state = a.RUNNING if report.phase == a.SERVING and record.alive else record.state
+                state = a.RUNNING if report.phase == hosting.SERVING and record.alive else record.state
                 if (state, report.pid) != (record.state, record.pid):
                     self._update(record, state=state, pid=report.pid)
 
@@ -101,11 +103,11 @@ class Registry:
         self.outdated.add(record.worker_process)
         if record.state == a.ENDING:
             self._bury(record, record.cause)
-        elif report.phase == a.EVICTED and not report.pid:  # nothing has run
+        elif report.phase == hosting.EVICTED and not report.pid:  # nothing has run
             self._place_again(record, 0)
-        elif report.phase == a.EVICTED and record.restarts:
+        elif report.phase == hosting.EVICTED and record.restarts:
             self._place_again(record, 0, state=a.RESTARTING, cause=report.cause)
-        elif record.deaths >= record.restarts or (report.phase == a.RAISED and record.state == a.STARTING):
+        elif record.deaths >= record.restarts or (report.phase == hosting.RAISED and record.state == a.STARTING):
             self._bury(record, report.cause, report.exception)
         else:
             due = now + self._next_backoff(record.id, now)

@@ -19,8 +19,8 @@ from typing import Final
 
 import msgspec
 
+from zcluster.actors.hosting.records import ActorRecord
 from zcluster.base.permissions import share
-from zcluster.tasks.actor_records import ActorRecord
 from zcluster.tasks.protocol import Assignment, Buffers, Context, Definition
 
 UNCLAIMED_S: Final = 600.0
@@ -41,7 +41,7 @@ _decode_recipe: Final = msgspec.msgpack.Decoder(Recipe).decode
 
 
 def remove_sockets(socket_directory: str, actor_id: str) -> None:
-    """Remove the socket files of an actor that has no process; see `actor_records.socket_file_of`."""
+    """Remove the socket files of an actor that has no process; see `records.socket_file_of`."""
     with suppress(OSError):
         for path in Path(socket_directory).glob(f"actor-{actor_id}-*"):
             path.unlink()

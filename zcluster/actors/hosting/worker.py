@@ -20,11 +20,13 @@ from typing import Final
 
 import msgspec
 
+from zcluster.actors.hosting import records as a
+from zcluster.actors.hosting.files import ActorFiles
 from zcluster.base.types import NEVER, Nanoseconds
-from zcluster.tasks import actor_records as a
+from zcluster.config import ClusterSpec
+from zcluster.tasks import hosting
 from zcluster.tasks import protocol as p
-from zcluster.tasks.actor_files import ActorFiles
-from zcluster.tasks.actor_records import Hosted, Placement
+from zcluster.tasks.hosting import Hosted, Placement
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.worker.inbox import Task
 from zcluster.tasks.worker.outbox import Frames, Outbox
@@ -52,12 +54,12 @@ class _Incarnation:
         self.record: RunningTask | None = None
         self.starts = 0
 
-    def with_exit(self, phase: a.Phase, cause: str, exception: bytes = b"") -> Hosted:
+    def with_exit(self, phase: hosting.Phase, cause: str, exception: bytes = b"") -> Hosted:
         return msgspec.structs.replace(self.report, phase=phase, cause=cause, exception=exception)
 
 
 class Actors:
-    """All incarnations of one worker.
+    """All incarnations of one worker: the `WorkerActors` of its loop.
 
     Attributes:
         kill_at: when the loop must call `kill_overdue`.
@@ -65,8 +67,8 @@ class Actors:
 
     def __init__(
         self,
+        spec: ClusterSpec,
         worker: str,
-        files: ActorFiles,
         runners: Runners,
         relay: OutputRelay,
         outbox: Outbox,
@@ -75,7 +77,7 @@ class Actors:
     ) -> None:
         self.kill_at: Nanoseconds = NEVER
         self._worker = worker
-        self._files = files
+        self._files = ActorFiles(spec.path)
         self._runners = runners
         self._relay = relay
         self._outbox = outbox
@@ -92,12 +94,12 @@ class Actors:
             if key not in wanted and incarnation.report.exited:
                 del self._incarnations[key]
             elif key not in wanted or wanted[key].end:
-                self._end(incarnation, a.DIED, "it was ended")
+                self._end(incarnation, hosting.DIED, "it was ended")
         new = [key for key in wanted if key not in self._incarnations]
         for key in new:
             incarnation = self._incarnations[key] = _Incarnation(wanted[key])
             if wanted[key].end or self._stopping:
-                incarnation.report = incarnation.with_exit(a.EVICTED, "it was not started")
+                incarnation.report = incarnation.with_exit(hosting.EVICTED, "it was not started")
             else:
                 self._start(incarnation)
         if new:
@@ -123,7 +125,9 @@ class Actors:
             runner.give([Task(recipe.task, recipe.buffers)], {context.key: context}, definitions)
         except (OSError, ValueError) as error:
             self._release(incarnation)
-            incarnation.report = incarnation.with_exit(a.DIED, f"{self._worker} cannot start its process: {error}")
+            incarnation.report = incarnation.with_exit(
+                hosting.DIED, f"{self._worker} cannot start its process: {error}"
+            )
 
     # -- the runners' events ------------------------------------------------------------------------------------------
     def _on_event(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
@@ -138,8 +142,8 @@ class Actors:
                 runner.give_up()
             else:
                 self._reactor.watch(runner.parent, partial(self._give_up, incarnation, runner))
-        if runner.constructed and before.phase == a.CONSTRUCTING:
-            incarnation.report = msgspec.structs.replace(incarnation.report, phase=a.SERVING)
+        if runner.constructed and before.phase == hosting.CONSTRUCTING:
+            incarnation.report = msgspec.structs.replace(incarnation.report, phase=hosting.SERVING)
         if output := runner.output.read(partial=bool(finished) or runner.exit_code is not None):
             self._relay.forward(runner.output, output, None)
             self._outbox.flush()  # the replies to calls take a shorter way, and should not be far ahead
@@ -160,10 +164,10 @@ class Actors:
             self._relay.report_failure(None, failure, f"of the actor {incarnation.report.id}")
             text = failure.exception
         if runner.constructed:
-            self._end(incarnation, a.DIED, f"it stopped taking calls after {text}", busy=False)
+            self._end(incarnation, hosting.DIED, f"it stopped taking calls after {text}", busy=False)
         else:
             exception = result.payload if len(result.payload) <= EXCEPTION_BYTES_MAX else b""
-            self._end(incarnation, a.RAISED, f"its constructor raised {text}", exception, busy=False)
+            self._end(incarnation, hosting.RAISED, f"its constructor raised {text}", exception, busy=False)
 
     def _on_exit(self, incarnation: _Incarnation, runner: RunnerProcess) -> None:
         self._release(incarnation)
@@ -171,12 +175,12 @@ class Actors:
             incarnation.report = msgspec.structs.replace(incarnation.last_report, pid=runner.pid)
         elif runner.pid:
             cause = f"its process on {self._worker} died ({describe_exit(runner.exit_code or 0)})"
-            incarnation.report = incarnation.with_exit(a.DIED, cause)
+            incarnation.report = incarnation.with_exit(hosting.DIED, cause)
         elif incarnation.starts < FAILED_STARTS_MAX:  # the zygote or the template exited before it read the request
             self._start(incarnation)
         else:
             cause = f"no process could be started for it on {self._worker}; see that worker's log"
-            incarnation.report = incarnation.with_exit(a.DIED, cause)
+            incarnation.report = incarnation.with_exit(hosting.DIED, cause)
 
     def _release(self, incarnation: _Incarnation) -> None:
         if incarnation.runner is not None:
@@ -189,7 +193,7 @@ class Actors:
 
     # -- ending -------------------------------------------------------------------------------------------------------
     def _end(
-        self, incarnation: _Incarnation, phase: a.Phase, cause: str, exception: bytes = b"", *, busy: bool = True
+        self, incarnation: _Incarnation, phase: hosting.Phase, cause: str, exception: bytes = b"", *, busy: bool = True
     ) -> None:
         """Make a runner clean up and exit, unless that has begun. `busy`: it is in a task, which is interrupted."""
         runner = incarnation.runner
@@ -224,7 +228,7 @@ class Actors:
         """End all actors, and start no more, because the worker is stopping."""
         self._stopping = True
         for incarnation in self._incarnations.values():
-            self._end(incarnation, a.EVICTED, f"its worker {self._worker} was stopped")
+            self._end(incarnation, hosting.EVICTED, f"its worker {self._worker} was stopped")
 
     def has_processes(self) -> bool:
         return any(incarnation.runner is not None for incarnation in self._incarnations.values())

@@ -6,10 +6,12 @@ from typing import Any
 
 import pytest
 
+from zcluster.actors.hosting import records as a
+from zcluster.actors.hosting.records import ActorRecord
+from zcluster.actors.hosting.registry import BACKOFF_NS, BACKOFF_NS_MAX, STEADY_NS, Registry
 from zcluster.base.types import NEVER
-from zcluster.tasks import actor_records as a
-from zcluster.tasks.actor_records import ActorRecord, Hosted, Placement, ProcessId
-from zcluster.tasks.router.registry import BACKOFF_NS, BACKOFF_NS_MAX, STEADY_NS, Registry
+from zcluster.tasks import hosting
+from zcluster.tasks.hosting import Hosted, Placement, ProcessId
 
 CREATOR, W1, W2 = ProcessId(10, 1), ProcessId(11, 1), ProcessId(12, 1)
 WORKERS = {W1: "n1.w1", W2: "n1.w2"}
@@ -19,7 +21,7 @@ def wanted(actor_id: str = "a", **fields: Any) -> ActorRecord:
     return ActorRecord(id=actor_id, class_name="models:Model", creator=CREATOR, **fields)
 
 
-def report(registry: Registry, phase: a.Phase, now: int = 0, pid: int = 99) -> ActorRecord:
+def report(registry: Registry, phase: hosting.Phase, now: int = 0, pid: int = 99) -> ActorRecord:
     """Report on the current incarnation of actor "a" as its worker would, and return the new record."""
     record = registry.records["a"]
     assert record.worker_process is not None
@@ -31,7 +33,7 @@ def running(**fields: Any) -> Registry:
     registry = Registry()
     registry.create(wanted(**fields))
     registry.place(WORKERS, 0)
-    assert report(registry, a.SERVING).state == a.RUNNING
+    assert report(registry, hosting.SERVING).state == a.RUNNING
     return registry
 
 
@@ -65,8 +67,8 @@ def test_an_ended_actor_is_not_restarted_and_keeps_the_cause() -> None:
     registry.end("a", "it was ended")
     registry.end("a", "it was ended again")
     assert registry.placements(W1) == [Placement("a", 1, end=True)]
-    assert report(registry, a.SERVING).state == a.ENDING
-    record = report(registry, a.DIED)
+    assert report(registry, hosting.SERVING).state == a.ENDING
+    record = report(registry, hosting.DIED)
     assert (record.state, record.cause) == (a.DEAD, "it was ended")
     assert (registry.placements(W1), registry.watched()) == ([], set())
 
@@ -91,14 +93,14 @@ def test_restarts_are_counted_and_come_ever_later_until_one_has_lasted() -> None
     registry, now, waits = running(restarts=10), 0, []
     for lasts_ns in [0] * 9 + [STEADY_NS]:
         now += lasts_ns
-        assert report(registry, a.DIED, now).state == a.RESTARTING
+        assert report(registry, hosting.DIED, now).state == a.RESTARTING
         waits.append(registry.next_due() - now)
         now = registry.next_due()
         registry.place(WORKERS, now - 1)
         assert not registry.records["a"].worker
         registry.place(WORKERS, now)
     assert waits == [min(BACKOFF_NS << step, BACKOFF_NS_MAX) for step in range(9)] + [BACKOFF_NS]
-    assert report(registry, a.DIED, now).state == a.DEAD
+    assert report(registry, hosting.DIED, now).state == a.DEAD
 
 
 def test_the_death_of_its_worker_moves_an_actor_and_late_reports_change_nothing() -> None:
@@ -109,7 +111,7 @@ def test_the_death_of_its_worker_moves_an_actor_and_late_reports_change_nothing(
     assert (moved.worker, moved.incarnation, moved.pid) == ("n1.w2", 2, 0)
     assert "n1.w1 was killed" in moved.cause
     registry.outdated.clear()
-    registry.reported(W2, [Hosted("a", 1, a.DIED, 99), Hosted("unknown", 1, a.SERVING, 98)], 0)
+    registry.reported(W2, [Hosted("a", 1, hosting.DIED, 99), Hosted("unknown", 1, hosting.SERVING, 98)], 0)
     assert (registry.records["a"], registry.outdated) == (moved, {W2})
 
 
@@ -117,25 +119,25 @@ def test_only_the_first_exception_of_a_constructor_is_final() -> None:
     registry = Registry()
     registry.create(wanted(restarts=5))
     registry.place(WORKERS, 0)
-    record = report(registry, a.RAISED)
+    record = report(registry, hosting.RAISED)
     assert (record.state, record.exception) == (a.DEAD, b"x")
     registry = running(restarts=5)
-    report(registry, a.DIED)
+    report(registry, hosting.DIED)
     registry.place(WORKERS, BACKOFF_NS)
-    assert report(registry, a.RAISED).deaths == 2
+    assert report(registry, hosting.RAISED).deaths == 2
 
 
 def test_a_worker_that_stops_in_order_uses_up_no_restart() -> None:
-    record = report(running(restarts=1), a.EVICTED)
+    record = report(running(restarts=1), hosting.EVICTED)
     assert (record.state, record.deaths) == (a.RESTARTING, 0)
-    assert report(running(), a.EVICTED).state == a.DEAD
+    assert report(running(), hosting.EVICTED).state == a.DEAD
 
 
 def test_an_actor_that_a_stopping_worker_never_started_goes_to_another() -> None:
     registry = Registry()
     registry.create(wanted())
     registry.place(WORKERS, 0)
-    assert report(registry, a.EVICTED, pid=0).state == a.STARTING
+    assert report(registry, hosting.EVICTED, pid=0).state == a.STARTING
     successor = Registry(registry.changed.values())
     successor.place({W2: "n1.w2"}, 0)
     assert successor.placements(W2) == [Placement("a", 2)]
