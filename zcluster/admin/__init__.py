@@ -1,23 +1,23 @@
-"""Acting on clusters from outside: make, start, look at, break, change, save, restore and remove them.
+"""Manage clusters from outside: create, start, inspect, break, change, back up, restore and remove them.
 
-Each file uses those above it only:
+Each file imports only those above it:
 
     directory    a cluster's directory: create, change safely, list, remove
-    selectors    pure: the words by which people name processes
-    access       one cluster as it can be reached: its processes, its supervisor, its replicas
+    selectors    pure: the words that name processes on the command line
+    access       requests to one cluster's supervisor and replicas
     faults       faults in the network among the replicas: the orders for each node
     report       build a `status.records.Status` from the replies of the processes
-    operations   look at a cluster, choose among its nodes, wait for it, let another node lead
-    inspect      a close look at replicas: one node's files, the router's tasks, whether all states are equal
-    backup       everything that a running cluster had acknowledged, in one file
+    operations   get a cluster's status, select nodes, wait for the cluster, transfer the leadership
+    inspect      read one node's files, list the router's tasks, verify that all states are equal
+    backup       write a running cluster's acknowledged data to one file
     cluster      `Cluster`, the handle that users and the command line hold, and `Node`
-    lifecycle    up, down, ls: by name, also where there is no handle to be had
+    lifecycle    up, down, ls: by name, even if the cluster's description cannot be read
     deploy       deploy and undeploy modules of jobs
     job_runner   the process that the supervisor keeps alive for a deployed module
-    restore      from a backup to a new cluster, whole or not at all
-    recover      a majority is lost: a new cluster from one node's data
+    restore      create a cluster from a backup, atomically
+    recover      create a cluster from one node's data after a majority is lost
     local        `LocalCluster`: a private cluster that belongs to one Python process
     executor     `Executor`: concurrent.futures over a cluster, a private one if need be
 
-The supervisor is known by its messages and files only: see `zcluster.supervisor`, which keeps the processes running.
+This package does not import `zcluster.supervisor`, which keeps the processes running. They share messages and files.
 """

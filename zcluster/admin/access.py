@@ -1,11 +1,10 @@
-"""One cluster as it can be reached from outside: its description, its processes, its supervisor, its replicas.
+"""Reach one cluster from outside: its description, its processes, its supervisor and its replicas.
 
-    Control    requests to the supervisor; one is started where processes run without it, and adopts them
-    Access     what may be asked of a cluster without changing it
+    Control    requests to the supervisor; if processes run without one, a new one is started and adopts them
+    Access     queries that do not change the cluster
 
-Neither holds anything open between calls or remembers what may change, so both may be used from any thread and after a
-fork, and never show a dead process. Not here: what a status means (`report`), what is done to a cluster (`operations`,
-`cluster`).
+Neither class keeps a connection open or caches changing state, so both work from any thread and after a fork, and never
+report a dead process as alive. `report` builds the status, and `operations` and `cluster` change a cluster.
 """
 
 from __future__ import annotations
@@ -34,17 +33,17 @@ from zcluster.system import process as system
 from zcluster.system.ask import Connections, ask, ask_status
 from zcluster.system.control import START_TIMEOUT_S, collect_supervisors, spawn_supervisor, typed_error
 from zcluster.system.process import Process
+from zcluster.text.formatting import duration_text
 from zcluster.transport.sockets import Security, make_socket, open_context
 
 ANSWER_S: Final = 2.0
-"""How long a silent process is waited for when it is asked how it is. One that lives is rarely silent for good: it is
-starting, or without a processor or its disk for a moment."""
+"""The time limit for a status reply. A live process may be silent while it starts, or waits for a CPU or its disk."""
 LOOK_LEADER_S: Final = 0.3
 ASK_LEADER_S: Final = 2.0
-"""How long one leader is waited for before it is asked who leads now."""
+"""The time limit for one leader's reply. After it, the leader is looked up again."""
 
 ANSWER_MARGIN_S: Final = 10.0
-"""The supervisor itself answers in time, if with an error; only a stuck one is given up this much later."""
+"""Added to a request's time limit. A working supervisor reports the timeout itself, so only a stuck one needs this."""
 
 RUN_FILE_S: Final = 2.0
 """A supervisor older than this has written its run file; one that is ending holds its lock for less."""
@@ -56,14 +55,14 @@ class Control:
     """Requests to the supervisor of one cluster.
 
     Args:
-        directory: the cluster's.
+        directory: the cluster's directory.
     """
 
     def __init__(self, directory: Path | str) -> None:
         self.directory = Path(directory).absolute()
 
     def supervisor(self) -> Process | None:
-        """A handle on the living supervisor, to be closed by the caller; None when there is none."""
+        """Return a handle on the live supervisor, which the caller must close, or None if there is none."""
         identity = run_files.read_run_file(self.directory, "supervisor")
         return Process.adopt(identity) if identity is not None else None
 
@@ -78,12 +77,12 @@ class Control:
         return None
 
     def processes(self) -> dict[str, system.Identity]:
-        """Living processes by name, the supervisor left out."""
+        """Return the live processes by name, without the supervisor."""
         found = run_files.read_run_files(self.directory)
         return {n: i for n, i in found.items() if n != "supervisor" and system.living(i) is not None}
 
     def survivors(self) -> Callable[[], list[str]]:
-        """Of the processes that run now, the names of those that have not died since."""
+        """Return a function that names the processes that run now and have not died since."""
         before = self.processes()
         return lambda: [name for name, identity in self.processes().items() if identity == before.get(name)]
 
@@ -93,13 +92,13 @@ class Control:
         return (identity is not None and system.living(identity) is not None) or bool(self.processes())
 
     def ensure(self, *, owner: str | None = None) -> Process:
-        """The supervisor; started if processes run without one. Raises: NotRunning, when nothing runs."""
+        """Return the supervisor, and start one if processes run without it. Raises: NotRunning, if no process runs."""
         fence.check(self.directory)
         guests.require_owner(self.directory, _MANAGE)
         give_up = time.monotonic() + START_TIMEOUT_S
         while True:
             found = self.supervisor()
-            if found is not None and system.lacks_interpreter(found.pid):  # it can start nothing any more; we can
+            if found is not None and system.lacks_interpreter(found.pid):  # it cannot start processes
                 self._replace(found)
                 found.close()
                 continue
@@ -111,7 +110,7 @@ class Control:
             self.start(owner=owner, give_up=give_up)
 
     def take_over(self) -> None:
-        """From a supervisor whose Python is gone, if that is so; workers that it has started can run no new program."""
+        """Replace the supervisor if its Python has been removed, because its workers can then start no process."""
         found = self.supervisor()
         if found is not None:
             gone = system.lacks_interpreter(found.pid)
@@ -142,16 +141,16 @@ class Control:
             supervisor.close()
 
     def _replace(self, supervisor: Process) -> None:
-        """End a supervisor that is of no use any more, and start one that adopts its children, if there are any."""
+        """Kill a supervisor, and start a new one that adopts its children."""
         supervisor.signal(signal.SIGKILL)
         supervisor.exited(START_TIMEOUT_S)
         self.start()
 
     def start_stopped(self, settings_given: Mapping[str, Any], *, owner: str | None = None) -> bool:
-        """Start a cluster of which nothing runs, with new values of changeable settings if any were given.
+        """Start a stopped cluster, with new values of changeable settings if any were given.
 
-        One command at a time may do that, and no supervisor runs while its description changes: so what runs is what
-        the description says, even if another process starts it at the same moment.
+        Locks admit one command at a time, and keep a supervisor from running while the description changes. So the
+        processes match the description, even if another command starts the cluster at the same moment.
 
         Returns: False, if another command has started it meanwhile. Raises: NotRunning (it has been removed meanwhile),
             Conflict (a setting that cannot change), InvalidInput, Error.
@@ -160,7 +159,7 @@ class Control:
         guests.require_owner(self.directory, "start it")
         held: list[int] = []
         try:
-            with suppress(OSError):  # not ours to write: `prepare_start` says so
+            with suppress(OSError):  # the directory is not writable, which `prepare_start` reports
                 held.append(run_files.lock(self.directory / run_files.CREATION_LOCK, wait=True))
             spec = load_spec(self.directory)
             began = time.monotonic()
@@ -184,9 +183,9 @@ class Control:
                 run_files.unlock(descriptor)
 
     def start(self, *, owner: str | None = None, give_up: float | None = None) -> bool:
-        """Start a supervisor, whatever runs; one that another command starts at this moment will do as well.
+        """Start a supervisor, or wait for the one that another command is starting.
 
-        Returns: whether it is ours. Raises: Error.
+        Returns: whether this call started it. Raises: Error.
         """
         guests.require_owner(self.directory, "start it")
         began = time.monotonic()
@@ -199,8 +198,10 @@ class Control:
                     return False
 
     def _is_started(self, began: float, give_up: float) -> bool:
-        """Whether another supervisor, which has the lock, can be asked. Looks after a moment again, for it may be about
-        to start, or about to end: nothing tells which, or when. Raises: Conflict, if that takes too long."""
+        """Return whether the supervisor that holds the lock is ready. If not, pause before the caller's next attempt.
+
+        That supervisor may be starting or exiting, and no event tells which. Raises: Conflict, after `give_up`.
+        """
         found = self.supervisor()
         if found is None and time.monotonic() - began > RUN_FILE_S:
             found = self._find_supervisor()
@@ -259,7 +260,9 @@ class Control:
                     return dict(result)
                 raise typed_error(*result)
             if time.monotonic() >= give_up:
-                raise Timeout(f"the supervisor of {spec.name!r} did not answer {verb!r} within {timeout:g} s")
+                raise Timeout(
+                    f"the supervisor of {spec.name!r} did not answer {verb!r} within {duration_text(timeout)}"
+                )
 
     def status(self) -> SupervisorReply:
         """Ask the supervisor for its processes. Raises: NotRunning, Timeout."""
@@ -282,13 +285,13 @@ class Control:
                 if ok:
                     return dict(result)
                 raise typed_error(*result)
-        raise Timeout(f"the supervisor of {spec.name!r} did not answer 'status' within {timeout:g} s")
+        raise Timeout(f"the supervisor of {spec.name!r} did not answer 'status' within {duration_text(timeout)}")
 
     def _extra_grace_s(self) -> float:
         return deployments.extra_grace_s(deployments.read_valid(self.directory))
 
     def _is_cut_off(self, spec: ClusterSpec) -> bool:
-        """Whether the socket of a supervisor that has one (its run file says so) was removed, by a cleaned /tmp say."""
+        """Whether the socket file of a running supervisor was removed, for example by a cleaner of /tmp."""
         endpoint = spec.endpoint("supervisor", config.CONTROL)
         return endpoint.startswith("ipc://") and not os.path.exists(endpoint.removeprefix("ipc://"))
 
@@ -300,9 +303,9 @@ class Control:
         give_up: float,
         heard: Callable[..., float],
     ) -> Any:
-        """One request, one answer, decoded; None when the supervisor died or time is up.
+        """Send one request, and return the decoded reply, or None if the supervisor died or the time is up.
 
-        heard: called with what is said before the answer; gives the new `give_up`.
+        heard: called with each progress message; returns the new `give_up`.
         """
         context = open_context()
         endpoint = spec.endpoint("supervisor", config.CONTROL)
@@ -316,7 +319,7 @@ class Control:
                 ready = dict(poller.poll(system.poll_ms(left_s)))
                 events = ready.get(socket, 0)
                 if events & zmq.POLLOUT:
-                    with suppress(zmq.Again):  # it has died this very moment: `pidfd` will say so
+                    with suppress(zmq.Again):  # the supervisor has just died, which `pidfd` will report
                         socket.send(body, zmq.NOBLOCK)
                         poller.modify(socket, zmq.POLLIN)
                 elif events & zmq.POLLIN:
@@ -332,7 +335,7 @@ class Control:
             context.term()
 
     def down(self, timeout: float) -> bool:
-        """Stop everything and wait until the supervisor has ended too. Returns: whether anything ran."""
+        """Stop all processes, and wait until the supervisor has exited too. Returns: whether any was running."""
         give_up = time.monotonic() + timeout + self._extra_grace_s() + ANSWER_MARGIN_S
         try:
             supervisor = self.ensure()
@@ -387,7 +390,7 @@ class Access:
 
     @property
     def spec(self) -> config.ClusterSpec:
-        """The description, read afresh: nodes come and go. The last known one where there is none any more."""
+        """The cluster's description, read again because nodes come and go. If it is unreadable, the last known one."""
         try:
             self._spec = load_spec(self.directory)
         except (Error, OSError):
@@ -399,7 +402,7 @@ class Access:
         return self.spec.name
 
     def identity(self, process: str) -> system.Identity | None:
-        """The living process of that name, None when it is dead."""
+        """Return the live process with this name, or None if it is dead."""
         identity = run_files.read_run_file(self.directory, process)
         return identity if identity is not None and system.living(identity) is not None else None
 
@@ -410,16 +413,18 @@ class Access:
 
     @property
     def staying(self) -> list[str]:
-        """Names of the nodes, without those on their way out."""
+        """The names of the nodes, without those that are being removed."""
         return [node.name for node in self.spec.nodes if node.phase != config.LEAVING]
 
     def answering(self) -> list[str]:
-        """Nodes that can answer: alive and not frozen."""
+        """Return the nodes that can answer: those that are alive and not paused."""
         return [name for name, condition in self.conditions().items() if condition == "up"]
 
     def still_answering(self) -> Callable[[], list[str]]:
-        """Of the replicas that run now, those that have neither died nor been frozen since, and stay: another process
-        under the same name does not know what the one before it was asked, and one that was removed hears no more."""
+        """Return a function that names the replicas that run now and have not died, paused or been removed since.
+
+        A restarted replica does not count, because it never received the request that its predecessor got.
+        """
         before = self.replicas()
 
         def still() -> list[str]:
@@ -429,7 +434,7 @@ class Access:
         return still
 
     def require_answering(self, node: str, what: str) -> None:
-        """`what` it is to do, in words. Raises: InvalidInput (a worker, the router), Conflict (down, or frozen)."""
+        """Check that a node can do `what`, a verb phrase. Raises: InvalidInput (no node), Conflict (down or paused)."""
         self.spec.replica_id(node)
         state = self.conditions().get(node, "down")
         if state != "up":
@@ -441,7 +446,7 @@ class Access:
         return {name: seen.condition for name, seen in self.replicas().items()}
 
     def replicas(self) -> dict[str, Seen]:
-        """Each node's replica right now; who is no node (any more, or yet, as others see it) is down."""
+        """Return the current process of each node's replica. A name that is not in the description counts as down."""
         found: dict[str, Seen] = defaultdict(lambda: Seen("down"))
         for node in self.spec.nodes:
             identity = run_files.read_run_file(self.directory, node.name)
@@ -457,19 +462,19 @@ class Access:
         return Replies.read(ask_status(self.spec, names, timeout_s=ANSWER_S, still=self.control.survivors()))
 
     def leader_name(self) -> str | None:
-        """The running node that leads in the highest term, asked afresh; None when there is none right now."""
+        """Ask for the running node that leads in the highest term. Returns: its name, or None if there is none."""
         name, _ = find_leader(self.spec, self.ask_status(self.answering()).nodes)
         return name if name is not None and self.identity(name) is not None else None
 
     def wait_leader_name(self, timeout: float) -> str:
-        """Of the node that leads, as soon as there is one. Raises: Timeout."""
+        """Wait until there is a leader, and return its name. Raises: Timeout."""
         give_up = time.monotonic() + timeout
         if (leader := self.leader_name()) is not None:
             return leader
         with listening(self.spec, [node.name for node in self.spec.nodes]) as connections:
             while True:
                 if time.monotonic() >= give_up:
-                    what = f"no {self.spec.leader_word} within {timeout:g} s"
+                    what = f"no {self.spec.leader_word} within {duration_text(timeout)}"
                     raise Timeout(f"{what}; see: {config.command(self.directory)} status")
                 look_at = min(give_up, time.monotonic() + LOOK_LEADER_S)
                 while not _announces_itself(self.spec, connections):
@@ -482,12 +487,12 @@ class Access:
                     return leader
 
     def wait_node(self, node: str, timeout: float) -> None:
-        """Until it answers. Raises: Timeout."""
+        """Wait until the node answers. Raises: Timeout."""
         give_up = time.monotonic() + timeout
         with listening(self.spec, [node]) as connections:
             while not connections.announced:
                 if time.monotonic() >= give_up:
-                    raise Timeout(f"{node} did not answer within {timeout:g} s")
+                    raise Timeout(f"{node} did not answer within {duration_text(timeout)}")
                 connections.pump(give_up - time.monotonic())
 
 
@@ -507,7 +512,7 @@ def find_leader(spec: ClusterSpec, replies: Mapping[str, NodeReply]) -> tuple[st
 
 
 def _announces_itself(spec: ClusterSpec, connections: Connections) -> bool:
-    """Has a node just said that it leads itself?"""
+    """Whether a node has just announced that it is the leader."""
     return any(spec.node_name(leader) == name for name, (leader, _) in connections.announced.items())
 
 

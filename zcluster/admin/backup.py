@@ -1,10 +1,10 @@
-"""Backups: everything that a running cluster had acknowledged, in one file.
+"""Write a backup: one file with every write that a running cluster has acknowledged.
 
     a read barrier: index I covers every acknowledged write
-    -> one node, a follower if there is one, writes a checkpoint at I or later, beside its service
+    -> one node, a follower if there is one, writes a checkpoint at I or later, while it keeps serving
     -> the checkpoint and the files that it names are copied behind a manifest (`node.backup`, `storage.backup_file`)
 
-Not here: a cluster made from a backup (`restore`).
+`restore` creates a cluster from a backup.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def backup(
     """Write a backup that holds every write acknowledged before the call; see `Cluster.backup`.
 
     Args:
-        target: a file to be made, or a pipe or the like that is open for writing.
+        target: the path of a new file, or a stream such as a pipe that is open for writing.
     """
     guests.require_files(access.directory, "back it up")
     if isinstance(target, Path):
@@ -58,7 +58,7 @@ def backup(
         access.require_answering(node, "be backed up")
     began = time.monotonic()
     give_up = began + timeout
-    covering = max(1, read_barrier(access, give_up))  # nothing written: still a checkpoint, not a node without one
+    covering = max(1, read_barrier(access, give_up))  # an empty log needs a checkpoint too
     source = _write_checkpoint(access, node, covering, give_up)
     disk = PosixDisk()
     with open_for_backup(disk, access.spec, source, covering, secrets.token_hex(8)) as (checkpoint, read_file):
@@ -82,7 +82,7 @@ def backup(
 
 
 def _check_free(target: Path, *, force: bool) -> None:
-    """Raises: InvalidInput, Conflict, if no file may be made there."""
+    """Check that a backup may be written at this path. Raises: InvalidInput, Conflict."""
     backup_file.remove_leftovers(target)
     if target.is_dir():
         raise InvalidInput(f"{target} is a directory; name a file")
@@ -98,7 +98,7 @@ def _send(stream: BinaryIO, data: bytes) -> None:
 
 
 def read_barrier(access: Access, give_up: float) -> Index:
-    """An index at or after every write that was acknowledged before the call. Raises: NoQuorum."""
+    """Return an index at or after every write that was acknowledged before the call. Raises: NoQuorum."""
     otherwise = (
         f"no {access.spec.leader_word} has a quorum, so a backup might lack acknowledged writes. See: "
         f"{config.command(access.directory)} status; if nodes are permanently lost: {config.program()} recover --help"
@@ -107,7 +107,7 @@ def read_barrier(access: Access, give_up: float) -> Index:
 
 
 def _write_checkpoint(access: Access, node: str | None, covering: Index, give_up: float) -> str:
-    """Have one node write a checkpoint that covers an index. Returns: which."""
+    """Have one node write a checkpoint that covers an index. Returns: the node's name."""
     still = access.still_answering()
     if node is not None:
         candidates = [node]
@@ -140,7 +140,7 @@ def _while_written(checkpoints: Path, patience_s: float, still: Callable[[], lis
 
     def working() -> list[str]:
         nonlocal seen, changed_at
-        with suppress(OSError):  # a file is renamed at this moment
+        with suppress(OSError):  # the file has just been renamed
             size_bytes = sum(path.stat().st_size for path in checkpoints.iterdir())
             if size_bytes != seen:
                 seen, changed_at = size_bytes, time.monotonic()

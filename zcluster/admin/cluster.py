@@ -31,6 +31,7 @@ from zcluster.system import guests, run_files
 from zcluster.system import process as system
 from zcluster.system.ask import ask
 from zcluster.system.control import CHANGE_S
+from zcluster.text.formatting import duration_text
 
 if TYPE_CHECKING:
     from zcluster.api import Client
@@ -287,7 +288,7 @@ class Cluster(Access):
             for found in look(self, measured=False).nodes:
                 if found.name == node and found.failure and not found.disk_full:
                     raise Timeout(f"{node} failed to restart: {found.failure}. {see}")
-        raise Timeout(f"{node} did not answer within {RESTART_S:g} s. {see}")
+        raise Timeout(f"{node} did not answer within {duration_text(RESTART_S)}. {see}")
 
     def scale(
         self,

@@ -1,6 +1,6 @@
-"""A cluster's directory: made once, completely or not at all; changed only where that is safe; listed; removed.
+"""Create a cluster's directory atomically, change the settings that are safe to change, and list and remove clusters.
 
-Not here: processes (`access`).
+This module starts no process; see `access`.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ LEFTOVER_AGE_S: Final = 5
 _PRIVATE: Final = "zcluster-private-"
 """`<this><owner's pid>-<random>`: the directory of an ephemeral cluster."""
 STAGING: Final = ".planting-"
-"""`<this><pid>-<random>`: where that process makes a cluster, under the name MADE."""
+"""`<this><pid>-<random>`: a staging directory, in which that process builds a cluster under the name MADE."""
 MADE: Final = "cluster"
 _IN_USE: Final = "in-use"
 ASIDE: Final = "aside"
-"""In a staging directory: what becomes of the cluster that the new one replaces."""
+"""The file in a staging directory that records the new name of the cluster that is being replaced."""
 
 
 class Aside(msgspec.Struct, frozen=True):
@@ -98,7 +98,7 @@ def create(name: str, settings: Settings, *, directory: Path | None = None, ephe
 
 
 def _lock_creation(path: Path) -> int:
-    """Make the directory and hold its creation lock; another one's refused creation may remove both meanwhile."""
+    """Make the directory and hold its creation lock. Another process whose creation fails may remove both meanwhile."""
     while True:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         held = run_files.lock(path / run_files.CREATION_LOCK, wait=True)
@@ -108,7 +108,7 @@ def _lock_creation(path: Path) -> int:
 
 
 def _undo(path: Path, *, existed: bool) -> None:
-    """Nothing is left of a creation that was refused; what is not empty, or not ours, is not touched."""
+    """Remove the traces of a refused creation. Files of other origin, and directories that are not empty, stay."""
     if (path / "cluster.json").exists():
         return
     _remove_empty_sockets(path)
@@ -124,13 +124,13 @@ def _undo(path: Path, *, existed: bool) -> None:
 
 
 def _remove_empty_sockets(directory: Path) -> None:
-    """The directory for the sockets of a cluster that was never started."""
+    """Remove the socket directory of a cluster that was never started."""
     with suppress(OSError, Error):
         config.socket_directory(directory).rmdir()
 
 
 def remove_unfinished(directory: Path) -> None:
-    """Remove what a creation that was cut short has left. Raises: Conflict (there are other files), StorageError."""
+    """Remove the files of an interrupted creation. Raises: Conflict (there are other files), StorageError."""
     foreign = sorted(set(os.listdir(directory)) - {run_files.CREATION_LOCK, "cluster.tmp", "lock", *_PARTS})
     remnant = (directory / run_files.REMNANT).exists()
     if not remnant and (foreign or ((directory / "data").is_dir() and os.listdir(directory / "data"))):
@@ -142,7 +142,7 @@ def remove_unfinished(directory: Path) -> None:
 
 
 def _fill(path: Path, name: str, settings: Settings, *, ephemeral: bool) -> ClusterSpec:
-    """Make everything in a new cluster's directory, its description last."""
+    """Create the files of a new cluster. The description comes last, and marks the directory as complete."""
     if (path / "cluster.json").exists():
         raise Conflict(f"there is already a cluster in {path}")
     if (path / run_files.REMNANT).exists():
@@ -205,7 +205,7 @@ def _make_keys(path: Path) -> None:
 
 
 def differences(settings: Settings, given: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
-    """Settings that were asked for and are not so: name -> (is, asked for). Raises: InvalidInput."""
+    """Return the given settings that differ from the cluster's: name -> (current, given). Raises: InvalidInput."""
     make_settings(**given)
     if given.get("accept_quorum"):
         config.check_accept_quorum(msgspec.structs.replace(settings, **given))
@@ -213,7 +213,7 @@ def differences(settings: Settings, given: Mapping[str, Any]) -> dict[str, tuple
 
 
 def refuse_differences(spec: ClusterSpec, different: Mapping[str, tuple[Any, Any]], *, running: bool) -> None:
-    """Raises: Conflict, listing them, with what to do."""
+    """Raise a Conflict that lists the differing settings and says what to do."""
     listed = ", ".join(
         f"{name} is {_said(name, now)}, not {_said(name, asked)}" for name, (now, asked) in sorted(different.items())
     )
@@ -278,9 +278,9 @@ def check_balance(given: Mapping[str, Any], spec: ClusterSpec | None = None) -> 
 
 
 def prepare_start(spec: ClusterSpec, given: Mapping[str, Any]) -> ClusterSpec:
-    """Make a stopped cluster ready to start, with new values of the changeable settings if any were given. What was
-    desired of the nodes of its last run has ended with that, however that ended.
+    """Make a stopped cluster ready to start, with new values of the changeable settings if any were given.
 
+    Nodes that were killed or stopped in the previous run will start again, however that run ended.
     Needs the locks that `Control.start_stopped` takes. Raises: Conflict (a setting that cannot change), InvalidInput.
     """
     different = differences(spec.settings, given)
@@ -330,7 +330,7 @@ def _set_group(directory: Path, group: str) -> None:
 
 @contextmanager
 def staging_directory(parent: Path) -> Iterator[Path]:
-    """A private directory on the same file system, removed at the end; also later, if this process is killed in it.
+    """Provide a private directory on the same file system. If this process is killed, a later command removes it.
 
     Raises: InvalidInput (it cannot be made).
     """
@@ -353,7 +353,7 @@ def staging_directory(parent: Path) -> Iterator[Path]:
 
 
 def remove_stale_staging(parent: Path) -> None:
-    """Remove what is left in a directory of those who made clusters there (`restore.seed_cluster`) and died at it."""
+    """Remove the staging directories of processes that died while they built a cluster (`restore.seed_cluster`)."""
     for left in parent.glob(f"{STAGING}*"):
         pid = left.name.removeprefix(STAGING).partition("-")[0]
         if pid.isdigit() and system.read_stat(int(pid)) is None and _is_abandoned(left) and _bring_out(left):
@@ -374,7 +374,7 @@ def _is_abandoned(staging: Path) -> bool:
 
 
 def _bring_out(staging: Path) -> bool:
-    """A cluster that has made room, and that is only in here: give it its name. Returns: whether it has it."""
+    """Move a replaced cluster out of a staging directory, to its recorded name. Returns: whether it is safe there."""
     try:
         note = msgspec.json.decode((staging / ASIDE).read_bytes(), type=Aside)
         if load_spec(staging / MADE).cluster_id == note.cluster_id:
@@ -382,15 +382,15 @@ def _bring_out(staging: Path) -> bool:
     except (FileNotFoundError, NotRunning):
         return True
     except (OSError, Error, msgspec.MsgspecError):
-        return False  # rather leave it alone
+        return False  # keep the directory rather than risk its data
     return True
 
 
 def ephemeral_directory() -> Path:
-    """A fresh private directory's name for an ephemeral cluster: in $ZCLUSTER_HOME, else in the temporary directory.
+    """Return a new private path for an ephemeral cluster: in $ZCLUSTER_HOME, else in the temporary directory.
 
-    Never in /dev/shm: what lies there is memory, and data would not be on any disk. Leftovers of owners that died
-    together with everything that could have cleaned up (a power cut) are removed on the way.
+    It is never in /dev/shm, where the data would be in memory only. This also removes the directories of owners that
+    died together with their supervisors, as in a power failure.
     """
     if os.environ.get("ZCLUSTER_HOME"):
         base = config.home()
@@ -411,7 +411,7 @@ def ephemeral_directory() -> Path:
 
 
 def _remove_leftover(path: Path) -> None:
-    """Remove an ephemeral cluster's directory whose owner and processes are all gone; also half of one."""
+    """Remove an ephemeral cluster's directory whose owner and processes are all gone, even an incomplete one."""
     owner = path / "run" / "owner"
     try:
         if path.stat().st_uid != os.getuid():
@@ -419,7 +419,7 @@ def _remove_leftover(path: Path) -> None:
         if (path / run_files.REMNANT).exists():
             run_files.remove_cluster(path)
             return
-        known = owner.exists()  # not if owner and supervisor died before that was written; then there is the name
+        known = owner.exists()  # missing if owner and supervisor died early; the name has the pid too
         if time.time() - (owner if known else path).stat().st_mtime < LEFTOVER_AGE_S:
             return
         if _lives(owner.read_text() if known else path.name.removeprefix(_PRIVATE).partition("-")[0]):
@@ -447,7 +447,7 @@ def _lives(owner: str) -> bool:
 
 
 def find() -> list[tuple[str, ClusterSpec | Error]]:
-    """All clusters under the home directory by name, private ones left out; of a damaged one, what is wrong with it."""
+    """List the clusters in the home directory, without private ones: each name with its description, or its error."""
     found: list[tuple[str, ClusterSpec | Error]] = []
     try:
         names = sorted(os.listdir(config.home()))

@@ -25,6 +25,7 @@ from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
 from zcluster.status.network import Link, Network, explain_network
 from zcluster.status.problems import ClusterStatus, Fix, text
 from zcluster.system.ask import ask
+from zcluster.text.formatting import duration_text
 from zcluster.transport.faults import DELAY_MAX, KINDS, Direction, Order, Rule
 
 OneOrBoth = Literal["in", "out", "both"]
@@ -221,7 +222,7 @@ class NetworkFaults:
         silent = self._tell(dict.fromkeys(names, order))
         if silent:
             why = ClusterStatus.absent(silent, "silent", Fix("status"))
-            raise self._refusal(Timeout, f"no answer within {ANSWER_S:g} s", why)
+            raise self._refusal(Timeout, f"no answer within {duration_text(ANSWER_S)}", why)
 
     def _tell(self, orders: Mapping[str, Order]) -> list[str]:
         """Send the orders. Returns: the nodes that did not answer. Raises: InvalidInput, if a node refuses."""

@@ -48,13 +48,13 @@ def up(
     """Start a cluster, or find it running; return when it is ready.
 
     Args:
-        name: of a cluster, which is made if there is none, or a path to the directory of one that exists.
-        settings_given: only what was asked for explicitly: a running or stopped cluster keeps the rest as it is. A
-            stopped one may get new values of `directory.CHANGEABLE`.
+        name: a cluster's name, which is created if it is new, or the path of an existing cluster's directory.
+        settings_given: only the explicit settings; an existing cluster keeps the others. A stopped one accepts new
+            values of `directory.CHANGEABLE`.
         progress: see `Cluster.wait_healthy`; also called with "started" or "found" first.
     Returns:
         The cluster, and what `up --json` prints. Nodes that were killed, stopped or paused run again.
-    Raises: Conflict (other settings), Timeout or Degraded (it is left running, to be looked at), InvalidInput,
+    Raises: Conflict (other settings), Timeout or Degraded (it keeps running, for inspection), InvalidInput,
         NotRunning (no cluster at that path).
     """
     system.require_platform()
@@ -91,7 +91,7 @@ def up(
 
 
 def _bring_back(cluster: Cluster) -> dict[str, list[str]]:
-    """Let everything run again that was killed, stopped, paused or cut off. Returns: the names, by what was done."""
+    """Start, resume and reconnect all nodes. Returns: the names of the `started` and the `resumed` processes."""
     supervisor = cluster.control.status()
     processes, job_runners = supervisor.processes, supervisor.job_runners
     paused_runners = [runner.name for runner in job_runners if runner.paused]
@@ -131,7 +131,7 @@ def up_report(status: dict[str, Any], *, seconds: float, found: bool, created: b
 
 
 def _create_or_find(name: str, settings_given: Mapping[str, Any]) -> ClusterSpec:
-    """A new cluster, or the one that another command has created at this very moment."""
+    """Create a cluster, or return the one that another command has just created."""
     try:
         return create(name, make_settings(**settings_given))
     except Conflict:
@@ -145,8 +145,8 @@ def down(name: str, timeout: float = 10.0, *, purge: bool = False) -> bool:
 
     Args:
         timeout: seconds for a clean stop; then SIGKILL.
-        purge: remove what it has on disk, too.
-    Returns: whether anything ran. Raises: Conflict (`purge`: the directory holds what is not ours), StorageError.
+        purge: also remove its files.
+    Returns: whether any process ran. Raises: Conflict (`purge`: the directory holds foreign files), StorageError.
     """
     directory = find_directory(name).absolute()
     guests.require_owner(directory, "stop or remove it")
@@ -154,7 +154,7 @@ def down(name: str, timeout: float = 10.0, *, purge: bool = False) -> bool:
         remove_stale_staging(directory.parent)
     try:
         return Cluster(directory).down(timeout, purge=purge)
-    except NotRunning:  # no description: it was removed, or nothing was ever created here, or not wholly
+    except NotRunning:  # no description: the cluster was removed, never created, or only half created
         ran = Control(directory).running() and _end_undescribed(directory, timeout)
         if purge and directory.is_dir():
             remove_unfinished(directory)
@@ -171,7 +171,7 @@ def down(name: str, timeout: float = 10.0, *, purge: bool = False) -> bool:
 def _end_undescribed(directory: Path, timeout: float) -> bool:
     """Stop a cluster whose description cannot be read. Returns: whether anything ran.
 
-    Its supervisor knows it by heart and stops it cleanly on SIGTERM; what is left after that is killed.
+    Its supervisor has the description in memory, and stops it cleanly on SIGTERM. Remaining processes are killed.
     """
     control = Control(directory)
     ran = control.running()

@@ -134,7 +134,7 @@ class LocalCluster(Cluster):
         try:
             self._owner = system.owner_text()
             if not self.control.start_stopped(changes, owner=self._owner):
-                self._closed = True  # it is not ours to end
+                self._closed = True  # another owner runs this cluster, so it must not be stopped
                 raise Conflict(f"the cluster in {self.directory} is in use by another process")
             self._guardian = _Guardian(self.control, self._owner)
             _open_clusters.add(self)
@@ -240,7 +240,7 @@ class _Guardian:
             if supervisor is None:
                 try:
                     supervisor = self._control.ensure(owner=self._owner)
-                except (Error, OSError):  # nothing runs any more: `down`, by this process or by a command
+                except (Error, OSError):  # this process or a command has stopped the cluster
                     return
             poller = select.poll()
             poller.register(supervisor.pidfd, select.POLLIN)

@@ -27,6 +27,7 @@ from zcluster.system import guests, run_files
 from zcluster.system.ask import Connections, ask
 from zcluster.system.deployments import JOBS
 from zcluster.system.run_files import has_room
+from zcluster.text.formatting import duration_text
 
 if TYPE_CHECKING:
     from zcluster.jobs.info import QueueInfo
@@ -217,7 +218,7 @@ def wait_healthy(
             if now >= give_up:
                 judged = status.summary
                 why = text(judged, config.command(access.directory))
-                raise Timeout(f"{spec.name!r} is not ready after {timeout:g} s: {why}").because(judged)
+                raise Timeout(f"{spec.name!r} is not ready after {duration_text(timeout)}: {why}").because(judged)
             look_at = time.monotonic() + LOOK_HEALTHY_S
             if seems_ready:  # the announcements are outdated: wait for new ones
                 connections.announced.clear()

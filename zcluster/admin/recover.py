@@ -1,20 +1,19 @@
-"""When a majority is lost for good: a new one-node cluster from what one node's data hold.
+"""Create a one-node cluster from one node's data, after a majority of the nodes is lost for good.
 
-    survey       copies of every node's data are opened and read: how far does each reach, what is damaged
+    survey       reads a copy of every node's data, to find its last entry and any damage
     force_new    the state of one node -> a new cluster of that node alone, made beside the old one
                  -> the old directory, untouched, is renamed to <name>.before-<time> -> the new one gets the name
 
-Writes that only the other nodes had are lost, and may have been acknowledged. What may be in this node's
-log without having been committed is kept, as far as it can be applied in order: in Paxos a value may be chosen, and be
-here, before one of an earlier slot is.
+Writes that only the other nodes had are lost, and may have been acknowledged. Uncommitted entries of this node's
+log are kept up to the first gap: in Paxos, a slot may be filled before an earlier one.
 
 Stream segments are copied from any node that has an intact copy. One that no node has stays missing in the new cluster:
 reading its records fails, and everything else is recovered.
 
 The new cluster has another cluster id. So a node of the old one that comes back, with its disk, can neither vote in
-the new cluster nor join it nor be followed by its clients: every envelope, hello, segment and checkpoint names the
-cluster it belongs to, and what names another is refused. No epoch needs to be fenced. The old cluster stays what it
-was, under its new name; should its lost nodes' data turn up, it can be started there and read.
+the new cluster nor join it nor be followed by its clients: every envelope, hello, segment and checkpoint names its
+cluster, and those of another cluster are refused. No epoch needs to be fenced. The old cluster stays unchanged under
+its new name. If the data of its lost nodes turns up, it can be started there and read.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
     state: "sound"; "damaged" (some of it cannot be read); "suspect" (weak durability and a power cut: its end may be
         missing); "missing"; "unreadable". `problem` says more.
-    index, epoch: of its last entry that can be applied. left_out: entries behind that, for which one is missing.
+    index, epoch: of its last entry that can be applied. left_out: the number of entries after a gap.
     log_time_ms: when the last write in it was made, by the wall clock.
     lost_files: the number of stream segments in its state that no node has.
     """
@@ -80,7 +79,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def survey(cluster: Cluster) -> dict[str, Finding]:
-    """Look at all nodes' data; nothing is changed. Raises: Conflict (it runs), StorageError (no room for copies)."""
+    """Read all nodes' data without changing it. Raises: Conflict (the cluster runs), StorageError (no room for copies)."""
     _refuse_running(cluster)
     return {node.name: _examine(cluster.spec, node.name)[0] for node in cluster.spec.nodes}
 
@@ -149,7 +148,7 @@ def _place_aside(directory: Path) -> Path:
 
 
 def _examine(spec: ClusterSpec, node: str) -> tuple[Finding, Rebuilt | None]:
-    """Open a copy: opening repairs what it can, and the original is to stay as it is."""
+    """Open a copy of a node's data, because opening repairs it, and the original must stay unchanged."""
     if not (spec.data_directory(node) / "identity.json").exists():
         return Finding(node=node, state=MISSING, problem="its data is missing"), None
     disk = PosixDisk()
@@ -205,7 +204,7 @@ def explain(findings: dict[str, Finding], node: str, settings: Settings) -> list
     """Explain a recovery from `node`: the writes that are kept, those that may be lost, and better options.
 
     Args:
-        settings: of the cluster.
+        settings: the cluster's settings.
     Raises: InvalidInput, if nothing can be recovered from it.
     """
     chosen = findings[node]
@@ -268,8 +267,10 @@ def _furthest(findings: dict[str, Finding], settings: Settings) -> Finding | Non
 
 
 def _reach(finding: Finding, engine: str) -> tuple[int, int]:
-    """By what the data of nodes are compared. In Raft a later epoch takes the place of all that is behind it; in Paxos
-    nothing ever goes, and each slot has an epoch of its own."""
+    """Return the key by which the nodes' data is ranked.
+
+    In Raft, the log with the later epoch wins. In Paxos, no entry is ever removed and each slot has its own epoch.
+    """
     return (finding.index, finding.epoch) if engine == PAXOS else (finding.epoch, finding.index)
 
 

@@ -1,20 +1,20 @@
-"""From a backup to a new cluster: complete on disk or not there at all.
+"""Create a cluster from a backup, atomically.
 
-    the file is checked as a whole -> a machine is restored from it, and what belongs to the old cluster's clients ends
+    the file is checked as a whole -> a machine is restored from it, without the state of the old cluster's clients
     -> a new cluster is made with that state on every node (`seed_cluster`) -> up
 
-A restored cluster is another cluster: it has an id of its own, so that nothing that still speaks to the old one, or of
-it, is listened to. Its session table is empty: a late frame of an old client is refused, and that client reports
+A restored cluster is another cluster: it has its own id, so it refuses messages from the old cluster's nodes and
+clients. Its session table is empty: a late frame of an old client is refused, and that client reports
 `Unknown`, never applied twice. Its revisions go on above all that the old cluster can have issued, with an empty
 history (`node.first_revision`).
 
 The whole directory is made in a staging directory beside its place and gets its name by one rename, or by one exchange
-with what is there, so that a crash at any moment leaves no half-made cluster: at most a staging directory, which the
-next one, `up` or `down --purge` removes.
+with the existing one, so a crash at any moment leaves no half-made cluster: at most a staging directory, which the
+next restore, `up` or `down --purge` removes.
 
     <home>/.planting-<pid>-<random>/cluster/     everything, synced        --rename-->     <home>/<name>/
 
-Not here: making a backup (`backup`).
+`backup` writes a backup.
 """
 
 from __future__ import annotations
@@ -69,12 +69,12 @@ def restore(
     """Make a new cluster from a backup and return when it is ready.
 
     Args:
-        source: a file, or a pipe or the like that is open for reading.
-        settings_given: what was asked for; the rest is as it was in the cluster that was backed up.
+        source: a file's path, or a stream such as a pipe that is open for reading.
+        settings_given: the explicit settings; the others are those of the original cluster.
         seeded: called when all data are in place, before anything is started.
     Returns: as `lifecycle.up`, and the backup's manifest.
     Raises: Conflict (there is a cluster of that name), DamagedBackup, FormatTooNew, InvalidInput: then nothing was
-        made. Timeout or Degraded: it is left running, to be looked at.
+        made. Timeout or Degraded: it keeps running, for inspection.
     """
     began = time.monotonic()
     directory = config.cluster_directory(name)
@@ -100,7 +100,7 @@ def seed_from_backup(
     ephemeral: bool = False,
     copying: Copying = _silent,
 ) -> tuple[ClusterSpec, Manifest]:
-    """A new, stopped cluster in `directory` from the backup at `path`; nothing at all if anything is wrong."""
+    """Create a stopped cluster in `directory` from the backup at `path`. After an error, no file is left."""
     with open_backup(PosixDisk(), path, partial(copying, "checking")) as opened:
         manifest = opened.manifest
         settings = make_settings(**{**_known(manifest.settings), **settings_given})
@@ -146,10 +146,10 @@ def seed_cluster(
     """Make a stopped cluster. Clients' sessions in the machine end: it is another cluster, with an id of its own.
 
     Args:
-        directory: absent or empty, unless `aside` says where to put what is there.
+        directory: absent or empty, unless `aside` gives a new name for its contents.
         nodes: by default n1, n2 ... as many as the settings say.
         lost: see `node.backup.seed_nodes`.
-    Raises: Conflict (there is something already), InvalidInput, StorageError. Then nothing was made.
+    Raises: Conflict (the directory is not empty), InvalidInput, StorageError. Then nothing was made.
     """
     directory = directory.absolute()
     if (directory / run_files.REMNANT).exists():
@@ -171,7 +171,7 @@ def seed_cluster(
 
 
 def _move(made: Path, directory: Path, aside: Path | None) -> None:
-    """Durable; onto nothing or an empty directory, unless what is there is to go `aside`."""
+    """Rename the new cluster into place, durably. The target must be absent or empty, unless it is to move `aside`."""
     disk = PosixDisk()
     disk.fsync_directory(made)
     try:
@@ -198,7 +198,7 @@ def _take_place(made: Path, directory: Path, aside: Path) -> None:
     except OSError as error:
         if error.errno not in (errno.ENOSYS, errno.EINVAL, errno.ENOTSUP):
             raise
-        os.rename(directory, aside)  # the best that can be done on such a file system
+        os.rename(directory, aside)  # this file system cannot exchange names atomically
         try:
             os.rename(made, directory)
         except OSError:
@@ -211,7 +211,7 @@ def _take_place(made: Path, directory: Path, aside: Path) -> None:
 # -- reading a backup -------------------------------------------------------------------------------------------------
 @contextmanager
 def received(source: Path | BinaryIO, beside: Path, copying: Copying = _silent) -> Iterator[Path]:
-    """A backup as a file, for it is read more than once: what comes through a pipe is kept meanwhile.
+    """Provide the backup as a file, because it is read more than once. A pipe's data is copied to a temporary file.
 
     Args:
         beside: a directory, or one to be made, on whose disk there is room for it. The copy has no name, so nothing is

@@ -1,10 +1,10 @@
-"""Selectors: the words by which people name processes of a cluster. Pure.
+"""Selectors: the words that name a cluster's processes. Pure.
 
     n1      leader, proposer        all         n1.w1    a worker
     n2      followers, acceptors    random      router      jobs    several of them with commas between
 
-Who leads and who answers is asked only where a word depends on it, and each word by itself: between two of them the
-world may have changed.
+The leader and the answering nodes are looked up only for a word that depends on them, and again for each such word, so
+they may change between two words.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ def resolve(
     """Return the names that a selector matches, in its order and without duplicates.
 
     Args:
-        leader: the node that leads. Raises: NoQuorum, with the fix.
-        answering: nodes that are neither down nor paused.
+        leader: returns the node that leads. Raises: NoQuorum, with the fix.
+        answering: returns the nodes that are neither down nor paused.
         runs: whether the process with this name is alive.
-        choose: for `random`.
+        choose: picks the node for `random`.
         job_runners: the names of the deployed job runners that are alive.
     Raises: InvalidInput, WrongType, NoQuorum (no leader), NotRunning (no such process runs).
     """

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 from unicodedata import category, east_asian_width
 
 from zcluster.text.escaping import escape
+
+_UNITS: Final = (("d", 86_400), ("h", 3600), ("m", 60))
 
 
 def width(text: str) -> int:
@@ -47,10 +50,11 @@ def size_text(size_bytes: float | None) -> str:
 def duration_text(seconds: float) -> str:
     """Format a duration exactly, in the largest unit that divides it.
 
-    >>> duration_text(604_800), duration_text(5400), duration_text(0.5)
-    ('7d', '90m', '0.5s')
+    >>> duration_text(604_800), duration_text(5400), duration_text(0.5), duration_text(0)
+    ('7d', '90m', '0.5s', '0s')
     """
-    unit, length = next(((u, s) for u, s in (("d", 86_400), ("h", 3600), ("m", 60)) if seconds % s == 0), ("s", 1))
+    exact = ((unit, length) for unit, length in _UNITS if seconds and seconds % length == 0)
+    unit, length = next(exact, ("s", 1))
     return f"{seconds / length:.12g}{unit}"
 
 
@@ -85,7 +89,7 @@ def age_text(seconds: float | None) -> str:
     """
     if seconds is None:
         return "-"
-    for unit, size in (("d", 86_400), ("h", 3600), ("m", 60)):
+    for unit, size in _UNITS:
         if seconds >= size:
             return f"{int(seconds // size)}{unit}"
     return f"{max(0, int(seconds))}s"
